@@ -4,6 +4,7 @@ import re
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from nodes import IS_LONG, wait_for
 from scenarios import NO_WAIT, SECOND, Case, raises, texts
@@ -149,6 +150,46 @@ def a_read_resumes_at_its_cursor(case: Case) -> None:
         records.leave_loop()
         assert texts(source.read(cursor=str(cursor), start="end")) == ["b", "c"]
         assert texts(source.read(cursor=str(cursor))) == []
+
+
+@scenario
+def a_read_skips_trimmed_records_only_if_asked_to(case: Case) -> None:
+    client = case.client()
+    topic = case.topic(client)
+    assert texts(topic.read(cursor="c")) == []
+    client.topic(case.name, 1).append(["a", "b"])
+    client.topic(case.name, 2).append(["c", "d"])
+    position = next(topic.read()).position
+    case.cluster.run("stream", "trim", f"{case.name}/1", "--before=2")
+    case.cluster.run("stream", "trim", f"{case.name}/2", "--before=1")
+
+    starts: list[tuple[Any, dict[str, object]]] = [
+        (topic, {"after": position}),
+        (client.topic(case.name, 2), {"start": 0}),
+        (topic, {"cursor": "c"}),
+    ]
+    for source, start in starts:
+        with raises("trimmed"):
+            next(source.read(**start))
+        assert texts(source.read(**start, skip_trimmed=True)) == ["d"]
+
+    assert texts(topic.read(after=position, follow=True, skip_trimmed=True), 1) == ["d"]
+    assert texts(topic.read(cursor="c")) == [], "the cursor has passed the trimmed records too"
+
+
+@scenario
+def a_cursor_reaches_a_partition_that_is_added_during_the_read(case: Case) -> None:
+    client = case.client()
+    topic = case.topic(client)
+    topic.append("a")
+    records = topic.read(cursor="c", follow=True)
+    assert next(records).text == "a"
+
+    case.cluster.add_partitions(case.name, 4)
+    client.topic(case.name, 3).append(["b", "c"])
+    assert texts(records, 2) == ["b", "c"]
+    records.leave_loop()
+    assert texts(topic.read(cursor="c")) == ["c"]
 
 
 @scenario

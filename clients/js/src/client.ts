@@ -212,6 +212,8 @@ export interface ReadOptions {
   follow?: boolean;
   /** Throw `conflict` instead of a warning, if the read resumes before a removed tombstone. */
   strict?: boolean;
+  /** Continue after records that were trimmed unread, instead of throwing `trimmed`. */
+  skipTrimmed?: boolean;
   /** Ends the iteration with the signal's reason. */
   signal?: AbortSignal;
 }
@@ -259,9 +261,10 @@ export class Stream {
 
   /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */
   async *read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
-    checkOptions(options, ["start", "after", "cursor", "follow", "strict", "signal"]);
+    checkOptions(options, ["start", "after", "cursor", "follow", "strict", "skipTrimmed", "signal"]);
     const { start, after, cursor, follow } = options;
-    const query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
+    const query: Query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
+    if (options.skipTrimmed) query.skip_trimmed = "true";
     if (cursor !== undefined) {
       if (after) throw new GravenError("usage", "`cursor` and `after` exclude each other");
       return yield* new CursorReader(this.#nodes, this.target, cursor).read(query, options);

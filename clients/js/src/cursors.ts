@@ -2,7 +2,7 @@
 
 import { CLEANUP_MS } from "./aborts.js";
 import { GravenError } from "./errors.js";
-import { feed, type FeedOptions } from "./feeds.js";
+import { feed, type FeedOptions, type Trimmed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
 import { type Nodes, type Query, type Request, segment } from "./requests.js";
 import { wholeTopic } from "./writer.js";
@@ -14,7 +14,8 @@ type Limits = Pick<Request, "timeoutMs" | "signal">;
 
 export class CursorReader {
   readonly #path: string;
-  // Offsets by partition: handled by the caller, sent without an answer so far, and confirmed.
+  // Offsets by partition: handled by the caller, sent without an answer so far, and confirmed. A
+  // partition that has no cursor yet is not in `#stored`.
   readonly #handled = new Map<number, number>();
   readonly #sent = new Map<number, number>();
   readonly #stored = new Map<number, number>();
@@ -33,23 +34,38 @@ export class CursorReader {
 
   async *read({ from, ...query }: Query, options: FeedOptions): AsyncGenerator<StoredRecord, void> {
     const { signal } = options;
-    const opened = await this.nodes.send({ method: "POST", path: this.#path, query: { ...this.target, from }, signal });
-    const offsets = opened.json<{ offsets: (number | null)[] }>(["offsets"]).offsets.map((offset) => offset ?? 0);
-    offsets.forEach((offset, at) => this.#stored.set(Number(this.target.partition ?? at), offset));
+    const found = await this.#create({ from }, { signal });
+    found.forEach((offset, at) => {
+      if (offset !== null) this.#stored.set(Number(this.target.partition ?? at), offset);
+    });
+    const offsets = found.map((offset) => offset ?? 0);
     const start = wholeTopic(this.target) === undefined ? { from: offsets[0] } : { offsets: offsets.join(",") };
 
+    const onSkipped = ({ partition, to }: Trimmed) => this.#onHandled(partition, to);
+    const lines = feed<RecordLine>(this.nodes, "/v1/log", { ...query, ...start }, { ...options, onSkipped });
     try {
-      for await (const line of feed<RecordLine>(this.nodes, "/v1/log", { ...query, ...start }, options)) {
+      for await (const line of lines) {
         if (this.#error) throw this.#error;
         yield new StoredRecord(line);
-        this.#handled.set(line.partition ?? 0, line.offset + 1);
-        this.#scheduleCommit();
+        this.#onHandled(line.partition, line.offset + 1);
       }
       await this.#commit({ signal });
     } finally {
       this.#hasEnded = true;
       await this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => undefined);
     }
+  }
+
+  /** Creates the cursor where it is missing, and returns its offsets. */
+  async #create(query: Query, limits: Limits): Promise<(number | null)[]> {
+    const request = { path: this.#path, query: { ...this.target, ...query }, ...limits };
+    const created = await this.nodes.send({ method: "POST", ...request });
+    return created.json<{ offsets: (number | null)[] }>(["offsets"]).offsets;
+  }
+
+  #onHandled(partition: number | undefined, offset: number): void {
+    this.#handled.set(partition ?? Number(this.target.partition ?? 0), offset);
+    this.#scheduleCommit();
   }
 
   #scheduleCommit(): void {
@@ -71,6 +87,10 @@ export class CursorReader {
       clearTimeout(this.#timer);
       this.#timer = undefined;
       for (const [partition, offset] of [...this.#handled]) {
+        if (!this.#stored.has(partition)) {
+          const [created] = await this.#create({ partition, from: 0 }, limits);
+          this.#stored.set(partition, created ?? 0);
+        }
         while ((this.#stored.get(partition) ?? 0) < offset) {
           await this.#advance(partition, this.#sent.get(partition) ?? offset, limits);
         }

@@ -19,12 +19,17 @@ const MOVES_MAX = 3;
 export interface FeedOptions {
   signal?: AbortSignal;
   strict?: boolean;
+  /** Called for trimmed records that the query skips, after all earlier items were consumed. */
+  onSkipped?: (trimmed: Trimmed) => void;
 }
+
+/** Unread records before the offset `to` were trimmed. */
+export type Trimmed = { to: number; partition?: number };
 
 interface Item {
   id?: string;
   log_offset?: number;
-  trimmed?: Record<string, unknown>;
+  trimmed?: Trimmed;
 }
 
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
@@ -53,14 +58,22 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       const parser = new Parser(hasEvents);
       for (let chunk; (chunk = await connection.read(silenceMs)); ) {
         for (const { id, data } of parser.receive(chunk)) {
-          if (data !== undefined) {
-            hasItems = true;
-            tombstones.onRecord();
-            signal?.throwIfAborted();
-            yield onItem(query, data, id) as T;
-          } else if (id !== undefined && !query.after) {
-            query.lastEventId = id;
+          if (data === undefined) {
+            if (id !== undefined && !query.after) query.lastEventId = id;
+            continue;
           }
+
+          const item = parseItem(data);
+          if (item.trimmed) {
+            checkMaySkip(query, item.trimmed);
+            options.onSkipped?.(item.trimmed);
+            continue;
+          }
+
+          hasItems = true;
+          tombstones.onRecord();
+          signal?.throwIfAborted();
+          yield onItem(query, item, id) as T;
         }
       }
 
@@ -115,16 +128,20 @@ function checkedSource(known: string | undefined, headers: Headers): string | un
   throw new GravenError("conflict", "the topic was dropped, or the cluster restored, during the read");
 }
 
-function onItem(query: Query, data: string, eventId: string | undefined): Item {
-  let item;
+function parseItem(data: string): Item {
   try {
-    item = JSON.parse(data) as Item;
+    return JSON.parse(data) as Item;
   } catch {
     throw malformed();
   }
-  if (item.trimmed) {
-    throw new GravenError("trimmed", "records were trimmed before they were read", "refused", item.trimmed);
-  }
+}
+
+function checkMaySkip(query: Query, trimmed: Trimmed): void {
+  if (query.skip_trimmed) return;
+  throw new GravenError("trimmed", "records were trimmed before they were read", "refused", trimmed);
+}
+
+function onItem(query: Query, item: Item, eventId: string | undefined): Item {
   if (item.log_offset !== undefined && eventId === undefined) {
     Object.assign(query, { from: item.log_offset + 1, after: undefined });
   } else if (item.log_offset !== undefined || "watch" in query) {

@@ -85,12 +85,13 @@ def read(
     after: str | None = None,
     cursor: str | None = None,
     strict: bool = False,
+    skip_trimmed: bool = False,
 ) -> Reader[Record]:
     """Iterates over the records from `start` on, or over those after the record whose `position` is `after`.
 
     With `follow` it waits for new records; in one stream or partition, until that is closed. It resumes at another node
-    without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a
-    `log_offset`.
+    without a gap or a duplicate, and raises `trimmed` if it would skip records, unless `skip_trimmed` is set. In a
+    topic or a prefix, a number is a `log_offset`.
 
     With `cursor` it resumes at that cursor, and advances it past a record once the next one is asked for. `start` then
     applies to a new cursor.
@@ -99,6 +100,8 @@ def read(
     is already removed, it warns, or with `strict` raises `conflict`.
     """
     query = {**self._target, "from": position(start), "after": after, "live": "sse" if follow else None}
+    if skip_trimmed:
+        query["skip_trimmed"] = "true"
     feed = Feed(self._core.nodes, "/v1/log", query, Record, strict=strict)
     if cursor is None:
         return Reader(self._core, feed)

@@ -20,8 +20,10 @@ class CursorReader(Reader[Record]):
         super().__init__(core, feed)
         self._target = target
         self._path = f"/v1/cursors/{segment(cursor)}"
+        self._is_open = False
         self._delivered: Record | None = None
-        # Offsets by partition: handled by the caller, sent without an answer so far, and confirmed.
+        # Offsets by partition: handled by the caller, sent without an answer so far, and confirmed. A partition that
+        # has no cursor yet is not in `_stored`.
         self._handled: dict[int, int] = {}
         self._sent: dict[int, int] = {}
         self._stored: dict[int, int] = {}
@@ -38,9 +40,11 @@ class CursorReader(Reader[Record]):
         if self._delivered:
             self._on_handled(self._delivered)
             self._delivered = None
+        self._maybe_pass_skipped()
 
         self._delivered = await super().next()
         if not self._delivered:
+            self._maybe_pass_skipped()
             await self._commit(self._core.transport())
         return self._delivered
 
@@ -54,7 +58,7 @@ class CursorReader(Reader[Record]):
             await self._cleanup.finish()
 
     async def _fetch(self, transport: Transport) -> None:
-        if not self._stored:
+        if not self._is_open:
             await self._open(transport)
         await super()._fetch(transport)
 
@@ -69,11 +73,24 @@ class CursorReader(Reader[Record]):
             self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
         else:
             self._feed.query["from"] = offsets[0]
-        self._stored = dict(enumerate(offsets, query["partition"] or 0))
+        numbered = enumerate(found, query["partition"] or 0)
+        self._stored = {partition: offset for partition, offset in numbered if offset is not None}
+        self._is_open = True
 
     def _on_handled(self, record: Record) -> None:
         self._handled[record.partition or 0] = record.offset + 1
         self._schedule_commit(self._core.transport())
+
+    def _maybe_pass_skipped(self) -> None:
+        """Counts skipped records as handled, once all records that arrived before them are."""
+        skipped = self._feed.skipped.copy()
+        if self._items:
+            return
+
+        for partition, offset in skipped.items():
+            if offset > self._handled.get(partition, 0):
+                self._handled[partition] = offset
+                self._schedule_commit(self._core.transport())
 
     def _schedule_commit(self, transport: Transport) -> None:
         if self._scheduled_on is not transport:
@@ -88,7 +105,9 @@ class CursorReader(Reader[Record]):
         try:
             self._scheduled_on = None
             for partition, offset in self._handled.copy().items():
-                while self._stored.get(partition, 0) < offset:
+                if partition not in self._stored:
+                    await self._create(transport, partition)
+                while self._stored[partition] < offset:
                     await self._advance(transport, partition, self._sent.setdefault(partition, offset))
         except Error as error:
             if not error.is_temporary:
@@ -99,8 +118,14 @@ class CursorReader(Reader[Record]):
         finally:
             self._committing.release()
 
+    async def _create(self, transport: Transport, partition: int) -> None:
+        """Creates the cursor in a partition that was added to the topic."""
+        query = {**self._target, "partition": partition, "from": 0}
+        found = await transport.send(Request("POST", self._path, query, lambda response: response.json()["offsets"]))
+        self._stored[partition] = found[0]
+
     async def _advance(self, transport: Transport, partition: int, offset: int) -> None:
-        query = {**self._target, "expect": self._stored.get(partition, 0)}
+        query = {**self._target, "expect": self._stored[partition]}
         if "topic" in query:
             query["partition"] = partition
 

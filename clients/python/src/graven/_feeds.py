@@ -32,6 +32,8 @@ class Feed(Generic[T]):
         self._has_events = query.get("live") is not None or "watch" in query
         self.attempts = Attempts(nodes, self._request)
         self.is_complete = False
+        # By partition: the offset after the trimmed records that the read has skipped.
+        self.skipped: dict[int, int] = {}
         self._opened: float | None = None
         self._has_items = False
         self._rest = bytearray()
@@ -62,7 +64,7 @@ class Feed(Generic[T]):
         *lines, self._rest = self._rest.split(b"\n")
         for line in map(bytes, lines):
             if not self._has_events:
-                yield self._on_item(line, None)
+                yield from self._on_line(line, None)
             elif line.startswith(b": {"):
                 self._refusal = parse_error(json.loads(line[2:]))
             elif line:
@@ -71,7 +73,7 @@ class Feed(Generic[T]):
             else:
                 event, self._event = self._event, {}
                 if b"data" in event:
-                    yield self._on_item(event[b"data"], event[b"id"].decode())
+                    yield from self._on_line(event[b"data"], event[b"id"].decode())
                 elif b"id" in event and self.query.get("after") is None:
                     self.query["lastEventId"] = event[b"id"].decode()
 
@@ -90,10 +92,19 @@ class Feed(Generic[T]):
         self._opened = None
         return self.attempts.on_failure(cause)
 
-    def _on_item(self, text: bytes, event_id: str | None) -> T:
-        line, query = json.loads(text.decode()), self.query
-        if "trimmed" in line:
-            raise Error("trimmed", "records were trimmed before they were read", details=line["trimmed"])
+    def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T]:
+        line = json.loads(text.decode())
+        if "trimmed" not in line:
+            yield self._on_item(line, event_id)
+            return
+
+        trimmed = line["trimmed"]
+        if "skip_trimmed" not in self.query:
+            raise Error("trimmed", "records were trimmed before they were read", details=trimmed)
+        self.skipped[trimmed.get("partition", self.query.get("partition") or 0)] = trimmed["to"]
+
+    def _on_item(self, line: Json, event_id: str | None) -> T:
+        query = self.query
         self._has_items = True
         self._tombstones.on_record()
         if "log_offset" in line and event_id is None:
