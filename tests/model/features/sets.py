@@ -20,6 +20,8 @@ class Position:
     timestamp: int
     serial: int
     restores: int
+    # The serial numbers of the topics that the reader has read from.
+    topics: frozenset[int]
 
 
 @dataclass
@@ -60,7 +62,9 @@ def check_set(world: World, caller: Caller, selection: str, members: dict[int | 
         check_tail(stream, max(stream.inherited, stream.first) if is_cut else None, own)
     if lines:
         line = world.random.choice((lines[-1], world.random.choice(lines)))
-        position = Position(line["log_offset"], line["timestamp"], serial_of(seen_in(line).payload), world.restores)
+        serial = serial_of(seen_in(line).payload)
+        topics = frozenset(stream.topic.serial for stream in members.values())
+        position = Position(line["log_offset"], line["timestamp"], serial, world.restores, topics)
         positions = world.state(Positions).by_selection.setdefault(selection, [])
         positions.append(position)
         del positions[:-6]
@@ -74,9 +78,11 @@ def own_start(selection: str, stream: Stream) -> int:
 
 def check_resume(world: World, caller: Caller, selection: str, members: list[Stream], position: Position) -> None:
     """The reader gets every later record, or is told of a loss. It is told only of a loss that it has had."""
-    is_foreign = selection.startswith("topic=") and all(
-        record.serial != position.serial for stream in members for record in stream.records
-    )
+    is_foreign = selection.startswith("topic=") and members[0].topic.serial not in position.topics
+    if is_foreign and any(record.serial == position.serial for record in members[0].records):
+        # A new fork has inherited the reader's record, so it may accept the position or not.
+        return
+
     # A bare offset does not say which topic it belongs to.
     if is_foreign or world.random.random() < 0.5:
         start = f"after={position.log_offset}-{position.timestamp}"
