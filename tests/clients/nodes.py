@@ -7,7 +7,6 @@ import random
 import re
 import signal
 import socket
-import struct
 import subprocess
 import threading
 import time
@@ -19,7 +18,6 @@ from typing import Any
 # Many times the longest wait on a busy machine.
 PATIENCE_S = 60
 HOST = "127.0.0.1"
-CREATE_PARTITIONS = 37
 IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
 SEED = int(os.environ.get("GRAVEN_SEED") or random.randrange(1 << 32))
 
@@ -64,21 +62,6 @@ class Cluster:
         """The first line of JSON of a route."""
         with urllib.request.urlopen(self.urls[0] + path, timeout=PATIENCE_S) as response:
             return json.loads(response.readline())
-
-    def add_partitions(self, topic: str, count: int) -> None:
-        """Grows a topic to `count` partitions, which only Kafka's `CreatePartitions` can do."""
-        header = struct.pack(">hhih", CREATE_PARTITIONS, 0, 1, -1)
-        name = topic.encode()
-        body = struct.pack(f">ih{len(name)}siii?", 1, len(name), name, count, -1, PATIENCE_S * 1000, False)
-
-        def has_grown() -> bool:
-            kafka_port = self.ports[self.get("/v1/status")["leader"] or "n1"] + 1
-            with socket.create_connection((HOST, kafka_port), PATIENCE_S) as link:
-                link.sendall(struct.pack(">i", len(header + body)) + header + body)
-                link.recv(1)
-            return len(self.json("stream", "info", topic)["partitions"]) == count
-
-        wait_for(f"{count} partitions of {topic}", has_grown)
 
     def secure_address(self) -> list[str]:
         """The URL and the authority of a cluster without `http.plain`."""

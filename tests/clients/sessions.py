@@ -185,7 +185,7 @@ def a_cursor_reaches_a_partition_that_is_added_during_the_read(case: Case) -> No
     records = topic.read(cursor="c", follow=True)
     assert next(records).text == "a"
 
-    case.cluster.add_partitions(case.name, 4)
+    case.cluster.run("stream", "set", case.name, "--partitions=4")
     client.topic(case.name, 3).append(["b", "c"])
     assert texts(records, 2) == ["b", "c"]
     records.leave_loop()
