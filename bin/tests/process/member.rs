@@ -357,3 +357,15 @@ fn a_node_whose_directory_is_deleted_ends() {
     std::fs::rename(dev.dir.join("n2/data"), dev.dir.join("n2/gone")).expect("moved");
     wait_for("the node to end", || dev.node_pid("n2").is_none().then_some(()));
 }
+
+#[test]
+fn a_wrong_address_of_a_needed_voter_costs_no_majority_and_can_be_corrected() {
+    let dev = Dev::start(3, &["raft.election_ms=1000"]);
+    dev.run(&["transfer", "n1"]).expect(0);
+    dev.kill("n3");
+
+    let nowhere = format!("127.0.0.1:{}", free_base_port(1));
+    dev.run(&["member", "update", "n2", "--address", &nowhere]).expect(0);
+    dev.run_with(&["append"], b"0\n").expect(0);
+    dev.run(&["member", "update", "n2", "--address", &format!("127.0.0.1:{}", dev.base_port + 10)]).expect(0);
+}

@@ -39,7 +39,7 @@ pub(super) struct PeerLinks {
 /// If this many dials in a row fail although the peer is alive, the peer is assumed to have moved.
 /// The address that the peer announced is then tried. Must be odd, because
 /// [`PeerLinks::address_for`] tries that address only at odd counts.
-const MOVED_AFTER: u32 = 3;
+pub(super) const MOVED_AFTER: u32 = 3;
 
 /// An alternative address of a peer, which differs from the address that the membership lists.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use super::context::PeerContext;
 use super::events::PeerEvent;
 use super::hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome};
 use super::incarnations::{Disowned, ProcessConnection, check_incarnation};
-use super::links::{AddressSource, OtherAddress, PeerLinks};
+use super::links::{AddressSource, MOVED_AFTER, OtherAddress, PeerLinks};
 use super::queue::Next;
 use super::refusals::{Refusal, RefusedBy};
 use super::roster::{Roster, RosterEntry};
@@ -186,15 +186,11 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
     if both_up {
         context.send_event(PeerEvent::Up { node: peer.node }).await;
         if address != entry.address {
-            context.send_event(PeerEvent::ReachedAt { node: peer.node, address }).await;
+            context.send_event(PeerEvent::ReachedAt { node: peer.node, address: address.clone() }).await;
         }
     }
 
-    let mut roster = context.roster.subscribe();
-    let entry_changed = async {
-        let is_changed = |roster: &Arc<Roster>| roster.members.get(&peer.node) != Some(entry);
-        let _plane_ended = roster.wait_for(is_changed).await;
-    };
+    let entry_changed = superseded(context, peer, lane, entry, &address, &connection);
     let reason = tokio::select! {
         error = connection.closed() => reason_of(&error),
         error = write(peer, lane, &connection) => {
@@ -221,6 +217,57 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
         tracing::info!(node = peer.node.0, lane = lane.as_str(), "lane is down: {reason}");
         let reason = format!("{} lane: {reason}", lane.as_str());
         context.send_event(PeerEvent::Down { node: peer.node, reason }).await;
+    }
+}
+
+/// Resolves when `connection` must be given up, because the peer's `entry` in the roster has
+/// changed. If only its address has, that is when something answers at the new address. A wrong
+/// address would otherwise cut off a peer that the cluster may need for a majority.
+async fn superseded(
+    context: &PeerContext,
+    peer: &PeerLinks,
+    lane: Lane,
+    entry: &RosterEntry,
+    connected_at: &str,
+    connection: &Connection,
+) {
+    let mut roster = context.roster.subscribe();
+    let mut backoff = Backoff::default();
+    let mut unanswered = 0;
+    loop {
+        let current = roster.borrow_and_update().members.get(&peer.node).cloned();
+        let is_same_node =
+            |current: &RosterEntry| current.name == entry.name && current.incarnation == entry.incarnation;
+        let Some(current) = current.filter(is_same_node) else { return };
+
+        let has_moved = current.address != entry.address && current.address != connected_at;
+        if has_moved {
+            let received = connection.stats().udp_rx.datagrams;
+            match dial(context, peer, lane, &current, current.address.clone(), backoff.attempts).await {
+                Ok(probe) => return close(&probe.connection, CLOSE_NORMAL, "roster changed"),
+                // Another node answers there. The next dials find out who has moved where.
+                Err(DialError::Refused { .. } | DialError::Failed { .. }) => return,
+                Err(DialError::TimedOut { .. } | DialError::Resolve { .. } | DialError::Config(_)) => {
+                    peer.set_dialled(connection.remote_address());
+                }
+            }
+
+            // The peer still answers at its old address, and only there. Have the log corrected.
+            if connection.stats().udp_rx.datagrams > received {
+                unanswered += 1;
+                if unanswered == MOVED_AFTER && lane == Lane::Control {
+                    let address = connected_at.to_owned();
+                    context.send_event(PeerEvent::ReachedAt { node: peer.node, address }).await;
+                }
+            }
+        } else {
+            unanswered = 0;
+        }
+
+        tokio::select! {
+            () = tokio::time::sleep(backoff.next()), if has_moved => {}
+            changed = roster.changed() => if changed.is_err() { return },
+        }
     }
 }
 
