@@ -47,6 +47,8 @@ pub mod trace;
 pub mod transcript;
 mod work;
 mod workload;
+#[cfg(test)]
+mod zones;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -44,13 +44,19 @@ impl Links {
             for (to, there) in (1..).zip(&sites) {
                 let pair = between_sites.entry((here.min(there), here.max(there)));
                 let link = *pair.or_insert_with(|| if here == there { LAN } else { Link::draw(&mut rng) });
-                let direction =
-                    Direction { link, busy_until_us: 0, last_control_arrival_us: 0, last_append_arrival_us: 0 };
-                directions.insert((from, to), direction);
+                directions.insert((from, to), Direction::idle(link));
             }
         }
 
         Links { rng, directions }
+    }
+
+    /// Equal links without loss between `nodes` nodes.
+    #[cfg(test)]
+    pub(crate) fn equal(rng: Rng, nodes: u64, round_trip_us: u64, megabits: u64) -> Links {
+        let link = Link { round_trip_us, megabits, loss: 0 };
+        let pairs = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| (from, to)));
+        Links { rng, directions: pairs.map(|pair| (pair, Direction::idle(link))).collect() }
     }
 
     pub(crate) fn between(&self, from: u64, to: u64) -> Link {
@@ -74,6 +80,12 @@ impl Links {
         let arrival_us = direction.busy_until_us + direction.link.delay_us(1 + bytes / PACKET_BYTES, &mut self.rng);
         direction.last_append_arrival_us = direction.last_append_arrival_us.max(arrival_us);
         direction.last_append_arrival_us
+    }
+}
+
+impl Direction {
+    fn idle(link: Link) -> Direction {
+        Direction { link, busy_until_us: 0, last_control_arrival_us: 0, last_append_arrival_us: 0 }
     }
 }
 

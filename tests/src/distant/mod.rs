@@ -230,7 +230,8 @@ impl Cluster {
     }
 }
 
-fn records(count: u64, bytes: u64) -> Group {
+/// An append of `count` records with `bytes` each.
+pub(crate) fn records(count: u64, bytes: u64) -> Group {
     let payload = vec![7; bytes as usize];
     let mut builder = GroupBuilder::new();
     for _ in 0..count {
