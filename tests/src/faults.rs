@@ -324,12 +324,9 @@ impl Cluster {
             } else {
                 place.disk.fail_nth(Op::Sync, 1, Fail::Io);
             }
-            let first = process.running.iter().flat_map(|job| &job.frames).map(|frame| frame.header().index).min();
+            self.checkers.interrupted(node, &process.running);
             let _ = process.run_disk();
             torn = power;
-            if let Some(first) = first {
-                self.checkers.durability.doubted(node, first);
-            }
         }
         drop(process);
         if power {

@@ -48,8 +48,7 @@ impl Cluster {
         let ran = match process.run_disk() {
             Ok(ran) => ran,
             Err(error) => {
-                let first = jobs.iter().flat_map(|job| &job.frames).map(|frame| frame.header().index).min();
-                self.checkers.durability.doubted(node, first.unwrap_or(u64::MAX));
+                self.checkers.interrupted(node, &jobs);
                 return self.on_disk_error(node, &error);
             }
         };

@@ -36,9 +36,15 @@ impl Durability {
     }
 
     /// Notes that `frame` is synced at `node`, where it replaces all entries from its index on.
+    ///
+    /// # Panics
+    /// If the entry before `frame` was not noted. The checker would then compare the wrong entries.
     pub fn synced(&mut self, node: u64, frame: &Frame) {
         let chains = &mut self.nodes[node as usize].chains;
-        chains.truncate(frame.header().index as usize - 1);
+        let previous = frame.header().index as usize - 1;
+        assert!(previous <= chains.len(), "node {node} syncs entry {} after entry {}", previous + 1, chains.len());
+
+        chains.truncate(previous);
         chains.push(frame.header().chain);
     }
 

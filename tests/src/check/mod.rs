@@ -69,10 +69,10 @@ use std::ops::Range;
 
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
-use graven_replica::Rejection;
 use graven_replica::archive::table::FileId;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, Members};
+use graven_replica::{Chore, DiskJob, Rejection};
 use graven_wal::LogBase;
 use linearizability::{History, Read};
 use membership::Maker;
@@ -201,11 +201,25 @@ impl Checkers {
     /// The violated property.
     pub fn installing(&mut self, node: u64, base: &LogBase) -> Checked {
         let before = self.before(node, base)?;
-        // Entries of a divergent log are dropped, now or at the next start.
-        self.durability.diverges(node, &before);
         self.matching.restarted(node, &before)?;
         self.changes.restarted(node, membership::memberships_in(&before));
         Ok(())
+    }
+
+    /// Notes that the disk `jobs` of `node` were interrupted, so that any part of them may be
+    /// durable.
+    pub(crate) fn interrupted<'a>(&mut self, node: u64, jobs: impl IntoIterator<Item = &'a DiskJob>) {
+        for job in jobs {
+            if let Some(first) = job.frames.first() {
+                self.durability.doubted(node, first.header().index);
+            }
+
+            // The next start may complete the install, and drop the entries of a divergent log.
+            if let Some(Chore::Install(checkpoint)) = &job.chore {
+                let log = self.agreement.log();
+                self.durability.diverges(node, &log[..log.len().min(checkpoint.base.index as usize)]);
+            }
+        }
     }
 
     /// Notes that `node` founds a new cluster with a log that begins with `frames`. Its files begin
