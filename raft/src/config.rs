@@ -20,8 +20,8 @@ pub struct Config {
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
     /// Maximum unacknowledged bytes per follower, unless [`crate::Core::set_window`] allows more.
-    /// The default of 1 MiB is about the bandwidth-delay product within one data centre, if the
-    /// delay includes the follower's disk sync.
+    /// The window must cover the round trip and the follower's disk syncs. The default of 4 MiB
+    /// allows 200 MB/s if they take 20 ms together.
     pub window_bytes: u64,
     /// Maximum number of unacknowledged appends per follower. Default 128.
     pub window_messages: usize,
@@ -51,7 +51,7 @@ impl Config {
             election_us: 150_000,
             append_timeout_us: 500_000,
             read_timeout_us: 1_000_000,
-            window_bytes: 1 << 20,
+            window_bytes: 4 << 20,
             window_messages: 128,
             max_append_bytes: 256 << 10,
             disk_stall_us: 1_000_000,

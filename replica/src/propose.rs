@@ -22,6 +22,7 @@ impl Replica {
     /// Proposes entries for queued requests, if this node leads and its last disk write is
     /// complete. Returns whether any entry was proposed.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
+        self.proposals.pipeline.advance(now.tick, self.ctx.committed.min(self.ctx.disk.durable));
         self.refuse_without_room(now);
         if self.ctx.leads()
             && self.ctx.no_room() == Some(Rejection::DiskFull)
@@ -30,7 +31,6 @@ impl Replica {
             self.idle_time.pause(time_ms);
         }
 
-        let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
             // The disk is full. The commands that are still queued can free disk space, so they may
             // be proposed anyway.
@@ -38,7 +38,7 @@ impl Replica {
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }
 
-        if gathers || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
+        if self.proposals.gathers() || !self.proposals.may_propose(&self.ctx, 0) {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
@@ -52,7 +52,7 @@ impl Replica {
         let command_bytes = time_bytes + self.propose_commands(now, time_ms, |_| true);
 
         let mut proposed = command_bytes;
-        while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - command_bytes) {
+        while self.proposals.is_next_due(&self.ctx, proposed, proposed - command_bytes) {
             proposed += match self.proposals.next_transaction() {
                 Some(Proposal::Transaction(request, queued)) => {
                     self.propose_transaction(now, time_ms, request, *queued)
@@ -93,7 +93,7 @@ impl Replica {
             producers: ProducerValidator::new(self.tables.producers.latest()),
             transactional_ids: self.tables.transactional_ids.latest(),
         };
-        let mut draft = self.proposals.next_entry(&self.ctx, &mut tables, now.tick, timestamp_ms);
+        let mut draft = self.proposals.next_entry(&self.ctx, &mut tables, timestamp_ms);
 
         let last = self.ctx.log.last();
         if draft.replies.is_empty() {
@@ -113,7 +113,6 @@ impl Replica {
             }
         };
 
-        self.proposals.proposed(index, draft.client, bytes, draft.replies.len(), now.tick);
         self.stage_timer.closed(index, draft.spec.count, now.tick);
         for (request, answer) in draft.replies {
             self.ctx.replies.on_commit(index, request, answer);
@@ -172,7 +171,6 @@ impl Replica {
         }
 
         let last_index = self.ctx.log.last().index;
-        self.proposals.proposed_commands(last_index, replies.len() + deferred.len());
         for (request, answer) in replies {
             self.ctx.replies.on_commit(last_index, request, answer);
         }

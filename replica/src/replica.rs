@@ -46,8 +46,8 @@ use crate::staged::deadlines::Deadlines;
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
 
-/// Size of the cache of recent frames. It is four times the bytes that may be in flight to a nearby
-/// follower, so a follower that pauses briefly is served without disk reads.
+/// Size of the cache of recent frames. It equals the bytes that may be in flight to a follower, so
+/// a follower that pauses briefly is served without disk reads.
 ///
 /// Real memory use is several times higher, because a frame keeps its network buffers alive.
 pub const RING_BYTES: usize = 4 << 20;
@@ -246,7 +246,7 @@ impl Replica {
     /// [`graven_raft::Core::set_window`].
     pub fn set_window(&mut self, peer: NodeId, bytes: u64) {
         self.ctx.core.set_window(peer, bytes);
-        self.proposals.window.set_path_bytes(self.ctx.core.quorum_path_bytes());
+        self.proposals.pipeline.set_path_bytes(self.ctx.core.quorum_path_bytes());
     }
 
     /// Reports the round trip to `peer`; see [`graven_raft::Core::set_round_trip`].
@@ -385,7 +385,6 @@ impl Replica {
                 ctx.members.commit(up_to.0);
                 ctx.replies.committed(up_to.0);
                 self.stage_timer.committed(up_to.0, now.tick);
-                self.proposals.committed(now.tick, up_to.0);
             }
             Output::Role { role, term, leader } => {
                 self.on_role(role, term, leader);
@@ -567,6 +566,7 @@ impl Replica {
         let id = self.ctx.core.propose(now.tick, entry_meta(header.kind, frame.encoded_len(), membership))?;
         assert_eq!(id.index.0, index, "the core's log and the replica's differ");
 
+        self.proposals.pipeline.on_proposal(now.tick, index, frame.encoded_len());
         self.stash.clear();
         self.stash.push_back(frame);
         Ok(index)
@@ -651,7 +651,6 @@ impl Replica {
             self.checkpoints.maybe_release(ctx, &mut self.pins, first_offset, state_needs, now.tick);
         }
 
-        self.proposals.window.readable(at.index, now.tick);
         ctx.replies.readable(at.index, at.next_offset);
     }
 

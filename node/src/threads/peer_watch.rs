@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use graven_net::peer::{LinkStats, PeerStats};
 use graven_net::server::{PeerHealth, SocketHealth};
-use graven_net::transport::WINDOW_BYTES_MAX;
 use graven_protocol::FollowerLag;
 use graven_raft::{Core, Follower, Index, NodeId, ProgressState, Tick};
 use graven_replica::Replica;
@@ -44,9 +43,7 @@ impl PeerWatch {
                 replica.set_round_trip(*node, microseconds(control.rtt));
                 self.round_trips.record(control.rtt);
             }
-
-            let is_catching_up = self.catches_up_without_load(replica.core(), *node);
-            replica.set_window(*node, if is_catching_up { WINDOW_BYTES_MAX } else { link.window_bytes() });
+            replica.set_window(*node, link.window_bytes());
         }
 
         let core = replica.core();
@@ -66,14 +63,6 @@ impl PeerWatch {
             let since = |id: u64| seen.keeping_up.get(&id).copied().unwrap_or_else(Instant::now);
             seen.keeping_up = keeping_up.map(|follower| (follower.node.0, since(follower.node.0))).collect();
         });
-    }
-
-    /// Whether `node` lacks entries, and nothing was appended since the last look. A large window
-    /// then delays nobody, and lets the follower sync one entry while the next ones arrive.
-    fn catches_up_without_load(&self, core: &Core, node: NodeId) -> bool {
-        let last = core.last_id().index;
-        self.commits.back() == Some(&last)
-            && core.progress().any(|follower| follower.node == node && follower.matched < last)
     }
 
     fn note_commit(&mut self, core: &Core) {

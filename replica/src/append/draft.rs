@@ -25,9 +25,6 @@ use crate::topics::producers::{Batch, ProducerValidator};
 /// A log entry under construction, with the answers to its requests.
 pub(crate) struct Draft {
     pub(crate) spec: HeaderSpec,
-    /// The client that is charged for this log entry's bytes: the client at the front of the fair
-    /// queue.
-    pub(crate) client: u64,
     feature_level: u32,
     chunks: Vec<bytes::Bytes>,
     bytes: usize,
@@ -43,7 +40,7 @@ pub(crate) struct Draft {
 
 impl Draft {
     /// An empty entry that follows the log's last entry.
-    pub(super) fn new(ctx: &Context, client: u64, timestamp_ms: u64) -> Draft {
+    pub(super) fn new(ctx: &Context, timestamp_ms: u64) -> Draft {
         let last = ctx.log.last();
         Draft {
             spec: HeaderSpec {
@@ -54,7 +51,6 @@ impl Draft {
                 count: 0,
                 timestamp_ms,
             },
-            client,
             feature_level: ctx.feature_level(),
             chunks: Vec::new(),
             bytes: 0,

@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Bytes that a client may send in one round-robin turn. Small appends of many clients can thus
 /// share a log entry, while one large append costs its client many turns.
-pub(crate) const TURN_BYTES: usize = 16 << 10;
-const TURN: i64 = TURN_BYTES as i64;
+const TURN: i64 = 16 << 10;
 /// Bytes charged for each item on top of its size, for the work of queueing, validating and
 /// answering it. Otherwise empty appends would be free.
 const OVERHEAD_BYTES: i64 = 512;
@@ -41,9 +40,6 @@ struct Flow<T> {
 pub(crate) struct Ahead {
     pub(crate) client: u64,
     pub(crate) bytes: usize,
-    /// Whether the client has exceeded its round-robin share, and is next only because no other
-    /// client is waiting.
-    pub(crate) is_over_quota: bool,
 }
 
 impl<T> Default for FairQueue<T> {
@@ -74,7 +70,7 @@ impl<T> FairQueue<T> {
         let client = *self.order.front()?;
         let flow = self.flows.get(&client)?;
         let (_, bytes) = flow.queue.front()?;
-        Some(Ahead { client, bytes: *bytes, is_over_quota: flow.credit <= 0 })
+        Some(Ahead { client, bytes: *bytes })
     }
 
     pub(crate) fn pop(&mut self) -> Option<T> {

@@ -1,13 +1,12 @@
 //! The leader's append path: queueing, group commit, deduplication and replies.
 
-pub(crate) mod append_window;
 pub(crate) mod draft;
 pub(crate) mod fair_queue;
-pub(crate) mod group_commit;
 pub mod idempotency_keys;
 pub(crate) mod key_shares;
 pub(crate) mod low_watermark;
 pub(crate) mod pending_replies;
+pub(crate) mod pipeline;
 pub(crate) mod placed;
 pub(crate) mod proposals;
 pub mod sessions;

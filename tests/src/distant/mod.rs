@@ -246,7 +246,7 @@ const DEADLINE_US: u64 = 60_000_000;
 const LASTING_US: u64 = 6_000_000;
 /// Longer than a commit on the longest link, with retransmissions.
 const WRITER_PATIENCE_US: u64 = 3_000_000;
-/// Allowance for the syncs and the pauses of group commit during a burst.
+/// Allowance for the syncs and the spacing of entries during a burst.
 const DISKS_US: u64 = 300_000;
 /// The round-trip time that a detour must save to count as a shortcut. Election timeouts end
 /// within 300 ms, so with this saving the first of several nearly always ends too early.
@@ -255,7 +255,7 @@ const MEASURE_EVERY_US: u64 = 250_000;
 const ATTEMPT_EVERY_US: u64 = 50_000;
 
 const RECORD_BYTES: u64 = 128 << 10;
-/// A burst has six times the bytes that clients share on a LAN.
+/// A burst has six times the bytes of the smallest window.
 const BURST_RECORDS: u64 = 12;
 /// As many records as fit into an append of 16 MiB.
 const LARGEST_RECORDS: u64 = 127;

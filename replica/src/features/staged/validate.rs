@@ -149,7 +149,6 @@ impl Replica {
             return 0;
         }
 
-        self.proposals.proposed(index, flow_id(&claim.by), bytes, 1, now.tick);
         self.ctx.replies.on_commit(index, request, answer);
         bytes
     }

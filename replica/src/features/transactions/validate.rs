@@ -104,7 +104,6 @@ impl Replica {
                 self.proposals.key_shares.add(client, spec.timestamp_ms);
             }
         }
-        self.proposals.proposed(spec.index, client, header.frame_len(), 1, now.tick);
         self.stage_timer.closed(spec.index, header.count, now.tick);
         self.ctx.replies.on_commit(spec.index, request, answer);
         header.frame_len()

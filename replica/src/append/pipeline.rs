@@ -1,0 +1,227 @@
+//! The leader's pipeline: when the next log entry is proposed, and how many bytes may be in flight.
+//!
+//! An entry is *in flight* from its proposal until it is committed and durable on this node. Both
+//! rules follow the *commit time*: the time in flight of entries that queue behind few bytes. It
+//! includes the path to a majority and the disks.
+//!
+//! 1. **Spacing.** While an entry is in flight, the next one follows after an eighth of the commit
+//!    time, and not before [`SPACING_MIN_US`]. Requests that arrive meanwhile share that entry,
+//!    because each entry costs every node a sync, thread switches and packets.
+//! 2. **Window.** The bytes in flight are those that the cluster commits in two commit times. Fewer
+//!    would leave links and disks idle. More would only queue, and delay the next append of every
+//!    other client.
+//!
+//! Measurements: `docs/decisions/replication.md`.
+
+use std::collections::VecDeque;
+
+use graven_raft::Tick;
+
+/// The entries in flight, and the limits that follow from their timing.
+#[derive(Debug, Default)]
+pub(crate) struct Pipeline {
+    /// Oldest first.
+    entries: VecDeque<InFlight>,
+    /// Total size of `entries`.
+    bytes: usize,
+    /// The earliest time for the next entry; `None` once it has passed, or nothing is in flight.
+    next_entry_at: Option<Tick>,
+    /// The smoothed commit time; `None` before the first commit.
+    commit_us: Option<u64>,
+    /// The window according to the last commits, before its bounds are applied.
+    measured_bytes: usize,
+    /// The transport's window for the follower that completes the quorum.
+    path_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    index: u64,
+    proposed_at: Tick,
+    bytes: usize,
+    /// The bytes that were already in flight when this entry was proposed.
+    bytes_ahead: usize,
+}
+
+impl Pipeline {
+    /// Sets a lower bound of the window, so that a long path is full from the first round trip on.
+    pub(crate) fn set_path_bytes(&mut self, path_bytes: u64) {
+        self.path_bytes = usize::try_from(path_bytes).unwrap_or(usize::MAX);
+    }
+
+    /// Records that the entry at `index`, of `bytes` bytes, was proposed.
+    pub(crate) fn on_proposal(&mut self, now: Tick, index: u64, bytes: usize) {
+        self.entries.push_back(InFlight { index, proposed_at: now, bytes, bytes_ahead: self.bytes });
+        self.bytes += bytes;
+
+        let spacing_us = (self.commit_us.unwrap_or(0) / ENTRIES_PER_COMMIT).max(SPACING_MIN_US);
+        self.next_entry_at = Some(now.after(spacing_us));
+    }
+
+    /// Advances the time. The entries up to `durable_commit` are committed, and durable on this
+    /// node.
+    pub(crate) fn advance(&mut self, now: Tick, durable_commit: u64) {
+        let mut newest = None;
+        while let Some(entry) = self.entries.front().copied().filter(|entry| entry.index <= durable_commit) {
+            self.entries.pop_front();
+            self.bytes -= entry.bytes;
+            newest = Some(entry);
+
+            if !entry.was_queued() {
+                self.note_commit_time(now.since(entry.proposed_at));
+            }
+        }
+        if let Some(entry) = newest {
+            self.resize_window(entry, now.since(entry.proposed_at));
+        }
+
+        if self.entries.is_empty() || self.next_entry_at.is_some_and(|at| at <= now) {
+            self.next_entry_at = None;
+        }
+    }
+
+    /// The time until which queued requests wait for others to share their entry, if they do.
+    pub(crate) fn next_entry_at(&self) -> Option<Tick> {
+        self.next_entry_at
+    }
+
+    /// The number of bytes in flight at which the leader stops proposing.
+    pub(crate) fn window_bytes(&self) -> usize {
+        self.measured_bytes.max(self.path_bytes).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        self.bytes < self.window_bytes()
+    }
+
+    fn note_commit_time(&mut self, took_us: u64) {
+        let smoothed_us = self.commit_us.unwrap_or(took_us);
+        self.commit_us = Some((7 * smoothed_us + took_us) / 8);
+    }
+
+    /// Adapts the window to the rate at which `entry` and the bytes ahead of it were committed.
+    fn resize_window(&mut self, entry: InFlight, took_us: u64) {
+        let target_us = (2 * self.commit_us.unwrap_or(0)).max(WINDOW_MIN_US);
+        let committed_bytes = (entry.bytes_ahead + entry.bytes) as u64;
+        let covering_bytes = committed_bytes.saturating_mul(target_us) / took_us.max(1);
+        let covering_bytes = covering_bytes.min(WINDOW_BYTES_MAX as u64) as usize;
+
+        if took_us <= target_us {
+            // The rate may be low only because the clients had no more to send.
+            self.measured_bytes = self.measured_bytes.max(covering_bytes);
+        } else if entry.was_queued() {
+            // At most half at once, because a single slow sync says little about the rate.
+            self.measured_bytes = covering_bytes.max(self.measured_bytes / 2);
+        }
+    }
+}
+
+impl InFlight {
+    /// Whether the entries ahead may have lengthened this entry's time in flight. With the smallest
+    /// window no entry counts as queued, so the commit time then follows a slower path or disk.
+    fn was_queued(&self) -> bool {
+        self.bytes_ahead >= WINDOW_BYTES_MIN
+    }
+}
+
+/// With this many entries in flight, a request waits a sixteenth of a commit time on average.
+const ENTRIES_PER_COMMIT: u64 = 8;
+/// An entry costs three nodes most of a millisecond of processor time, however few records it has.
+/// Coarse timers may add a millisecond.
+const SPACING_MIN_US: u64 = 1_000;
+/// The shortest time that the window covers. On a fast disk, it keeps the nodes busy while one of
+/// their threads waits for a processor.
+const WINDOW_MIN_US: u64 = 10_000;
+/// The size of one full entry.
+const WINDOW_BYTES_MIN: usize = 256 << 10;
+/// A larger window would cost memory and reserved disk space: on a disk that fills up, a trim entry
+/// must still fit after the bytes in flight.
+pub(super) const WINDOW_BYTES_MAX: usize = 4 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ENTRY_BYTES: usize = 64 << 10;
+
+    /// A leader that always has more to propose, before a bottleneck of `bytes_per_us`. An entry is
+    /// committed `delay_us` after it has passed the bottleneck.
+    #[derive(Default)]
+    struct Saturated {
+        pipeline: Pipeline,
+        now: Tick,
+        last_index: u64,
+        busy_until: Tick,
+        commits: VecDeque<(Tick, u64)>,
+    }
+
+    impl Saturated {
+        /// Runs for 2,000 entries, and returns the window.
+        fn run(&mut self, bytes_per_us: usize, delay_us: u64) -> usize {
+            for _ in 0..2000 {
+                while self.pipeline.has_room() {
+                    self.last_index += 1;
+                    self.pipeline.on_proposal(self.now, self.last_index, ENTRY_BYTES);
+                    self.busy_until = self.busy_until.max(self.now).after((ENTRY_BYTES / bytes_per_us) as u64);
+                    self.commits.push_back((self.busy_until.after(delay_us), self.last_index));
+                }
+
+                let (at, index) = self.commits.pop_front().expect("the window is full");
+                self.now = self.now.max(at);
+                self.pipeline.advance(self.now, index);
+            }
+            self.pipeline.window_bytes()
+        }
+    }
+
+    #[test]
+    fn an_entry_waits_for_an_eighth_of_the_commit_time_or_for_an_empty_pipeline() {
+        let mut pipeline = Pipeline::default();
+        pipeline.on_proposal(Tick(0), 1, 100);
+        assert_eq!(pipeline.next_entry_at(), Some(Tick(SPACING_MIN_US)));
+
+        pipeline.advance(Tick(80_000), 1);
+        pipeline.on_proposal(Tick(80_000), 2, 100);
+        pipeline.advance(Tick(89_999), 1);
+        assert_eq!(pipeline.next_entry_at(), Some(Tick(90_000)));
+        pipeline.advance(Tick(90_000), 1);
+        assert_eq!(pipeline.next_entry_at(), None);
+
+        pipeline.on_proposal(Tick(90_000), 3, 100);
+        pipeline.advance(Tick(90_001), 3);
+        assert_eq!(pipeline.next_entry_at(), None);
+    }
+
+    #[test]
+    fn the_window_follows_the_delay_and_the_rate_under_constant_load() {
+        let mut leader = Saturated::default();
+
+        let window = leader.run(100, 3_000);
+        assert!((600_000..2_000_000).contains(&window), "{window} bytes for 300 kB on the path");
+        let window = leader.run(100, 30_000);
+        assert!(window >= 3_000_000, "{window} bytes for 3 MB on the path");
+        let window = leader.run(5, 30_000);
+        assert!(window < 1_000_000, "{window} bytes for 150 kB on the path");
+    }
+
+    #[test]
+    fn the_window_keeps_its_bound() {
+        assert_eq!(Saturated::default().run(1000, 100_000), WINDOW_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_light_load_does_not_shrink_the_window() {
+        let mut leader = Saturated::default();
+        leader.run(100, 10_000);
+        let pipeline = &mut leader.pipeline;
+        pipeline.advance(leader.now, leader.last_index);
+        let window = pipeline.window_bytes();
+
+        for (index, took_us) in (leader.last_index + 1..).zip([10_000, 1_000_000, 10_000]) {
+            pipeline.on_proposal(leader.now, index, 100);
+            leader.now = leader.now.after(took_us);
+            pipeline.advance(leader.now, index);
+        }
+        assert_eq!(pipeline.window_bytes(), window);
+    }
+}
