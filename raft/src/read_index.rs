@@ -1,9 +1,10 @@
 //! Linearizable reads without log entries or clocks (ReadIndex, thesis 6.4).
 //!
 //! The leader notes its commit index, then confirms that it still leads by a round of heartbeats
-//! that *starts after the request*. Reads that arrive during a round share the next one. A follower
-//! forwards its reads to the leader. Every read is answered: it succeeds, or fails after a change
-//! of leader or a timeout.
+//! that *starts after the request*. Rounds are pipelined: a read waits for a fraction of a round
+//! trip at most, and shares its round with the reads that arrive meanwhile. A follower forwards its
+//! reads to the leader. Every read is answered: it succeeds, or fails after a change of leader or a
+//! timeout.
 
 use std::collections::VecDeque;
 
@@ -23,13 +24,21 @@ const READERS: u64 = 0;
 /// Maximum number of reads waiting at one node; further reads get [`ReadError::Busy`]. Each read
 /// takes about 40 bytes, and one round of heartbeats confirms them all.
 const MAX_WAITING_READS: usize = 8_192;
+/// The number of rounds that start in the time that one round takes.
+const ROUNDS_PER_TRIP: u64 = 8;
+/// Minimum time between two rounds in flight, because each round costs every node a message.
+const ROUND_SPACING_MIN_US: u64 = 1_000;
+/// Maximum number of rounds in flight. It is reached when the followers stop answering.
+const ROUNDS_MAX: usize = 2 * ROUNDS_PER_TRIP as usize;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Reads {
     /// Reads that wait for the next round of heartbeats to start.
     waiting: VecDeque<Waiting>,
-    /// The round of heartbeats in flight, with the reads that it will confirm.
-    round: Option<Round>,
+    /// The rounds of heartbeats in flight, oldest first, with the reads that each will confirm.
+    rounds: VecDeque<Round>,
+    /// The time that the last confirmed round took.
+    last_round_us: u64,
     /// Reads that this follower sent to its leader.
     forwarded: VecDeque<Forwarded>,
     /// The id of the next read forwarded to the leader. The ids start at a random number, so that a
@@ -41,6 +50,7 @@ pub(crate) struct Reads {
 struct Round {
     number: u64,
     index: Index,
+    started: Tick,
     reads: VecDeque<Waiting>,
 }
 
@@ -65,19 +75,36 @@ struct Forwarded {
 
 impl Reads {
     pub(crate) fn new(first_token: u64) -> Self {
-        Self { waiting: VecDeque::new(), round: None, forwarded: VecDeque::new(), next_token: first_token }
+        Self {
+            waiting: VecDeque::new(),
+            rounds: VecDeque::new(),
+            last_round_us: 0,
+            forwarded: VecDeque::new(),
+            next_token: first_token,
+        }
     }
 
     fn count(&self) -> usize {
-        let round = self.round.as_ref().map_or(0, |round| round.reads.len());
-        self.waiting.len() + self.forwarded.len() + round
+        let in_rounds: usize = self.rounds.iter().map(|round| round.reads.len()).sum();
+        self.waiting.len() + self.forwarded.len() + in_rounds
     }
 
     pub(crate) fn deadline(&self) -> Option<Tick> {
         let waiting = self.waiting.front().map(|read| read.deadline);
-        let round = self.round.as_ref().and_then(|round| round.reads.front()).map(|read| read.deadline);
+        let in_rounds = self.rounds.iter().filter_map(|round| round.reads.front()).map(|read| read.deadline).min();
         let forwarded = self.forwarded.front().map(|read| read.deadline);
-        [waiting, round, forwarded].into_iter().flatten().min()
+        [waiting, in_rounds, forwarded, self.next_round_at()].into_iter().flatten().min()
+    }
+
+    /// The time at which the waiting reads get a round beside those in flight. `None` if no read
+    /// waits, no round is in flight, or too many are.
+    fn next_round_at(&self) -> Option<Tick> {
+        let newest = self.rounds.back().filter(|_| !self.waiting.is_empty() && self.rounds.len() < ROUNDS_MAX)?;
+        Some(newest.started.after((self.last_round_us / ROUNDS_PER_TRIP).max(ROUND_SPACING_MIN_US)))
+    }
+
+    fn is_round_due(&self, now: Tick) -> bool {
+        !self.waiting.is_empty() && (self.rounds.is_empty() || self.next_round_at().is_some_and(|at| at <= now))
     }
 }
 
@@ -163,36 +190,38 @@ impl Core {
         }
     }
 
-    /// Broadcasts a heartbeat to confirm the waiting reads, unless such a broadcast is already in
-    /// flight. A new leader first waits until an entry of its own term is committed (thesis 6.4,
-    /// step 1).
+    /// Broadcasts a heartbeat to confirm the waiting reads, unless another round has just started.
+    /// A new leader first waits until an entry of its own term is committed (thesis 6.4, step 1).
     pub(crate) fn maybe_start_round(&mut self) {
-        if self.reads.round.is_some() || self.reads.waiting.is_empty() || !self.is_established() {
+        if !self.reads.is_round_due(self.now) || !self.is_established() {
             return;
         }
+
         self.broadcast_heartbeat();
         let reads = std::mem::take(&mut self.reads.waiting);
-        self.reads.round = Some(Round { number: self.round, index: self.commit, reads });
+        self.reads.rounds.push_back(Round { number: self.round, index: self.commit, started: self.now, reads });
         self.maybe_confirm_round();
     }
 
-    /// Completes the pending reads once a quorum has answered the heartbeat that was sent for them,
-    /// or a later heartbeat.
+    /// Completes the reads of each round whose heartbeat, or a later heartbeat, a quorum has
+    /// answered.
     pub(crate) fn maybe_confirm_round(&mut self) {
-        let Some(number) = self.reads.round.as_ref().map(|round| round.number) else {
-            return;
-        };
-        let heard = |node| self.read_round_reached(node) >= number;
-        if !quorum::agreed(self.log.membership(), heard) {
-            return;
-        }
-
-        if let Some(round) = self.reads.round.take() {
+        while let Some(round) = self.pop_confirmed_round() {
+            self.reads.last_round_us = self.now.since(round.started);
             for read in round.reads {
                 self.answer(read, Some(round.index));
             }
         }
         self.maybe_start_round();
+    }
+
+    fn pop_confirmed_round(&mut self) -> Option<Round> {
+        let number = self.reads.rounds.front()?.number;
+        let heard = |node| self.read_round_reached(node) >= number;
+        if !quorum::agreed(self.log.membership(), heard) {
+            return None;
+        }
+        self.reads.rounds.pop_front()
     }
 
     fn answer(&mut self, read: Waiting, index: Option<Index>) {
@@ -207,9 +236,9 @@ impl Core {
 
     /// Fails all pending linearizable reads, because this leader is stepping down.
     pub(crate) fn fail_reads(&mut self) {
-        let round = self.reads.round.take().map(|round| round.reads).unwrap_or_default();
+        let rounds = std::mem::take(&mut self.reads.rounds);
         let waiting = std::mem::take(&mut self.reads.waiting);
-        for read in round.into_iter().chain(waiting) {
+        for read in rounds.into_iter().flat_map(|round| round.reads).chain(waiting) {
             self.answer(read, None);
         }
     }
@@ -229,11 +258,13 @@ impl Core {
         while let Some(read) = pop_due(&mut self.reads.waiting, |read| now >= read.deadline) {
             self.answer(read, None);
         }
-        while let Some(round) = &mut self.reads.round
-            && let Some(read) = pop_due(&mut round.reads, |read| now >= read.deadline)
-        {
-            self.answer(read, None);
+        for at in 0..self.reads.rounds.len() {
+            while let Some(read) = pop_due(&mut self.reads.rounds[at].reads, |read| now >= read.deadline) {
+                self.answer(read, None);
+            }
         }
+
+        self.maybe_start_round();
     }
 }
 

@@ -100,6 +100,46 @@ fn reads_that_arrive_during_a_round_share_the_next() {
     assert_eq!(ready(&cluster.told(leader)).len(), 1_000);
 }
 
+/// The reads of `core`, which leads three nodes, that an answer to heartbeat `round` confirms.
+fn confirmed_by(core: &mut Core, now: Tick, round: u64) -> Vec<u64> {
+    let last = Index(2);
+    core.receive(now, n(2), Message::HeartbeatReply { term: Term(2), round, last, verified: last, disk_full: false });
+    ready(&drain(core))
+}
+
+fn established_leader() -> Core {
+    let mut core = core_of(3, &[1], hard(1));
+    lead(&mut core, Tick(400 * MS));
+    let _ = drain(&mut core);
+    core.durable(Tick(400 * MS), Term(2), Index(2));
+    core.receive(Tick(400 * MS), n(2), acknowledged(1, 1, 2));
+    core
+}
+
+#[test]
+fn rounds_overlap_and_each_confirms_only_the_reads_before_it() {
+    let mut core = established_leader();
+    let first = core.heartbeat_round() + 1;
+    for read in 0..3 {
+        core.read(Tick((401 + 2 * read) * MS), read).unwrap();
+    }
+
+    assert_eq!(core.heartbeat_round(), first + 2);
+    assert_eq!(confirmed_by(&mut core, Tick(410 * MS), first), [0]);
+    assert_eq!(confirmed_by(&mut core, Tick(411 * MS), first + 2), [1, 2]);
+}
+
+#[test]
+fn rounds_in_flight_are_bounded() {
+    let mut core = established_leader();
+    let before = core.heartbeat_round();
+    for read in 0..40 {
+        core.read(Tick((401 + read) * MS), read).unwrap();
+    }
+
+    assert_eq!(core.heartbeat_round() - before, 16);
+}
+
 #[test]
 fn a_follower_gives_up_when_its_leader_changes_or_is_silent() {
     let mut cluster = Cluster::new(3, 5);
