@@ -62,6 +62,14 @@ fn rows<'a>(report: &'a Value, list: &str, method: &str, prepared: &str) -> Vec<
 }
 
 #[test]
+fn append_never_reports_more_than_its_rate() {
+    let report = measured("append --dev --batch 2 --rate 300 --seconds 2");
+
+    let [per_second, _] = positive(&report, ["records_per_second", "p99_us"]);
+    assert!(per_second <= 600.0, "{report}");
+}
+
+#[test]
 fn fsync_says_everything_its_interface_names() {
     let temp = tempdir().expect("a directory");
     let done = run(fsync(temp.path(), &["--json"])).expect(0);

@@ -104,7 +104,12 @@ impl Append {
             stages.end(client).await;
         }
 
-        let outcome = running.finish(global).await?;
+        let mut outcome = running.finish(global).await?;
+        if let Some(offered) = self.load.offered_records(seconds) {
+            // Records beyond those offered in the measured time are a backlog of the warm-up.
+            outcome.records = outcome.records.min(offered);
+        }
+
         let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
         if let Some(stages) = &stages {
             figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();

@@ -11,9 +11,9 @@ use graven_net::task;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::Calls;
+use super::arrivals::Arrivals;
 use super::latencies::Latencies;
-use super::pace::pace;
+use super::{Calls, WARM_UP};
 use crate::Global;
 use crate::error::{CliResult, Failure};
 use crate::out::note;
@@ -32,7 +32,8 @@ pub(super) struct Load {
     in_flight: u32,
     #[command(flatten)]
     pub(super) calls: Calls,
-    /// Calls per second of all clients [default: as many as possible]
+    /// Calls per second of all clients, at random times; latency counts from the planned time
+    /// [default: as many as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
 }
@@ -67,6 +68,11 @@ impl Load {
         self.connections.min(self.clients)
     }
 
+    /// The number of records that `--rate` offers in `seconds`; `None` without a rate.
+    pub(super) fn offered_records(&self, seconds: f64) -> Option<u64> {
+        self.rate.map(|rate| (rate as f64 * seconds) as u64 * u64::from(self.calls.batch))
+    }
+
     pub(super) async fn connect(&self, config: &ClientConfig) -> CliResult<Clients> {
         let mut connections = Vec::new();
         for _ in 0..self.connections() {
@@ -88,8 +94,7 @@ impl Load {
 }
 
 impl Clients {
-    /// Starts the clients, which append until `end`. Only appends that are acknowledged after
-    /// `begin` are counted.
+    /// Starts the clients, which append until `end`. The time before `begin` is not measured.
     pub(super) fn start(&mut self, begin: Instant, end: Instant) -> Running {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
@@ -119,15 +124,8 @@ impl Clients {
         }
 
         if let Some(rate) = self.load.rate {
-            let stop = Arc::clone(&stop);
-            task::spawn_blocking(move || {
-                // Distribute the scheduled appends over the clients round robin. Appends assigned
-                // to a failed client are dropped.
-                pace(rate, Instant::now(), end, PACE_STEP, |number, at| {
-                    let _ = calls[number as usize % calls.len()].blocking_send(at);
-                    if stop.load(Ordering::Relaxed) { Err(Failure::interrupted()) } else { Ok(()) }
-                })
-            });
+            let schedule = Schedule { rate, begin, end, stop: Arc::clone(&stop) };
+            task::spawn_blocking(move || schedule.run(&calls));
         }
         Running { tasks, stop }
     }
@@ -188,10 +186,40 @@ pub(super) async fn under_load<T>(
 /// With `--rate`: how many scheduled appends may queue up for one client. When a queue is full, the
 /// benchmark falls behind the rate.
 const WAITING_CALLS: usize = 4096;
-/// With `--rate`: minimum sleep of the pacing thread, which then issues all due appends at once.
-/// Waking for each append would double this process's CPU time (a third of a core at 16,000
+/// With `--rate`: minimum sleep of the scheduling thread, which then issues all due appends at
+/// once. Waking for each append would double this process's CPU time (a third of a core at 16,000
 /// appends/s).
-const PACE_STEP: Duration = Duration::from_micros(250);
+const SLEEP_MIN: Duration = Duration::from_micros(100);
+
+/// The plan of a run with `--rate`.
+struct Schedule {
+    rate: u64,
+    begin: Instant,
+    end: Instant,
+    stop: Arc<AtomicBool>,
+}
+
+impl Schedule {
+    /// Passes the planned time of each append to one of `clients`, round robin, when that time has
+    /// come. Blocks the thread, because Tokio's timers have a resolution of only a millisecond.
+    fn run(self, clients: &[mpsc::Sender<Instant>]) {
+        // The seconds of the plan are those of the measurement, which thus has exactly the rate.
+        let started = Instant::now();
+        let origin = if started < self.begin { self.begin - WARM_UP } else { self.begin };
+        let planned = Arrivals::new(self.rate, rand::rng()).map(|time| origin + time);
+
+        for (at, client) in planned.take_while(|at| *at < self.end).zip(clients.iter().cycle()) {
+            if let Some(early) = at.checked_duration_since(Instant::now()) {
+                std::thread::sleep(early.max(SLEEP_MIN));
+            }
+            if self.stop.load(Ordering::Relaxed) {
+                return;
+            }
+            // The appends of a client that has failed are dropped.
+            let _ = client.blocking_send(at);
+        }
+    }
+}
 
 struct Appending {
     load: Load,
@@ -214,6 +242,20 @@ impl Appending {
             None => self.first_due.take().unwrap_or_else(Instant::now),
         };
         (Instant::now() < self.end && !self.stop.load(Ordering::Relaxed)).then_some(at)
+    }
+
+    /// Adds an append that was just acknowledged to `outcome`, if it belongs to the measured time.
+    fn count(&self, outcome: &mut Outcome, sent: Instant, records: u64) {
+        let now = Instant::now();
+        let is_measured = (self.begin..self.end).contains(&now);
+        if is_measured {
+            outcome.records += records;
+        }
+
+        // With a rate, the late answers count too, so that a stall at the end shows in the latency.
+        if is_measured || (self.due.is_some() && now >= self.end) {
+            outcome.latencies.record(now - sent);
+        }
     }
 
     async fn run(mut self, mut appender: Appender) -> CliResult<Outcome> {
@@ -249,12 +291,8 @@ impl Appending {
                         None => return Ok(outcome),
                     };
 
-                    let now = Instant::now();
-                    if let Some(sent) = sent_at.pop_front()
-                        && (self.begin..self.end).contains(&now)
-                    {
-                        outcome.records += ack.records;
-                        outcome.latencies.record(now - sent);
+                    if let Some(sent) = sent_at.pop_front() {
+                        self.count(&mut outcome, sent, ack.records);
                     }
                 }
                 else => return Ok(outcome),

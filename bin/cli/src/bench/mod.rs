@@ -11,6 +11,7 @@ use super::Global;
 use super::error::{CliResult, Failure};
 
 mod append;
+mod arrivals;
 mod catch_up;
 mod cluster;
 mod failover;
@@ -74,7 +75,7 @@ struct Calls {
 }
 
 /// Unmeasured time at the start of a benchmark, in which connections, caches and the leader's
-/// batching settle.
+/// batching settle. It has whole seconds, so that `--rate` holds exactly in the measured time.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 fn parse_record_size(text: &str) -> Result<usize, String> {

@@ -9,12 +9,11 @@ use crate::error::CliResult;
 ///
 /// `call` receives a sequence number and the time from which to measure latency. That time is
 /// normally the scheduled time, so a delay caused by an earlier call counts as latency. If this
-/// thread overslept, the wake-up time is passed instead. Each sleep lasts at least `step`.
+/// thread overslept, the wake-up time is passed instead.
 pub(super) fn pace(
     rate: u64,
     begin: Instant,
     end: Instant,
-    step: Duration,
     mut call: impl FnMut(u64, Instant) -> CliResult,
 ) -> CliResult {
     let mut awake = begin;
@@ -26,7 +25,7 @@ pub(super) fn pace(
         if let Some(early) = due.checked_duration_since(Instant::now()) {
             // Sleeps the thread: Tokio's timers have a resolution of a millisecond, which is too
             // coarse for high rates.
-            std::thread::sleep(early.max(step));
+            std::thread::sleep(early);
             awake = Instant::now();
         }
         call(number, due.max(awake))?;
@@ -43,7 +42,7 @@ mod tests {
         let begin = Instant::now();
         let mut calls = Vec::new();
         let end = begin + Duration::from_millis(20);
-        let paced = pace(1000, begin, end, Duration::from_micros(1500), |number, at| {
+        let paced = pace(1000, begin, end, |number, at| {
             assert!(at <= Instant::now() && at >= begin + Duration::from_millis(number));
             calls.push(number);
             Ok(())

@@ -305,7 +305,7 @@ fn append(
     runtime: &tokio::runtime::Handle,
 ) -> CliResult<(Vec<Appender>, u64)> {
     let mut counted = 0;
-    pace(rate, clock.start, clock.start + clock.measured_until, Duration::ZERO, |number, at| {
+    pace(rate, clock.start, clock.start + clock.measured_until, |number, at| {
         let called = at - clock.start;
         counted += u64::from(clock.counts(called));
         let appender = &mut appenders[number as usize % APPENDERS];
