@@ -3,12 +3,16 @@
 nats_pipeline.py create                    creates a stream with three replicas, and prints its leader
 nats_pipeline.py latency SECONDS PAUSE     prints the median time of one small append, in milliseconds
 nats_pipeline.py rate SECONDS              prints the bytes a second with 4 MB in flight
+nats_pipeline.py steady SECONDS RATE       appends at random times; prints the rate reached, p50 and p99 as JSON
 nats_pipeline.py fill MEGABYTES            appends that much
 nats_pipeline.py await-replicas            waits until no replica lags
 """
 
+import bisect
 import json
 import os
+import random
+import select
 import socket
 import statistics
 import sys
@@ -18,11 +22,14 @@ from typing import Any
 # One message is as large as one of graven's batches, because NATS syncs each message.
 MESSAGE = os.urandom(128_000)
 IN_FLIGHT = 32
+# As many as the clients of `graven bench append` have in the same measurement.
+STEADY_IN_FLIGHT = 4096
 WARM_UP_S = 1
+PATIENCE_S = 60
 
 
 class Connection:
-    def __init__(self, timeout_s: float = 60) -> None:
+    def __init__(self, timeout_s: float = PATIENCE_S) -> None:
         self.socket = socket.create_connection(("127.0.0.1", 4222), timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.lines = self.socket.makefile("rb")
@@ -88,6 +95,46 @@ def rate(seconds: float) -> None:
     print(len(acknowledged) * len(MESSAGE) / (acknowledged[-1] - begun))
 
 
+def steady(seconds: int, rate: int) -> None:
+    """Like `graven bench append --rate`: latency counts from the planned time of each small append."""
+    connection = Connection()
+    # Messages of one connection are answered in order. Each answer is a line of JSON after its head.
+    request = f"PUB log {connection.inbox} 256\r\n".encode() + MESSAGE[:256] + b"\r\n"
+    offsets = sorted(second + random.random() for second in range(WARM_UP_S + seconds) for _ in range(rate))
+    connection.ask("log", MESSAGE[:256])
+
+    origin = time.monotonic()
+    begin, end = origin + WARM_UP_S, origin + WARM_UP_S + seconds
+    planned = [origin + offset for offset in offsets]
+    answered: list[float] = []
+    sent = 0
+    unfinished_line = b""
+
+    while (now := time.monotonic()) < end or len(answered) < sent:
+        due = min(bisect.bisect(planned, now), len(answered) + STEADY_IN_FLIGHT) if now < end else sent
+        if due > sent:
+            connection.socket.sendall(request * (due - sent))
+            sent = due
+
+        may_send = now < end and sent < min(len(planned), len(answered) + STEADY_IN_FLIGHT)
+        pause_s = max(0, planned[sent] - time.monotonic()) if may_send else 0.01
+        if select.select([connection.socket], [], [], pause_s)[0]:
+            received = connection.socket.recv(1 << 16) or sys.exit("the server has closed the connection")
+            lines, _, unfinished_line = (unfinished_line + received).rpartition(b"\n")
+            if b'"error"' in lines:
+                sys.exit(lines.decode())
+            if b"PING" in lines:
+                connection.socket.sendall(b"PONG\r\n")
+            answered += [time.monotonic()] * lines.count(b'"seq"')
+        elif now > end + PATIENCE_S:
+            sys.exit(f"{sent - len(answered)} appends were not answered")
+
+    latencies = sorted(1e3 * (at - plan) for plan, at in zip(planned, answered, strict=False) if at >= begin)
+    reached = min(rate, sum(begin <= at < end for at in answered) / seconds)
+    p50, p99 = latencies[len(latencies) // 2], latencies[len(latencies) * 99 // 100]
+    print(json.dumps({"rate": reached, "p50": p50, "p99": p99}))
+
+
 def await_replicas() -> None:
     connection = Connection()
     while True:
@@ -105,6 +152,8 @@ if __name__ == "__main__":
             latency(float(duration), float(pause))
         case ["rate", duration]:
             rate(float(duration))
+        case ["steady", duration, per_second]:
+            steady(int(duration), int(per_second))
         case ["fill", megabytes]:
             pipeline(int(megabytes) * 1e6 / len(MESSAGE), float("inf"))
         case ["await-replicas"]:

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ from peers import HERE, Peers
 
 sys.path.append(str(HERE.parents[1] / "tests/links"))
 
-from hosts import Network, missing_prerequisite
+from hosts import Network, Word, missing_prerequisite
 from spread import Cluster, wait_for
 
 MEGABITS = 100
@@ -82,8 +82,10 @@ class Graven:
 
 
 class Nats:
-    def __init__(self, peers: Peers, home: Path, network: Network, link: Callable[[], None]) -> None:
-        self.program = peers.nats_server()
+    def __init__(
+        self, peers: Peers, home: Path, network: Network, link: Callable[[], None], launcher: Iterable[Word] = ()
+    ) -> None:
+        self.server = [*launcher, peers.nats_server()]
         self.home = home
         self.hosts = {f"n{number}": network.add_host() for number in (1, 2, 3)}
 
@@ -99,7 +101,7 @@ class Nats:
             f"server_name: {name}\njetstream {{ store_dir: '{self.home / name}', sync_interval: always }}\n"
             f"cluster {{ name: c, listen: 0.0.0.0:6222, routes: [{routes}] }}\n"
         )
-        return self.hosts[name].start(self.program, "-c", config, stderr=subprocess.DEVNULL)
+        return self.hosts[name].start(*self.server, "-c", config, stderr=subprocess.DEVNULL)
 
     def client(self, arguments: str) -> list[str]:
         return [sys.executable, str(HERE / "nats_pipeline.py"), *arguments.split()]

@@ -31,10 +31,12 @@ import batching  # noqa: E402
 import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
+import curve_chart  # noqa: E402
 import disk  # noqa: E402
 import growth  # noqa: E402
 import languages  # noqa: E402
 import regions  # noqa: E402
+import zones  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
 from peers import Peers  # noqa: E402
@@ -42,7 +44,7 @@ from peers import Peers  # noqa: E402
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
 PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/measure/results.json"
-README = "README.md"
+README, CURVE = "README.md", "docs/zones.svg"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"
@@ -61,6 +63,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
+    "zones": (zones.measure, [Peers.nats_server]),
     "regions": (regions.measure, [Peers.nats_server]),
     "compaction": (archive.measure_compaction, []),
     "bucket": (bucket.measure, []),
@@ -132,6 +135,8 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
+        "curve": zones.render_curve(figures_of(results, "zones")),
+        "zones": zones.render_ratios(figures_of(results, "zones")),
         "regions": regions.render(figures_of(results, "regions")),
         "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
         "archive": table(["", "graven", "against", "ratio"], cells("archive", archive.ROWS) + optional),
@@ -140,10 +145,11 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
 
 def readme_blocks(results: dict[str, Any]) -> dict[str, str]:
     limits = figures_of(results, "limits")
+    small_mtu = zones.HEADLINE_ROW.cells(figures_of(results, "zones"))[:2]
     excerpt = results.get("disk", {}).get("excerpt") or "not measured\n"
     return {
         "disk": f"```text\n{excerpt}```\n",
-        "limits": table(["", "measured"], [row.cells(limits)[:2] for row in alone.HEADLINE_ROWS]),
+        "limits": table(["", "measured"], [*(row.cells(limits)[:2] for row in alone.HEADLINE_ROWS), small_mtu]),
     }
 
 
@@ -169,7 +175,14 @@ def write(results: dict[str, Any], into: Path) -> None:
     ]
     # Each list of samples gets one line.
     kept = re.sub(r"\[[^]]*]", lambda it: "".join(it[0].split()), json.dumps(results, indent=1, sort_keys=True))
-    for name, text in ((PAGE, page), (README, readme), (CHART, chart.draw(peers)), (RESULTS, kept + "\n")):
+    curve = curve_chart.draw(figures_of(results, "zones"))
+    for name, text in {
+        PAGE: page,
+        README: readme,
+        CHART: chart.draw(peers),
+        CURVE: curve,
+        RESULTS: kept + "\n",
+    }.items():
         (into / name).parent.mkdir(parents=True, exist_ok=True)
         (into / name).write_text(text)
 

@@ -31,6 +31,8 @@ class Cluster:
         self.home = home
         self.network = network
         self.timeout = timeout
+        # The words before the command that starts a node.
+        self.launcher: list[Word] = []
         self.client = network.add_host()
         self.hosts: dict[str, Host] = {}
         self.running: dict[str, subprocess.Popen[str]] = {}
@@ -52,7 +54,7 @@ class Cluster:
             with (self.home / f"{name}.log").open("a") as log:
                 config = self.home / name / "graven.toml"
                 node = self.hosts[name].start(
-                    self.program, "start", "--config", config, stdout=subprocess.PIPE, stderr=log
+                    *self.launcher, self.program, "start", "--config", config, stdout=subprocess.PIPE, stderr=log
                 )
 
             self.running[name] = node

@@ -1,0 +1,252 @@
+"""Replication between three zones: emulated links, syncs that take a stated time, and steady traffic.
+
+The nodes keep their files in memory, and strace delays the return of each sync. That works for both systems;
+a preloaded library would not, because Go makes its system calls itself.
+"""
+
+import json
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from bench import Bench, checked
+from figures import Failed, Figures, Row, Skipped, show, table
+from peers import Peers
+from regions import Nats
+
+# isort: split
+# `regions` has added the directory of these modules to the path.
+from hosts import ENDS_WITH_PARENT, Host, Network, Word, missing_prerequisite
+from spread import Cluster, wait_for
+
+
+@dataclass(frozen=True)
+class Site:
+    """The round trip between the nodes, and the time that a sync takes on top of that of a tmpfs."""
+
+    round_trip_ms: int
+    sync_ms: int
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """A row of the table: one figure divided by another, by their names in `Figures`."""
+
+    what: str
+    figure: str
+    reference: str
+
+
+NEAR, FAR = Site(round_trip_ms=2, sync_ms=1), Site(round_trip_ms=8, sync_ms=0)
+NETWORK_SYNC_MS, SLOW_SYNC_MS = 3, 10
+SYSTEMS = ("graven", "NATS")
+# Appends a second. A system's curve ends at the first rate that it does not sustain.
+RATES = (100, 500, 2_000, 5_000, 10_000, 20_000, 40_000, 80_000)
+LIGHT_RATE = 500
+# A rate is sustained if this share of the appends is answered within the run.
+SUSTAINED = 0.95
+
+ONE_CALLER = "--clients 1 --connections 1 --in-flight 1 --batch 1"
+STEADY = "--clients 16 --connections 4 --in-flight 256 --batch 1 --rate"
+BULK = "--clients 1 --connections 1 --in-flight 64 --size 1000 --batch 64"
+
+RATIOS = [
+    Ratio("p50 at 500 appends a second, to one caller's; 2 ms, syncs of 1 ms", "graven 500 p50", "near caller"),
+    Ratio("the same at 8 ms with a fast disk", "far steady", "far caller"),
+    Ratio("a load beside a light client of another name, to the load alone; syncs of 3 ms", "beside", "alone"),
+    Ratio("two such loads together, to one alone", "together", "alone"),
+    Ratio("that light client's p50 meanwhile, to a sync", "light client", "network sync"),
+    Ratio("a load with syncs of 10 ms, to the same with a fast disk", "slow disk", "fast disk"),
+    Ratio("a load at an MTU of 1,500, to the same on loopback", "small mtu", "fast disk"),
+]
+HEADLINE_ROW = Row("bulk at an MTU of 1,500, records of 1 kB in memory", "MB/s", "small mtu")
+UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
+
+
+def with_slow_syncs(sync_ms: int) -> list[Word]:
+    """The words before a command whose syncs should take `sync_ms` longer."""
+    if not sync_ms:
+        return []
+
+    calls = "fsync,fdatasync"
+    delay = [f"--trace={calls}", f"--inject={calls}:delay_exit={sync_ms}ms", "--signal=none"]
+    return ["strace", "--follow-forks", "--seccomp-bpf", "--output=/dev/null", *delay, *ENDS_WITH_PARENT]
+
+
+@contextmanager
+def machine() -> Iterator[tuple[Path, ExitStack]]:
+    """A directory in memory, and the processes that end before it is removed."""
+    if reason := missing_prerequisite("strace"):
+        raise Skipped(reason)
+    if shutil.disk_usage("/dev/shm").free < 4e9:
+        raise Skipped("/dev/shm has less than 4 GB of room")
+
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as home, ExitStack() as processes:
+        yield Path(home), processes
+
+
+@contextmanager
+def graven_in_zones(bench: Bench, site: Site) -> Iterator[Cluster]:
+    """Three nodes on hosts of their own. The callers are on the leader's host."""
+    with machine() as (home, processes):
+        network = Network(bench.program("links"), processes)
+        cluster = Cluster(bench.program("graven"), home, network, "60s")
+        cluster.launcher = with_slow_syncs(site.sync_ms)
+        cluster.create(3, "--set=raft.election_ms=1000")
+        cluster.client = cluster.hosts["n1"]
+
+        network.link(network.hosts, round_trip_ms=site.round_trip_ms)
+        cluster.start(*cluster.hosts)
+        cluster.lead("n1")
+        yield cluster
+
+
+def appends(cluster: Cluster, load: str, seconds: int) -> dict[str, float]:
+    """The rate, p50 and p99 of a load, under the names that `nats_pipeline.py steady` gives them."""
+    found = checked(cluster.run(f"bench append --json --seconds {seconds} {load}"))
+    return {"rate": found["records_per_second"], "p50": found["p50_us"] / 1e3, "p99": found["p99_us"] / 1e3}
+
+
+def add_curve(bench: Bench, figures: Figures, system: str, run: Callable[[int], dict[str, float]]) -> None:
+    for rate in RATES[: bench.size(len(RATES), 2)]:
+        found = run(rate)
+        for name, value in found.items():
+            figures.add(f"{system} {rate} {name}", value)
+
+        if found["rate"] < SUSTAINED * rate:
+            return
+
+
+def measure_graven_curve(bench: Bench, figures: Figures) -> None:
+    seconds = bench.size(2)
+    with figures.attempt("near caller", f"graven {LIGHT_RATE} p50"), graven_in_zones(bench, NEAR) as cluster:
+        figures.add("near caller", appends(cluster, ONE_CALLER, seconds)["p50"])
+        add_curve(bench, figures, "graven", lambda rate: appends(cluster, f"{STEADY} {rate}", seconds))
+
+
+def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
+    with figures.attempt(f"NATS {LIGHT_RATE} p50"), machine() as (home, processes):
+        network = Network(bench.program("links"), processes)
+        link = partial(network.link, network.hosts, round_trip_ms=NEAR.round_trip_ms)
+        nats = Nats(peers, home, network, link, with_slow_syncs(NEAR.sync_ms))
+
+        def run(rate: int) -> dict[str, float]:
+            return dict(json.loads(nats.leader.run(*nats.client(f"steady {bench.size(2)} {rate}"))))
+
+        add_curve(bench, figures, "NATS", run)
+
+
+def measure_far(bench: Bench, figures: Figures) -> None:
+    with figures.attempt("far caller", "far steady"), graven_in_zones(bench, FAR) as cluster:
+        figures.add("far caller", appends(cluster, ONE_CALLER, bench.size(2))["p50"])
+        figures.add("far steady", appends(cluster, f"{STEADY} {LIGHT_RATE}", bench.size(2))["p50"])
+
+
+class OneHost:
+    """Three nodes and two clients of different names on one loopback device.
+
+    Bulk loads run here, because the link emulator would take much of their processor time.
+    """
+
+    def __init__(self, bench: Bench, home: Path, processes: ExitStack, sync_ms: int, mtu: int | None) -> None:
+        self.program = bench.program("graven")
+        self.seconds = bench.size(2)
+        self.first = home / "client.toml"
+        self.second = home / "client-second/client.toml"
+
+        self.host = Host("127.0.0.1", processes)
+        if mtu:
+            self.host.run("ip", "link", "set", "lo", "mtu", str(mtu))
+
+        nodes = [f"--node=n{number}=127.0.0.{number}:5470" for number in (1, 2, 3)]
+        settings = ["--set=retention.bytes=200M", "--set=raft.election_ms=1000"]
+        self.host.run(self.program, "init", "--dir", home, *nodes, *settings)
+        self.host.run(self.program, "certs", "client", "second", "--role", "append", "--dir", home)
+
+        for name in ("n1", "n2", "n3"):
+            start: list[Word] = [self.program, "start", "-q", "--config", home / name / "graven.toml"]
+            self.host.start(*with_slow_syncs(sync_ms), *start, stdout=subprocess.DEVNULL)
+        append: list[Word] = [self.program, "--client", self.first, "append"]
+        wait_for("a leader", lambda: self.host.run(*append, stdin="first\n", check=False))
+
+    def run(self, *loads: str) -> list[dict[str, float]]:
+        """Runs one or two loads at the same time, each as another client."""
+        running = []
+        for client, load in zip((self.first, self.second), loads, strict=False):
+            arguments = f"bench append --json --seconds {self.seconds} {load}".split()
+            running.append(self.host.start(self.program, "--client", client, *arguments, stdout=subprocess.PIPE))
+
+        printed = [process.communicate()[0] for process in running]
+        if any(process.returncode != 0 for process in running):
+            raise Failed("`graven bench append` has failed")
+        return [checked(text) for text in printed]
+
+
+@contextmanager
+def one_host(bench: Bench, sync_ms: int, mtu: int | None = None) -> Iterator[OneHost]:
+    with machine() as (home, processes):
+        yield OneHost(bench, home, processes, sync_ms, mtu)
+
+
+def measure_bulk(bench: Bench, figures: Figures) -> None:
+    with figures.attempt("alone", "beside", "light client", "together"), one_host(bench, NETWORK_SYNC_MS) as nodes:
+        # The first load also pays for the memory of the segments, which later ones reuse.
+        nodes.run(BULK)
+        figures.add("alone", nodes.run(BULK)[0]["mb_per_second"])
+
+        bulk, light = nodes.run(BULK, f"{ONE_CALLER} --rate 10")
+        figures.add("beside", bulk["mb_per_second"])
+        figures.add("light client", light["p50_us"] / 1e3)
+        figures.add("network sync", NETWORK_SYNC_MS)
+
+        figures.add("together", sum(found["mb_per_second"] for found in nodes.run(BULK, BULK)))
+
+    for name, sync_ms, mtu in (("fast disk", 0, None), ("slow disk", SLOW_SYNC_MS, None), ("small mtu", 0, 1500)):
+        with figures.attempt(name), one_host(bench, sync_ms, mtu) as nodes:
+            nodes.run(BULK)
+            figures.add(name, nodes.run(BULK)[0]["mb_per_second"])
+
+
+def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
+    for _round in range(bench.rounds):
+        measure_graven_curve(bench, figures)
+        measure_nats_curve(bench, peers, figures)
+        measure_far(bench, figures)
+        measure_bulk(bench, figures)
+
+
+def sustained(figures: Figures, system: str, percentile: str) -> dict[int, float]:
+    """The median latency in milliseconds at each rate that the system has sustained in most rounds."""
+    rounds = len(figures.samples.get(f"{system} {RATES[0]} rate", []))
+    latencies = {}
+
+    for rate in RATES:
+        reached = figures.samples.get(f"{system} {rate} rate", [])
+        latency = figures.median(f"{system} {rate} {percentile}")
+        if 2 * sum(sample >= SUSTAINED * rate for sample in reached) > rounds and not isinstance(latency, str):
+            latencies[rate] = latency
+    return latencies
+
+
+def render_curve(figures: Figures) -> str:
+    columns = [(system, percentile) for percentile in ("p50", "p99") for system in SYSTEMS]
+    latencies = [sustained(figures, *column) for column in columns]
+
+    rates = [rate for rate in RATES if any(rate in column for column in latencies)]
+    rows = [[f"{rate:,}", *(show(column.get(rate, "")) for column in latencies)] for rate in rates]
+    return table(["appends a second", *(f"{system}, {percentile}, ms" for system, percentile in columns)], rows)
+
+
+def render_ratios(figures: Figures) -> str:
+    def cells(row: Ratio) -> list[str]:
+        figure = figures.median(row.figure)
+        reference = figures.median(row.reference)
+        ratio = "" if isinstance(figure, str) or isinstance(reference, str) else figure / reference
+        return [row.what, UNITS.get(row.reference, "ms"), show(figure), show(reference), show(ratio)]
+
+    return table(["", "unit", "measured", "against", "quotient"], [cells(row) for row in RATIOS])
