@@ -1,7 +1,7 @@
 //! Appends two records and follows the log, from its beginning, until interrupted.
 //!
 //! ```sh
-//! cargo run --release -- dev                  # in one terminal
+//! cargo run -- dev                            # in one terminal
 //! cargo run --release --example follow        # in another; it survives `kill -9` of any node
 //! ```
 

@@ -8,6 +8,9 @@ pub use crate::service::status_fields::{
     FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, RECENT_ELECTIONS, ROUND_TRIP_MS, StatusField, TRANSACTION_FIELDS,
 };
 
+/// Whether the node was compiled with optimisation, as it is for tests and with `--release`.
+pub const IS_OPTIMISED: bool = !cfg!(unoptimised);
+
 /// The thread that writes the log. It is exported so that `graven bench` can measure it in
 /// isolation.
 pub mod log_thread {

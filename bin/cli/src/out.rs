@@ -230,6 +230,13 @@ pub(crate) fn note(global: &Global, text: impl Display) {
     }
 }
 
+/// Says so in a note if this build is not optimised.
+pub(crate) fn note_slow_build(global: &Global) {
+    if let Some(warning) = crate::version::SLOW_BUILD {
+        note(global, warning);
+    }
+}
+
 /// A table with a line for each row. The columns in `numbers` are right-aligned.
 pub(crate) fn table<Row: Into<comfy_table::Row>>(
     head: &[&str],

@@ -52,6 +52,9 @@ impl Start {
     fn run_node(&self, global: &Global, log: &NodeLog) -> CliResult {
         let config = node_config(&self.config)?;
         write_log(&config.log, global, log)?;
+        if let Some(warning) = crate::version::SLOW_BUILD {
+            tracing::warn!("{warning}");
+        }
 
         // Checks for an interrupted `graven recover` before loading the certificates, because the
         // recovery may have replaced only some of the certificates.

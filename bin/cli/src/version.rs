@@ -7,6 +7,14 @@ pub(crate) const VERSION: &str = concat!(
     "\nlog format 1, client protocol graven-client/1, peer protocol graven-peer/1, configuration 1"
 );
 
+/// The warning of the commands whose speed could be taken for that of the product; `None` in an
+/// optimised build.
+pub(crate) const SLOW_BUILD: Option<&str> = if graven_node::internals::IS_OPTIMISED {
+    None
+} else {
+    Some("this build is not optimised, and several times slower; for real use: cargo install --locked --path bin")
+};
+
 /// The commit that a program was built from, if it was built in a checkout.
 #[derive(Debug)]
 pub struct Commit([u8; DIGITS]);

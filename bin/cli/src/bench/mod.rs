@@ -59,6 +59,10 @@ subcommands! {
 
 impl Bench {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
+        // The benchmark that starts a worker process has warned already.
+        if !matches!(self.benchmark, Benchmark::QuicListener(_) | Benchmark::FloorNode(_)) {
+            crate::out::note_slow_build(global);
+        }
         self.benchmark.run(global)
     }
 }

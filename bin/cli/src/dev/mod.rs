@@ -48,6 +48,8 @@ const DEFAULT_DIR: &str = "./graven-dev";
 
 impl Dev {
     pub(super) fn run(&self, global: &Global) -> CliResult {
+        out::note_slow_build(global);
+
         let Dev { dir, nodes, base_port, settings, zones } = self;
         let settings = settings.iter().chain(zones).cloned().collect();
         let request = Request { dir: dir.clone(), nodes: *nodes, base_port: *base_port, settings };

@@ -36,6 +36,8 @@ pub(super) const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Doctor {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
+        out::note_slow_build(global);
+
         let facts = match &self.config {
             Some(file) => gather::files(file)?,
             None => gather::cluster(global)?,
