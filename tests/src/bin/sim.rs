@@ -90,14 +90,16 @@ fn main() -> ExitCode {
     if broken.is_some() {
         return ExitCode::FAILURE;
     }
+
     // A profile that injects none of its faults proves nothing.
+    let mut exit_code = ExitCode::SUCCESS;
     for (profile, sum) in by_profile.iter().filter(|_| !arguments.no_promises) {
         if let Some(counter) = profile.broken_promise(sum) {
             eprintln!("profile {} promises {}, but {} runs had none", profile.name, counter.name, sum.seeds);
-            return ExitCode::FAILURE;
+            exit_code = ExitCode::FAILURE;
         }
     }
-    ExitCode::SUCCESS
+    exit_code
 }
 
 impl Arguments {
