@@ -5,6 +5,7 @@ a preloaded library would not, because Go makes its system calls itself.
 """
 
 import json
+import os
 import shutil
 import subprocess
 import tempfile
@@ -50,6 +51,8 @@ RATES = (100, 500, 2_000, 5_000, 10_000, 20_000, 40_000, 80_000)
 LIGHT_RATE = 500
 # A rate is sustained if this share of the appends is answered within the run.
 SUSTAINED = 0.95
+# Links and disks do not wait for a processor, so their emulators run before the nodes.
+PRIORITY = 15
 
 ONE_CALLER = "--clients 1 --connections 1 --in-flight 1 --batch 1"
 STEADY = "--clients 16 --connections 4 --in-flight 256 --batch 1 --rate"
@@ -75,7 +78,15 @@ def with_slow_syncs(sync_ms: int) -> list[Word]:
 
     calls = "fsync,fdatasync"
     delay = [f"--trace={calls}", f"--inject={calls}:delay_exit={sync_ms}ms", "--signal=none"]
-    return ["strace", "--follow-forks", "--seccomp-bpf", "--output=/dev/null", *delay, *ENDS_WITH_PARENT]
+    strace = ["strace", "--follow-forks", "--seccomp-bpf", "--output=/dev/null", *delay]
+    return ["nice", "-n", f"-{PRIORITY}", *strace, "nice", "-n", str(PRIORITY), *ENDS_WITH_PARENT]
+
+
+def emulated_network(bench: Bench, processes: ExitStack) -> Network:
+    network = Network(bench.program("links"), processes)
+    for thread in Path(f"/proc/{network.emulator.pid}/task").iterdir():
+        os.setpriority(os.PRIO_PROCESS, int(thread.name), -PRIORITY)
+    return network
 
 
 @contextmanager
@@ -94,7 +105,7 @@ def machine() -> Iterator[tuple[Path, ExitStack]]:
 def graven_in_zones(bench: Bench, site: Site) -> Iterator[Cluster]:
     """Three nodes on hosts of their own. The callers are on the leader's host."""
     with machine() as (home, processes):
-        network = Network(bench.program("links"), processes)
+        network = emulated_network(bench, processes)
         cluster = Cluster(bench.program("graven"), home, network, "60s")
         cluster.launcher = with_slow_syncs(site.sync_ms)
         cluster.create(3, "--set=raft.election_ms=1000")
@@ -131,7 +142,7 @@ def measure_graven_curve(bench: Bench, figures: Figures) -> None:
 
 def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
     with figures.attempt(f"NATS {LIGHT_RATE} p50"), machine() as (home, processes):
-        network = Network(bench.program("links"), processes)
+        network = emulated_network(bench, processes)
         link = partial(network.link, network.hosts, round_trip_ms=NEAR.round_trip_ms)
         nats = Nats(peers, home, network, link, with_slow_syncs(NEAR.sync_ms))
 
