@@ -164,7 +164,7 @@ impl Cursor {
                         AnyCursor::Log(_, cursor) => cursor.remove().await?.ok_or_else(|| unknown(name))?,
                         AnyCursor::Stream(cursor) => cursor.remove().await?,
                     };
-                    let done = format_args!("cursor {name} is deleted; it was at {offset}");
+                    let done = format!("cursor {name} is deleted; it was at {offset}");
                     out::print_done(global, &to_json(name, offset), done)
                 }
             }?;

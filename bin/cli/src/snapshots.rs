@@ -131,7 +131,7 @@ async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, gl
     };
 
     let SnapshotInfo { name, offset, bytes, .. } = &info;
-    let text = format_args!("stored {name}, {bytes} bytes: the state below offset {offset}").to_string();
+    let text = format!("stored {name}, {bytes} bytes: the state below offset {offset}").to_string();
     print_done(global, &to_json(&info), text)
 }
 

@@ -254,7 +254,7 @@ impl Action {
                     out::note(global, format_args!("this has trimmed only partition 0 of {count}"));
                 }
 
-                let done = format_args!("the first offset of {name:?} is {first}");
+                let done = format!("the first offset of {name:?} is {first}");
                 out::print_done(global, &json!({"name": name, "first_offset": first}), done)
             }
             Action::Info { name } => {

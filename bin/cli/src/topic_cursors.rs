@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &
     let cursor = |name: &String| client.topic_cursor(topic, name);
     let done = |name: &str, offsets: Vec<Option<u64>>, what: &str| {
         let count = offsets.iter().flatten().count();
-        let text = format_args!("cursor {name} {what} in {count} of the {} partitions of {topic}", offsets.len());
+        let text = format!("cursor {name} {what} in {count} of the {} partitions of {topic}", offsets.len());
         out::print_done(global, &json_offsets(name, topic, &offsets), text)
     };
     match action {
