@@ -1,7 +1,6 @@
 """Replication between three zones: emulated links, syncs that take a stated time, and steady traffic.
 
-The nodes keep their files in memory, and strace delays the return of each sync. That works for both systems;
-a preloaded library would not, because Go makes its system calls itself.
+The nodes keep their files in memory, and `slow_syncs.c` delays each sync.
 """
 
 import json
@@ -15,14 +14,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench import Bench, checked
+from bench import Bench, checked, output
 from figures import Failed, Figures, Row, Skipped, show, table
-from peers import Peers
+from peers import HERE, Peers
 from regions import Nats
 
 # isort: split
 # `regions` has added the directory of these modules to the path.
-from hosts import ENDS_WITH_PARENT, Host, Network, Word, missing_prerequisite
+from hosts import Host, Network, Word, missing_prerequisite
 from spread import Cluster, wait_for
 
 
@@ -51,8 +50,8 @@ RATES = (100, 500, 2_000, 5_000, 10_000, 20_000, 40_000, 80_000)
 LIGHT_RATE = 500
 # A rate is sustained if this share of the appends is answered within the run.
 SUSTAINED = 0.95
-# Links and disks do not wait for a processor, so their emulators run before the nodes.
-PRIORITY = 15
+# A link does not wait for a processor, so its emulator runs before the nodes.
+EMULATOR_NICENESS = -15
 
 ONE_CALLER = "--clients 1 --connections 1 --in-flight 1 --batch 1"
 STEADY = "--clients 16 --connections 4 --in-flight 256 --batch 1 --rate"
@@ -71,28 +70,28 @@ HEADLINE_ROW = Row("bulk at an MTU of 1,500, records of 1 kB in memory", "MB/s",
 UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
 
 
-def with_slow_syncs(sync_ms: int) -> list[Word]:
+def with_slow_syncs(bench: Bench, sync_ms: int) -> list[Word]:
     """The words before a command whose syncs should take `sync_ms` longer."""
     if not sync_ms:
         return []
 
-    calls = "fsync,fdatasync"
-    delay = [f"--trace={calls}", f"--inject={calls}:delay_exit={sync_ms}ms", "--signal=none"]
-    strace = ["strace", "--follow-forks", "--seccomp-bpf", "--output=/dev/null", *delay]
-    return ["nice", "-n", f"-{PRIORITY}", *strace, "nice", "-n", str(PRIORITY), *ENDS_WITH_PARENT]
+    program = bench.scratch / "slow_syncs"
+    if not program.exists():
+        output(["cc", "-O2", "-pthread", "-o", program, HERE / "slow_syncs.c"])
+    return [program, str(1000 * sync_ms)]
 
 
 def emulated_network(bench: Bench, processes: ExitStack) -> Network:
     network = Network(bench.program("links"), processes)
     for thread in Path(f"/proc/{network.emulator.pid}/task").iterdir():
-        os.setpriority(os.PRIO_PROCESS, int(thread.name), -PRIORITY)
+        os.setpriority(os.PRIO_PROCESS, int(thread.name), EMULATOR_NICENESS)
     return network
 
 
 @contextmanager
 def machine() -> Iterator[tuple[Path, ExitStack]]:
     """A directory in memory, and the processes that end before it is removed."""
-    if reason := missing_prerequisite("strace"):
+    if reason := missing_prerequisite("cc"):
         raise Skipped(reason)
     if shutil.disk_usage("/dev/shm").free < 4e9:
         raise Skipped("/dev/shm has less than 4 GB of room")
@@ -107,7 +106,7 @@ def graven_in_zones(bench: Bench, site: Site) -> Iterator[Cluster]:
     with machine() as (home, processes):
         network = emulated_network(bench, processes)
         cluster = Cluster(bench.program("graven"), home, network, "60s")
-        cluster.launcher = with_slow_syncs(site.sync_ms)
+        cluster.launcher = with_slow_syncs(bench, site.sync_ms)
         cluster.create(3, "--set=raft.election_ms=1000")
         cluster.client = cluster.hosts["n1"]
 
@@ -144,7 +143,7 @@ def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
     with figures.attempt(f"NATS {LIGHT_RATE} p50"), machine() as (home, processes):
         network = emulated_network(bench, processes)
         link = partial(network.link, network.hosts, round_trip_ms=NEAR.round_trip_ms)
-        nats = Nats(peers, home, network, link, with_slow_syncs(NEAR.sync_ms))
+        nats = Nats(peers, home, network, link, with_slow_syncs(bench, NEAR.sync_ms))
 
         def run(rate: int) -> dict[str, float]:
             return dict(json.loads(nats.leader.run(*nats.client(f"steady {bench.size(2)} {rate}"))))
@@ -181,7 +180,7 @@ class OneHost:
 
         for name in ("n1", "n2", "n3"):
             start: list[Word] = [self.program, "start", "-q", "--config", home / name / "graven.toml"]
-            self.host.start(*with_slow_syncs(sync_ms), *start, stdout=subprocess.DEVNULL)
+            self.host.start(*with_slow_syncs(bench, sync_ms), *start, stdout=subprocess.DEVNULL)
         append: list[Word] = [self.program, "--client", self.first, "append"]
         wait_for("a leader", lambda: self.host.run(*append, stdin="first\n", check=False))
 
