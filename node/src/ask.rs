@@ -1,17 +1,18 @@
 //! Requests to the replica on behalf of clients.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
 use graven_replica::shares::Submitter;
-use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId};
+use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId, TableView};
 use tokio::sync::{oneshot, watch};
 
 use super::refused::{Refused, client_error};
 use crate::context::ReplicatedLog;
-use crate::input::Input;
+use crate::input::{Input, Report};
 use crate::replica_requests::ReplicaRequest;
 
 /// Runs the closure `start` on the protocol thread and waits for the replica's answer. The closure
@@ -71,6 +72,7 @@ pub(crate) fn response(answer: Answer) -> Response {
 }
 
 /// Runs the closure `look` on the replica's current state. The state may lag behind other nodes.
+/// The closure delays heartbeats, so use [`report`] if its time may grow with a table.
 ///
 /// # Errors
 /// The node is stopping.
@@ -84,6 +86,45 @@ pub(crate) async fn look<T: Send + 'static>(
     let look = Box::new(move |replica: &Replica| drop(reply.send(look(replica))));
     log.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
     seen.await.map_err(|_| stopping())
+}
+
+/// Like [`look`], but runs `compute` on the tables thread, so that it may scan whole tables.
+///
+/// # Errors
+/// The node is stopping.
+pub(crate) async fn report<T: Send + 'static>(
+    log: &ReplicatedLog,
+    compute: impl FnOnce(&TableView) -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let (reply, computed) = oneshot::channel();
+    let run = Box::new(move |tables: &TableView| {
+        if !reply.is_closed() {
+            let _ = reply.send(compute(tables));
+        }
+    });
+
+    queue_report(log, run).await;
+    computed.await.map_err(|_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one"))
+}
+
+/// Queues `run` once a permit is free. Drops `run` if the node is stopping.
+async fn queue_report(log: &ReplicatedLog, run: Report) {
+    let permit = Arc::clone(&log.report_permits).acquire_owned().await;
+    let permitted = move |tables: &TableView| {
+        run(tables);
+        drop(permit);
+    };
+    let _ = log.inputs.send(Input::Report(Box::new(permitted))).await;
+}
+
+/// Like [`report`], once this node has caught up with everything that was acknowledged before the
+/// call.
+pub(crate) async fn report_linearizable<T: Send + 'static>(
+    log: &ReplicatedLog,
+    compute: impl FnOnce(&TableView) -> T + Send + 'static,
+) -> Result<T, Failure> {
+    read_index(log).await?;
+    report(log, compute).await
 }
 
 /// Liveness check: whether the protocol thread handles a no-op within `within`. That thread never

@@ -165,6 +165,11 @@ impl NodeHandle {
         self.context.telemetry.metrics.read()
     }
 
+    /// The processor time of the protocol thread's longest turn in the last minute.
+    pub fn longest_turn(&self) -> Duration {
+        self.context.telemetry.longest_turn.in_minute_before(std::time::Instant::now())
+    }
+
     /// The latencies of the stages that an append passes through.
     pub fn stages(&self) -> StageTimes {
         self.context.telemetry.stages.read()
@@ -229,7 +234,7 @@ impl NodeHandle {
         &self,
         ids: BTreeSet<u64>,
     ) -> BoxFuture<'_, Result<BTreeMap<u64, Vec<KafkaProducer>>, Failure>> {
-        Box::pin(ask::look(&self.context.log, move |replica| replica.kafka_producers(&ids)))
+        Box::pin(ask::report(&self.context.log, move |tables| tables.kafka_producers(&ids)))
     }
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.

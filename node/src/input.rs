@@ -7,8 +7,9 @@ use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
 use graven_replica::append::sessions::Placed;
 use graven_replica::archive::{ArchiveReport, Excess};
+use graven_replica::background::Done;
 use graven_replica::replicate::divergence::Said;
-use graven_replica::{Rejection, Replica, StatesKept};
+use graven_replica::{Rejection, Replica, StatesKept, TableView};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
 
@@ -26,7 +27,12 @@ pub(crate) enum Input {
     /// is committed.
     Request(ReplicaRequest),
     /// Runs a closure with read access to the replica. The closure itself sends any result back.
+    /// Its time must not grow with any table.
     Look(Look),
+    /// Runs a closure on the tables thread, with a view of the tables.
+    Report(Report),
+    /// The tables thread has run a job of the replica.
+    JobDone(Done),
     /// The download of a named snapshot's file has ended: the snapshot's id, and whether it
     /// succeeded.
     SnapshotFetched(u64, bool),
@@ -60,6 +66,30 @@ pub(crate) enum Input {
     /// End the protocol thread immediately.
     Stop,
 }
+
+impl Input {
+    /// What the input is, for the warning about a long turn.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Input::Append(..) | Input::Appends(_) => "appends",
+            Input::Request(_) => "a request that changes the state",
+            Input::Look(_) => "a lookup",
+            Input::Report(_) => "taking a view of the tables",
+            Input::JobDone(_) => "the result of a job on the tables",
+            Input::SnapshotFetched(..) | Input::SnapshotLost(_) | Input::StatesKept(_) => "news of snapshots",
+            Input::ArchiveKept(_) | Input::SizeSurveyed(_) => "news of the archive",
+            Input::Bucket(_) => "news of the bucket",
+            Input::Fetched(..) | Input::CheckpointLost(_) => "news of a checkpoint",
+            Input::Compared(_) | Input::Damaged(_) => "news of damage",
+            Input::Applied(_) => "the state machine's progress",
+            Input::Loaded(..) => "entries for a follower",
+            Input::StepDown(_) | Input::Stop => "the shutdown",
+        }
+    }
+}
+
+/// A closure that the tables thread runs. It sends any result back itself.
+pub(crate) type Report = Box<dyn FnOnce(&TableView) + Send>;
 
 /// A closure that the protocol thread runs with read access to the replica.
 pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;

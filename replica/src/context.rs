@@ -9,6 +9,7 @@ use graven_frame::Kind;
 use graven_raft::{ClusterSpace, Core, Membership, NodeId, ProposeError, Role};
 
 use crate::append::pending_replies::{PendingReplies, Ready};
+use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
@@ -42,6 +43,7 @@ pub(crate) struct Context {
     /// requests meanwhile, because it would give out fences and ids of the lost history again.
     pub(crate) cold_copy: Option<ColdCopy>,
     pub(crate) effects: VecDeque<Effect>,
+    pub(crate) background: Background,
     /// The last id given to an `Effect::Load` or `Effect::Fetch`. The id matches each such effect
     /// with its result.
     pub(crate) last_token: u64,

@@ -5,6 +5,7 @@ use graven_protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
+use crate::idle_time::parts::OutagePart;
 use crate::membership::{Members, voids_sessions};
 use crate::streams::table::{excluded_ms, stream_of};
 use crate::tables::Tables;
@@ -65,7 +66,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
             SessionEntry::Tokens => {}
         },
         Kind::Cursor => {
-            if let Some(ms) = excluded_ms(&frame.body().concat()) {
+            if let Some(ms) = excluded_ms(&frame.body().concat()).or_else(|| OutagePart::of(frame)?.first_ms()) {
                 sessions.exclude_time(header.index, ms, header.timestamp_ms);
             }
         }

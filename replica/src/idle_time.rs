@@ -9,7 +9,8 @@
 //!
 //! A second entry ([`encode_outage`](crate::work::table::encode_outage)) does the same for consumer
 //! groups without members, for records that are kept for replays, and for the leases of workers.
-//! Time with a full disk is an outage too, because no use can be logged.
+//! Time with a full disk is an outage too, because no use can be logged. If an outage concerns
+//! many rows, its [`parts`] replace both entries.
 //!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
 //! To limit that error, the leader writes timestamp entries while anything can expire. Such an
@@ -18,6 +19,11 @@
 //!
 //! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]),
 //! sessions expire by log position, and records by their timestamps.
+
+pub(crate) mod parts;
+
+use self::parts::Outage;
+use crate::tables::Tables;
 
 /// The lowest feature level at which all nodes understand the log entries that postpone the expiry
 /// of streams and idempotency keys by the length of an outage.
@@ -65,10 +71,16 @@ impl IdleTime {
         self.uncounted_since = None;
     }
 
-    /// Whether expiry times still have to be postponed by the outage before this leader's election.
-    /// Nothing may expire until they are.
-    pub(crate) fn is_uncounted(&self) -> bool {
-        self.uncounted_since.is_some()
+    /// Whether all outages are excluded from the expiry times in `tables`. Nothing may expire until
+    /// they are.
+    pub(crate) fn is_counted(&self, tables: &Tables) -> bool {
+        self.uncounted_since.is_none() && tables.outages.latest().unfinished_since().is_none()
+    }
+
+    /// The outage that ends at `time_ms`, if neither of its two entries is logged yet.
+    pub(crate) fn unlogged(&self, time_ms: u64) -> Option<Outage> {
+        let since = self.uncounted_since.filter(|since| self.outage_since == Some(*since) && *since < time_ms)?;
+        Some(Outage { ms: time_ms - since, until_ms: time_ms })
     }
 
     /// Decides whether the leader must now write a log entry that records an outage or the current
@@ -124,7 +136,7 @@ mod tests {
         // The cluster was down from 3,000 ms to 90,000 ms.
         streams.note(&entry(2, 90_000, encode_excluded(87_000))).expect("good");
         assert_eq!((streams.ended(92_999), streams.ended(93_000)), (vec![], vec![1]));
-        streams.truncate(2);
+        streams.undo_from(2);
         assert_eq!(streams.ended(6_000), [1]);
         // Even an outage longer than the elapsed time must not move the stream's time of last use
         // into the future.

@@ -121,7 +121,7 @@ impl Journal {
                     self.write(now, format!("the consumer group {name:?} {what}"));
                 }
             }
-            CursorEntry::Dropped(_) => {}
+            CursorEntry::Dropped(_) | CursorEntry::Outage(_) => {}
         }
     }
 

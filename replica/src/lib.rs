@@ -20,6 +20,9 @@
 
 pub(crate) mod alarm;
 pub mod append;
+pub mod background;
+#[cfg(test)]
+mod bounded_work;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;
@@ -39,6 +42,7 @@ pub(crate) mod propose;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
+pub(crate) mod shared_map;
 pub mod shares;
 pub mod space;
 pub(crate) mod status;
@@ -65,6 +69,7 @@ pub use idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
+pub use tables::view::TableView;
 
 // Re-exports that keep older import paths working.
 #[doc(hidden)]

@@ -9,11 +9,11 @@ use crate::append::proposals::Proposal;
 use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
+use crate::idle_time::parts::{OUTAGE_PARTS_LEVEL, OutagePart};
 use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::replica::Replica;
 use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
-use crate::tables::table::LogTable as _;
 use crate::topics::producers::ProducerValidator;
 use crate::trims::retention::{cluster_time, timestamp};
 use crate::work::table::encode_outage;
@@ -45,11 +45,16 @@ impl Replica {
 
         // First propose the entries that postpone expiry times by the outage before this leader's
         // election. The requests below must be checked against the postponed expiry times.
-        let time_bytes = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
+        let time_bytes = self.propose_outage_part(now, time_ms)
+            + self.propose_time(now, time_ms)
+            + self.propose_outage(now, time_ms);
 
         // Table commands share a disk write with the appends. Otherwise commands and appends would
         // have to wait for each other's writes.
-        let command_bytes = time_bytes + self.propose_commands(now, time_ms, |_| true);
+        let mut command_bytes = time_bytes;
+        if !self.tables.outages.latest().concerns_cursors() {
+            command_bytes += self.propose_commands(now, time_ms, |_| true);
+        }
 
         let mut proposed = command_bytes;
         while self.proposals.is_next_due(&self.ctx, proposed, proposed - command_bytes) {
@@ -107,7 +112,7 @@ impl Replica {
             Ok(index) => index,
             Err(error) => {
                 self.sessions.truncate(draft.spec.index);
-                self.tables.streams.truncate(draft.spec.index);
+                self.tables.streams.undo_from(draft.spec.index);
                 self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.unlogged);
                 return 0;
             }
@@ -180,8 +185,32 @@ impl Replica {
 
     fn queue(&mut self, at: usize, now: Now, time_ms: u64) -> (&mut dyn Queue, Leader<'_>) {
         let Replica { ctx, tables, leases, idle_time, proposals, .. } = self;
-        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
+        let counts_idle_time = idle_time.is_counted(tables);
+        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
         (&mut *proposals.commands.0[at], leader)
+    }
+
+    /// Proposes the first or the next part of an outage that concerns many rows. Returns the entry's
+    /// size, or 0 if no part is due.
+    fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
+        let new = self.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
+        let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
+        let Some(part) = first.or_else(|| OutagePart::next(&self.tables)) else { return 0 };
+        if self.ctx.no_room().is_some() {
+            return 0;
+        }
+
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
+        let body = part.encode();
+        let bytes = body.len();
+        let Ok(index) = self.propose(now, ControlEntry::new(Kind::Cursor, body)) else { return 0 };
+
+        if let Some(ms) = part.first_ms() {
+            self.sessions.exclude_time(index, ms, timestamp_ms);
+            self.idle_time.counted();
+            self.idle_time.outage_since = None;
+        }
+        bytes
     }
 
     /// Proposes a log entry that postpones expiry times by the outage before this leader's

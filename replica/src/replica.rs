@@ -284,7 +284,7 @@ impl Replica {
 
     /// Handles the checkpoint for [`Effect::Fetch`]; `None` if the fetch failed.
     pub fn fetched(&mut self, now: Now, token: u64, checkpoint: Option<Checkpoint>) {
-        self.installs.fetched(&mut self.ctx, now, token, checkpoint);
+        self.installs.fetched(&mut self.ctx, token, checkpoint);
         self.settle(now);
     }
 
@@ -350,6 +350,7 @@ impl Replica {
             self.update_abstention(now);
         }
 
+        self.maybe_run_jobs(now);
         self.drain_core(now);
         for (request, answer) in std::mem::take(&mut self.ctx.replies.ready) {
             self.ctx.answer(request, answer);
@@ -468,7 +469,7 @@ impl Replica {
         self.ctx.log.truncate(from);
         self.ctx.members.truncate(from);
         self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
-        self.tables.truncate(from);
+        self.tables.truncate(from, &mut self.ctx.background);
         self.sessions.truncate(from);
         // Keep the snapshot files that the truncated entries refer to. Those entries can return to
         // this log: the new leader may fail, and a node that still has the entries may be elected.
@@ -669,8 +670,10 @@ impl Replica {
         if saved {
             self.start_anew(now, &checkpoint, state, base);
         } else {
+            self.ctx.background.free(state);
             self.trim_for_install(base);
         }
+        self.ctx.background.free(checkpoint);
         self.update_abstention(now);
         self.ctx.core.answer_install(now.tick, from, base, saved);
     }
@@ -697,9 +700,10 @@ impl Replica {
     fn start_anew(&mut self, now: Now, checkpoint: &Checkpoint, state: State, base: LogId) {
         let mark: Mark = checkpoint.base.into();
         let first_offset = self.tables.trims.visible().first_offset;
-        self.tables.replace(state.tables);
+        let old_tables = self.tables.replace(state.tables);
         self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(first_offset));
-        self.sessions = state.sessions;
+        let old_sessions = std::mem::replace(&mut self.sessions, state.sessions);
+        self.ctx.background.free((old_tables, old_sessions));
 
         self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
         self.snapshot_files.doubt();

@@ -14,6 +14,7 @@ use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
 use crate::archive::holders::{self, ArchiveReport};
+use crate::background::Outcome;
 use crate::bucket::{BucketCommand, LogHold};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
@@ -337,26 +338,30 @@ impl Replica {
     /// [`crate::streams::trim`] then plans the trims of those streams.
     pub fn due_streams(&mut self, now: Now, request: RequestId, max_streams: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
-        let log_first = self.tables.trims.visible().first_offset;
-        let slowest = Slowest::new(&self.tables.streams, self.tables.stream_cursors.visible());
-        let expired_before = self.expired_before();
-
-        let mut streams = self.tables.streams.due(time_ms.unwrap_or(0), log_first, &slowest, max_streams);
-        if expired_before > log_first {
-            let room = max_streams - streams.len();
-            streams
-                .extend(self.tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());
-        }
-
-        let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
         let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
-        let replay_ms = time_ms.unwrap_or(0).min(outage_since.unwrap_or(u64::MAX));
-        let full_ms = time_ms.filter(|_| self.ctx.no_room() == Some(Rejection::DiskFull));
-        let expired = full_ms.map(|time_ms| largest_expired(&self.tables.streams, time_ms)).unwrap_or_default();
-        self.ctx.answer(
-            request,
-            Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first, expired, expired_before })),
-        );
+        let outages = outage_since.into_iter().chain(self.tables.outages.visible().unfinished_since());
+        let replay_ms = outages.fold(time_ms.unwrap_or(0), u64::min);
+        let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
+
+        let tables = self.tables.share();
+        self.ctx.background.push(move || {
+            let log_first = tables.trims.visible().first_offset;
+            let expired_before = tables.expiry.visible().before;
+            let slowest = Slowest::new(&tables.streams, tables.stream_cursors.visible());
+
+            let mut streams = tables.streams.due(time_ms.unwrap_or(0), log_first, &slowest, max_streams);
+            if expired_before > log_first {
+                let room = max_streams - streams.len();
+                streams.extend(tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());
+            }
+
+            let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
+            let full_ms = time_ms.filter(|_| is_full);
+            let expired = full_ms.map(|time_ms| largest_expired(&tables.streams, time_ms)).unwrap_or_default();
+            let due = DueStreams { streams, read, time_ms, replay_ms, log_first, expired, expired_before };
+            Outcome::Answer(request, Answer::of(due))
+        });
+        self.maybe_run_jobs(now);
     }
 
     /// Handles the result of [`Archiver::round`](crate::archive::Archiver::round).

@@ -29,6 +29,8 @@ pub(crate) struct TestNode {
     pub(crate) answers: Vec<Result<Answer, Rejection>>,
     /// Headers of the entries that the node wrote.
     pub(crate) written: Vec<Header>,
+    /// The most work that one [`TestNode::input`] has taken.
+    pub(crate) most_work: u64,
 }
 
 impl TestNode {
@@ -60,6 +62,13 @@ impl TestNode {
 
     /// Starts the node from `disk` and makes it the leader.
     pub(crate) fn open(disk: &SimDisk, now: Now) -> TestNode {
+        let mut node = TestNode::open_without_writes(disk, now);
+        node.settle();
+        node
+    }
+
+    /// Like [`TestNode::open`], but returns before the new leader's first entries are written.
+    pub(crate) fn open_without_writes(disk: &SimDisk, now: Now) -> TestNode {
         let (wal, recovered) = Wal::open(disk.clone(), options()).expect("opens");
         let (restored, _) = restore::restore(disk, &recovered, &wal.reader()).expect("a whole log");
 
@@ -79,15 +88,35 @@ impl TestNode {
             .map(|index| Ok::<_, Box<dyn std::error::Error>>(reader.frame(index)?));
         let mut replica = Replica::new(config, &restored, frames, now).expect("a whole log");
         replica.knows_level(replica.feature_level());
+        replica.use_background();
 
-        let mut node = TestNode { replica, wal, now, jobs: VecDeque::new(), answers: Vec::new(), written: Vec::new() };
+        let mut node = TestNode {
+            replica,
+            wal,
+            now,
+            jobs: VecDeque::new(),
+            answers: Vec::new(),
+            written: Vec::new(),
+            most_work: 0,
+        };
         while !node.replica.leads() {
-            let due = node.replica.next_deadline().expect("an election is due");
-            node.now.tick = node.now.tick.max(due);
-            node.replica.tick(node.now);
-            node.settle();
+            if !node.step() {
+                let due = node.replica.next_deadline().expect("an election is due");
+                node.now.tick = node.now.tick.max(due);
+                node.input(Replica::tick);
+            }
         }
         node
+    }
+
+    /// Passes an input to the replica, and counts its work: allocations, frees and kilobytes.
+    pub(crate) fn input<T>(&mut self, input: impl FnOnce(&mut Replica, Now) -> T) -> T {
+        let mut result = None;
+        let counted = allocation_counter::measure(|| result = Some(input(&mut self.replica, self.now)));
+
+        let frees = counted.count_total.saturating_add_signed(-counted.count_current);
+        self.most_work = self.most_work.max(counted.count_total + frees + counted.bytes_total / 1024);
+        result.expect("the input has run")
     }
 
     pub(crate) fn stop(self) {
@@ -96,42 +125,49 @@ impl TestNode {
 
     pub(crate) fn pass(&mut self, ms: u64) {
         self.now = Now { tick: self.now.tick.after(ms * 1000), wall_ms: self.now.wall_ms + ms };
-        self.replica.tick(self.now);
+        self.input(Replica::tick);
         self.settle();
     }
 
-    /// Runs the replica's disk jobs, grants its vote requests and collects its answers, until it is
-    /// idle.
+    /// Takes steps until the replica is idle.
     pub(crate) fn settle(&mut self) {
-        loop {
-            let mut replies = Vec::new();
-            while let Some(effect) = self.replica.poll() {
-                match effect {
-                    Effect::Disk(job) => {
-                        self.written.extend(job.frames.iter().map(|frame| *frame.header()));
-                        self.jobs.push_back(job);
-                    }
-                    Effect::Answer { answer, .. } => self.answers.push(answer),
-                    Effect::Send { to, message: Message::PreVote { term, campaign, .. } } => {
-                        replies.push((to, Message::PreVoteReply { term, campaign, granted: true }));
-                    }
-                    Effect::Send { to, message: Message::Vote { term, .. } } => {
-                        replies.push((to, Message::VoteReply { term, granted: true }));
-                    }
-                    _ => {}
-                }
-            }
+        while self.step() {}
+    }
 
-            if self.jobs.is_empty() && replies.is_empty() {
-                return;
-            }
-            if !self.jobs.is_empty() {
-                self.write();
-            }
-            for (from, message) in replies {
-                self.replica.receive(self.now, from, message);
+    /// Runs the replica's waiting jobs, grants its vote requests and collects its answers. Returns
+    /// whether the replica got an input.
+    pub(crate) fn step(&mut self) -> bool {
+        while let Some(job) = self.replica.poll_job() {
+            let done = job.run();
+            self.input(|replica, now| replica.job_done(now, done));
+        }
+
+        let mut replies = Vec::new();
+        while let Some(effect) = self.replica.poll() {
+            match effect {
+                Effect::Disk(job) => {
+                    self.written.extend(job.frames.iter().map(|frame| *frame.header()));
+                    self.jobs.push_back(job);
+                }
+                Effect::Answer { answer, .. } => self.answers.push(answer),
+                Effect::Send { to, message: Message::PreVote { term, campaign, .. } } => {
+                    replies.push((to, Message::PreVoteReply { term, campaign, granted: true }));
+                }
+                Effect::Send { to, message: Message::Vote { term, .. } } => {
+                    replies.push((to, Message::VoteReply { term, granted: true }));
+                }
+                _ => {}
             }
         }
+
+        let has_input = !self.jobs.is_empty() || !replies.is_empty();
+        if !self.jobs.is_empty() {
+            self.write();
+        }
+        for (from, message) in replies {
+            self.input(|replica, now| replica.receive(now, from, message));
+        }
+        has_input
     }
 
     fn write(&mut self) {
@@ -143,7 +179,8 @@ impl TestNode {
         while self.wal.prepare(SEGMENT_BYTES).expect("no fault") == PrepareState::More {}
         let room = self.wal.free_space();
         let sequence = ran.done.expect("control entries have their reserve");
-        self.replica.disk_done(self.now, DiskReport { sequence, room, waits: ran.disk_full, saved: ran.saved });
+        let report = DiskReport { sequence, room, waits: ran.disk_full, saved: ran.saved };
+        self.input(|replica, now| replica.disk_done(now, report));
     }
 
     /// Tells the replica how much of the disk is free.

@@ -11,6 +11,7 @@ use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
 use graven_protocol::incarnation;
 use graven_raft::invariants::check_step;
 use graven_raft::{AppendHead, Message, NodeId, Role};
+use graven_replica::background::Job;
 use graven_replica::membership::{Member, MemberRole, Members};
 use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, Now, Rejection, Replica};
 use graven_snapshot::Checkpoint;
@@ -91,6 +92,7 @@ pub(crate) enum Event {
     DiskIdle { node: u64, life: u64 },
     Loaded { node: u64, life: u64, load: Load },
     Fetched { node: u64, life: u64, fetch: Fetch },
+    Job { node: u64, life: u64, job: Job },
     SnapshotFetched { node: u64, life: u64, id: u64 },
     StateFetched { node: u64, life: u64 },
     Scrub { node: u64, life: u64 },
@@ -123,6 +125,7 @@ impl Event {
             | Event::DiskIdle { node, .. }
             | Event::Loaded { node, .. }
             | Event::Fetched { node, .. }
+            | Event::Job { node, .. }
             | Event::SnapshotFetched { node, .. }
             | Event::StateFetched { node, .. }
             | Event::Scrub { node, .. }
@@ -351,6 +354,9 @@ impl Cluster {
             Event::DiskIdle { node, life } => self.on_disk_idle(node, life),
             Event::Loaded { node, life, load } => self.on_loaded(node, life, load),
             Event::Fetched { node, life, fetch } => self.on_fetched(node, life, fetch),
+            Event::Job { node, life, job } => {
+                self.input_of(node, life, |replica, now| replica.job_done(now, job.run()))
+            }
             Event::SnapshotFetched { node, life, id } => self.on_snapshot_fetched(node, life, id),
             Event::StateFetched { node, life } => self.on_state_fetched(node, life),
             Event::Scrub { node, life } => self.on_scrub(node, life),
@@ -457,6 +463,11 @@ impl Cluster {
                 Effect::Alarm(Alarm::DiskStalled) => dead = true,
                 Effect::Alarm(alarm) => self.on_alarm(node, &alarm)?,
             }
+        }
+        while let Some(job) = self.node_mut(node).process.as_mut().and_then(|process| process.replica.poll_job()) {
+            // Sometimes as long as a large table takes, so that other inputs overtake the job.
+            let max_us = if self.rng.chance(50) { 100_000 } else { 300 };
+            self.after(20, max_us, Event::Job { node, life, job });
         }
         self.look(node)?;
         for (request, answer) in answers {

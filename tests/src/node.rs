@@ -255,6 +255,7 @@ impl Node {
         let behind = frames.iter().filter(|frame| frame.header().index >= restored.next_index());
         let mut replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
             .map_err(|error| StartError::Read(error.0))?;
+        replica.use_background();
         if let Some(copy) = self.cold_copy {
             replica.started_from(copy);
         }

@@ -132,6 +132,12 @@ impl Collector for NodeMetrics {
             }
         }
 
+        out.gauge(
+            "protocol_turn_seconds_max",
+            "Processor time of the longest turn of the protocol thread in the last minute.",
+            self.node.longest_turn().as_secs_f64(),
+        )?;
+
         let commit = self.node.stages().of(Stage::Commit);
         out.durations(
             "commit_duration",

@@ -12,6 +12,7 @@ pub(crate) mod archive_state;
 pub(crate) mod known_streams;
 mod local_node;
 pub(crate) mod log_front;
+pub(crate) mod longest_turn;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod recent_elections;
@@ -43,6 +44,7 @@ use self::archive_state::ArchiveState;
 use self::known_streams::KnownStreams;
 pub(crate) use self::local_node::{LocalNode, bulk_identity};
 use self::log_front::Front;
+use self::longest_turn::LongestTurn;
 use self::pending_events::PendingEvents;
 use self::recent_elections::RecentElections;
 pub(crate) use self::replicated_log::ReplicatedLog;
@@ -95,11 +97,12 @@ pub(crate) struct Telemetry {
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(crate) stages: Arc<Stages>,
     pub(crate) elections: Arc<RecentElections>,
+    pub(crate) longest_turn: Arc<LongestTurn>,
 }
 
 impl Telemetry {
     pub(crate) fn new(stages: Arc<Stages>) -> Telemetry {
-        Telemetry { metrics: Metrics::default(), stages, elections: Arc::default() }
+        Telemetry { metrics: Metrics::default(), stages, elections: Arc::default(), longest_turn: Arc::default() }
     }
 }
 

@@ -7,7 +7,7 @@ use graven_net::peer::PeerStreams;
 use graven_net::server::{Failure, LeaderView};
 use graven_replica::View;
 use graven_replica::membership::Members;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::local_node::LocalNode;
 use super::peer_status::PeerStatus;
@@ -20,6 +20,8 @@ pub(crate) struct ReplicatedLog {
     /// The node that holds this replica of the log.
     pub(crate) local: Arc<LocalNode>,
     pub(crate) inputs: mpsc::Sender<Input>,
+    /// Has [`ReplicatedLog::REPORTS_MAX`] permits.
+    pub(crate) report_permits: Arc<Semaphore>,
     /// State of the replica: role, term, commit and other positions.
     pub(crate) view: watch::Receiver<View>,
     pub(crate) leader: watch::Receiver<LeaderView>,
@@ -35,6 +37,10 @@ pub(crate) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
+    /// Maximum number of reports that are queued or running. Each keeps a view of the tables alive,
+    /// and delays the next checkpoint.
+    pub(crate) const REPORTS_MAX: usize = 2;
+
     /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
     /// name its original caller.
     pub(crate) fn audits(&self) -> bool {

@@ -11,11 +11,11 @@ use graven_protocol::archive::{
 };
 use graven_replica::archive::Demand;
 use graven_replica::topics::commands::TopicCommand;
-use graven_replica::{Rejection, Replica};
+use graven_replica::{Rejection, Replica, TableView};
 
 use super::execute::{Change, Execute, Target};
 use super::work::named;
-use crate::ask::{check_level, look, look_linearizable, read_index, submit};
+use crate::ask::{check_level, look, look_linearizable, read_index, report, submit};
 use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
 use crate::range::now_ms;
@@ -120,12 +120,12 @@ impl Execute for IsCompacted {
 
 impl Execute for ListUncompacted {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Vec<String>), Refused> {
-        let list = |replica: &Replica| {
-            let streams = replica.streams().list("", "").filter(|_| replica.feature_level() >= PACKED_LEVEL);
+        let list = |tables: &TableView| {
+            let streams = tables.streams().list("", "").filter(|_| tables.feature_level() >= PACKED_LEVEL);
             let mut topics = streams.filter(|topic| !topic.is_compacted() && asks_for_compaction(topic.settings()));
             let names: Vec<String> = topics.by_ref().take(NAMES_MAX).map(|topic| topic.info.name.clone()).collect();
             ((names.len() + topics.count()) as u64, names)
         };
-        Ok(look(&context.log, list).await?)
+        Ok(report(&context.log, list).await?)
     }
 }

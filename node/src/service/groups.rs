@@ -16,7 +16,7 @@ use graven_replica::topics::producers::ProducerWindow;
 use super::audit::audited;
 use super::execute::{Change, Target};
 use super::{Admitted, work};
-use crate::ask::{look, look_linearizable, submit};
+use crate::ask::{look, look_linearizable, report, report_linearizable, submit};
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
@@ -27,8 +27,8 @@ impl NodeHandle {
 
     /// The names and protocol types of all stored consumer groups, from this node's local state.
     pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
-        Box::pin(look(&self.context.log, |replica| {
-            let groups = replica.stream_cursors().groups().iter();
+        Box::pin(report(&self.context.log, |tables| {
+            let groups = tables.stream_cursors().groups().iter();
             groups.map(|(name, group)| (name.clone(), group.protocol_type.clone())).collect()
         }))
     }
@@ -43,8 +43,8 @@ impl NodeHandle {
     /// Lists the consumer groups that have members, with each group's name and encoded members. The
     /// read is linearizable.
     pub fn group_members(&self) -> BoxFuture<'_, Result<GroupMembers, Failure>> {
-        Box::pin(look_linearizable(&self.context.log, |replica| {
-            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
+        Box::pin(report_linearizable(&self.context.log, |tables| {
+            let active = tables.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
         }))
     }
@@ -61,9 +61,9 @@ impl NodeHandle {
     /// The names of the streams in which a group has committed offsets, from this node's local
     /// state.
     pub fn group_streams(&self, name: String) -> BoxFuture<'_, Result<Vec<String>, Failure>> {
-        Box::pin(look(&self.context.log, move |replica| {
-            let ids = replica.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
-            ids.filter_map(|id| Some(replica.streams().get(*id)?.info.name.clone())).collect()
+        Box::pin(report(&self.context.log, move |tables| {
+            let ids = tables.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
+            ids.filter_map(|id| Some(tables.streams().get(*id)?.info.name.clone())).collect()
         }))
     }
 

@@ -6,10 +6,10 @@ use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
 use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 use graven_replica::locks::table::LockCommand;
-use graven_replica::{Answer, Replica};
+use graven_replica::{Answer, Replica, TableView};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::ask::{check_level, look, look_linearizable, page_of, submit};
+use crate::ask::{check_level, look, look_linearizable, page_of, report_linearizable, submit};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
@@ -59,15 +59,15 @@ pub(super) async fn list(
     after: String,
 ) -> Result<Response, Failure> {
     let scope = caller.scope.clone();
-    let page = move |replica: &Replica| {
-        has_locks(replica)?;
+    let page = move |tables: &TableView| {
+        check_level(tables.feature_level(), LOCKS_LEVEL)?;
         let size = |holder: &LockHolder| holder.name.len() + holder.owner.len() + holder.value.len() + NUMBERS_BYTES;
         let is_readable =
             |holder: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&holder.name, Access::Read));
-        let (holders, more) = page_of(replica.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
+        let (holders, more) = page_of(tables.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
         Ok(Response::Locks { holders, more })
     };
-    look_linearizable(log, page).await?
+    report_linearizable(log, page).await?
 }
 
 /// Estimated encoded size of one lock holder in a response, not counting its strings.

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use graven_net::server::{Caller, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
-use graven_replica::Replica;
 use graven_replica::shares::{Capacity, Submitter};
-use graven_replica::streams::table::Stream;
+use graven_replica::streams::table::{Stream, Streams};
 use graven_replica::streams::usage::{Tally, dead_letters_beside};
+use graven_replica::{Replica, TableView};
 
 use super::streams::feed::gone;
-use crate::ask::{look, look_linearizable};
+use crate::ask::{look, look_linearizable, report};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, with_permit};
@@ -97,13 +97,13 @@ pub(super) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a s
 /// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits the
 /// streams for which `scope` does not grant `access`.
 pub(super) fn streams_of<'a>(
-    replica: &'a Replica,
+    streams: &'a Streams,
     scope: Option<&'a Scope>,
     access: Access,
     prefix: &'a str,
     after: &'a str,
 ) -> impl Iterator<Item = &'a Arc<Stream>> {
-    let found = ranges(scope, prefix).into_iter().flat_map(move |range| replica.streams().list(range, after));
+    let found = ranges(scope, prefix).into_iter().flat_map(move |range| streams.list(range, after));
     found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
 }
 
@@ -167,7 +167,7 @@ pub(super) async fn check_dead_letters(
     let Some((disk, used)) = scarce_disk(storage, archive) else { return Ok(()) };
     let name = format!("the creator of stream {}", source.info.name);
     let source = Arc::clone(source);
-    disk.check(&name, used, size(look(log, move |replica| dead_letters_beside(replica.streams(), &source)).await?))
+    disk.check(&name, used, size(report(log, move |tables| dead_letters_beside(tables.streams(), &source)).await?))
 }
 
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
@@ -175,16 +175,16 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     let scope = caller.scope.clone();
     let record_bytes_max = context.local.config.limits.max_record_bytes as u64;
     let by = Submitter::new(Arc::clone(&caller.name), false);
-    let held = move |replica: &Replica| {
-        let streams = streams_of(replica, scope.as_deref(), Access::Write, "", "");
+    let held = move |tables: &TableView| {
+        let streams = streams_of(tables.streams(), scope.as_deref(), Access::Write, "", "");
         // The staged batches of Kafka transactions count twice, because a commit copies them into
         // their streams.
-        let staged = 2 * replica.transactional_ids().staged_by(&by);
-        (Tally::of(replica.streams(), streams, record_bytes_max, replica.view().first_offset), staged)
+        let staged = 2 * tables.transactional_ids().staged_by(&by);
+        (Tally::of(tables.streams(), streams, record_bytes_max, tables.view().first_offset), staged)
     };
 
-    // `look` fails only while the node shuts down, and the append will then be refused anyway.
-    let Ok((tally, staged)) = look(&context.log, held).await else { return Ok(()) };
+    // A report fails only while the node shuts down, and the append will then be refused anyway.
+    let Ok((tally, staged)) = report(&context.log, held).await else { return Ok(()) };
     if disk.check(&caller.name, used, size(tally.bytes_max() + staged)).is_ok() {
         return Ok(());
     }

@@ -230,7 +230,7 @@ impl Admitted {
             loop {
                 let scope = self.caller.scope.clone();
                 let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
-                    streams_of(replica, scope.as_deref(), Access::Read, "", &after)
+                    streams_of(replica.streams(), scope.as_deref(), Access::Read, "", &after)
                         .take(PAGE_STREAMS)
                         .cloned()
                         .collect()

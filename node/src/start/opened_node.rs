@@ -6,7 +6,7 @@ use std::time::Instant;
 use graven_net::tls::TlsIdentity;
 use graven_replica::Replica;
 use graven_wal::{LogReader, RealDisk, Wal};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bucket::objects::ObjectReader;
 use crate::budget::Budget;
@@ -52,6 +52,7 @@ impl OpenedNode {
         let (wal, recovered) = open_log(config, &tls)?;
         let reader = wal.reader();
         let mut replica = restore(config, wal.disk(), &recovered, &reader, state_machine)?;
+        replica.use_background();
         replica.knows_level(config.feature_level);
         if let Some(copy) = cold_copy::read(config)? {
             replica.started_from(copy);
@@ -98,6 +99,7 @@ impl OpenedNode {
         let log = Arc::new(ReplicatedLog {
             local: Arc::clone(&local),
             inputs,
+            report_permits: Arc::new(Semaphore::new(ReplicatedLog::REPORTS_MAX)),
             view: published.view,
             leader: published.leader,
             members: published.members,

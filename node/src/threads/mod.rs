@@ -3,6 +3,7 @@
 //! | thread | work |
 //! |---|---|
 //! | protocol | the replica and the peers' endpoint ([`self::protocol`]) |
+//! | tables | checkpoints and reports, from copies of the tables (`protocol::background`) |
 //! | log | writes and syncs ([`self::log`]) |
 //! | load | reads old entries for followers ([`self::load`]) |
 //! | scrub | verifies sealed segments and repairs damage ([`self::scrub`]) |

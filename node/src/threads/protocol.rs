@@ -3,7 +3,12 @@
 //! Each iteration of its loop, called a turn, passes the queued inputs to the replica, carries out
 //! the resulting effects and publishes the new state. The thread never waits for the disk, not even
 //! through a page fault: entries for followers are in memory, or are loaded by another thread.
+//!
+//! A turn must stay far shorter than a heartbeat interval. So it leaves inputs to the next turn
+//! after a few milliseconds ([`turn_timer`]), and work that grows with a table goes to another
+//! thread ([`background`]). `docs/decisions/replication.md` lists the inputs.
 
+mod background;
 mod channels;
 mod effects;
 mod forwarding;
@@ -13,13 +18,15 @@ mod publish;
 mod requests;
 mod startup;
 mod step_down;
+mod turn_timer;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use graven_net::peer::{Held, PeerPlane};
+use graven_net::peer::{Held, PeerEvent, PeerPlane};
 use graven_net::server::{DeferredWake, ForwardedClients};
 use graven_net::task;
 use graven_protocol::Stage;
@@ -28,6 +35,7 @@ use graven_replica::id_map::IdMap;
 use graven_replica::{Alarm, Now, Replica, Stages};
 use tracing::info;
 
+use self::background::Work;
 pub(crate) use self::channels::Channels;
 use self::forwarding::ForwardingThread;
 use self::metrics::ProtocolMetrics;
@@ -35,6 +43,7 @@ pub(crate) use self::publish::Published;
 use self::requests::Pending;
 pub(crate) use self::startup::start;
 use self::step_down::SteppingDown;
+use self::turn_timer::TurnTimer;
 use super::peer_watch::PeerWatch;
 use super::turn::{self, TURN_INPUTS};
 use crate::context::NodeContext;
@@ -50,6 +59,9 @@ struct Protocol {
     replica: Replica,
     plane: PeerPlane,
     channels: Channels,
+    /// The queue of the tables thread.
+    background: SyncSender<Work>,
+    timer: TurnTimer,
     metrics: ProtocolMetrics,
     stages: Arc<Stages>,
     peer_status: Arc<PeerStatus>,
@@ -86,11 +98,20 @@ struct Protocol {
 }
 
 impl Protocol {
-    fn new(replica: Replica, plane: PeerPlane, channels: Channels, context: &NodeContext) -> Protocol {
+    fn new(
+        replica: Replica,
+        plane: PeerPlane,
+        channels: Channels,
+        background: SyncSender<Work>,
+        context: &NodeContext,
+    ) -> Protocol {
+        let heartbeat = Duration::from_millis(context.local.config.raft.heartbeat_ms);
         Protocol {
             replica,
             plane,
             channels,
+            background,
+            timer: TurnTimer::new(&context.telemetry.longest_turn, heartbeat),
             metrics: ProtocolMetrics::new(&context.telemetry.metrics),
             stages: Arc::clone(&context.telemetry.stages),
             peer_status: Arc::clone(&context.log.peer_status),
@@ -128,14 +149,14 @@ impl Protocol {
             let turn = turn::next(reports, peers, &mut events, clients, &mut inputs, deadline).await;
             let Some(turn) = turn else { break };
 
-            if let Some(report) = turn.report
-                && self.on_report(report) == Go::Stop
-            {
-                break;
+            self.timer.begin();
+            if let Some(report) = turn.report {
+                if self.on_report(report) == Go::Stop {
+                    break;
+                }
+                self.timer.step("a completed write");
             }
-            for event in events.drain(..) {
-                self.on_peer(event);
-            }
+            self.on_events(&mut events);
             if self.on_inputs(&mut inputs) == Go::Stop {
                 break;
             }
@@ -143,8 +164,10 @@ impl Protocol {
             self.maybe_exclude_pause(now, std::mem::replace(&mut last_turn, now.tick));
             if turn.is_due {
                 self.replica.tick(now);
+                self.timer.step("timers");
             }
             self.turn_end();
+            self.timer.end();
 
             if let Some(closing) = self.closing.take() {
                 return self.close_for_good(closing).await;
@@ -234,34 +257,73 @@ impl Protocol {
         }
     }
 
+    /// Handles the first of `events`, and further ones while the turn has time.
+    fn on_events(&mut self, events: &mut Vec<PeerEvent>) {
+        let mut waiting = events.drain(..);
+        for event in waiting.by_ref() {
+            self.on_peer(event);
+            if !self.timer.step("a message from a peer") {
+                break;
+            }
+        }
+
+        let left = Vec::from_iter(waiting);
+        events.extend(left);
+    }
+
+    /// Handles `inputs` while the turn has time. Appends are only queued, so they need no time, and
+    /// at least one other input is handled.
     fn on_inputs(&mut self, inputs: &mut Vec<Input>) -> Go {
         let now = self.now();
-        for input in inputs.drain(..) {
-            match input {
-                Input::Append(group, pending) => self.append(group, pending),
-                Input::Appends(appends) => {
-                    for (group, pending) in appends {
-                        self.append(group, pending);
-                    }
-                }
-                Input::Request(request) => self.start_request(now, request),
-                Input::Look(look) => look(&self.replica),
-                Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
-                Input::SnapshotLost(id) => self.replica.snapshot_lost(now, id),
-                Input::SizeSurveyed(excess) => self.replica.size_surveyed(now, excess),
-                Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
-                Input::Bucket(call) => call(&mut self.replica, now),
-                Input::StatesKept(kept) => self.replica.states_kept(now, kept),
-                Input::Fetched(token, checkpoint) => self.replica.fetched(now, token, checkpoint.map(|boxed| *boxed)),
-                Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),
-                Input::Compared(said) => self.replica.compared(now, &said),
-                Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
-
-                Input::Applied(index) => self.replica.applied(now, index),
-                Input::Loaded(token, frames) => self.replica.loaded(now, token, frames),
-                Input::StepDown(done) => self.step_down(now, done),
-                Input::Stop => return Go::Stop,
+        let mut waiting = inputs.drain(..);
+        for input in waiting.by_ref() {
+            if let Input::Append(group, pending) = input {
+                self.append(group, pending);
+                continue;
             }
+
+            let name = input.name();
+            if self.on_input(now, input) == Go::Stop {
+                return Go::Stop;
+            }
+            if !self.timer.step(name) {
+                break;
+            }
+        }
+
+        let left = Vec::from_iter(waiting);
+        inputs.extend(left);
+        Go::On
+    }
+
+    fn on_input(&mut self, now: Now, input: Input) -> Go {
+        match input {
+            Input::Append(group, pending) => self.append(group, pending),
+            Input::Appends(appends) => {
+                for (group, pending) in appends {
+                    self.append(group, pending);
+                }
+            }
+            Input::Request(request) => self.start_request(now, request),
+            Input::Look(look) => look(&self.replica),
+            Input::Report(report) => self.start_report(now, report),
+            Input::JobDone(done) => self.replica.job_done(now, done),
+
+            Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
+            Input::SnapshotLost(id) => self.replica.snapshot_lost(now, id),
+            Input::SizeSurveyed(excess) => self.replica.size_surveyed(now, excess),
+            Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
+            Input::Bucket(call) => call(&mut self.replica, now),
+            Input::StatesKept(kept) => self.replica.states_kept(now, kept),
+            Input::Fetched(token, checkpoint) => self.replica.fetched(now, token, checkpoint.map(|boxed| *boxed)),
+            Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),
+            Input::Compared(said) => self.replica.compared(now, &said),
+            Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
+
+            Input::Applied(index) => self.replica.applied(now, index),
+            Input::Loaded(token, frames) => self.replica.loaded(now, token, frames),
+            Input::StepDown(done) => self.step_down(now, done),
+            Input::Stop => return Go::Stop,
         }
         Go::On
     }

@@ -18,7 +18,8 @@ pub(super) struct Turn<R> {
 }
 
 /// Waits for an input or the deadline, then takes the available messages from every queue. `None`
-/// means that a queue is closed because the node is stopping.
+/// means that a queue is closed because the node is stopping. It does not wait if the last turn
+/// has left something in `events` or `inputs`.
 ///
 /// Even a queue that is never empty cannot starve the other queues or delay the deadline. An
 /// overloaded leader therefore still sends heartbeats.
@@ -31,12 +32,18 @@ pub(super) async fn next<R, P, I>(
     deadline: Instant,
 ) -> Option<Turn<R>> {
     let mut report = None;
-    tokio::select! {
-        biased;
-        next = reports.recv() => report = Some(next?),
-        count = peers.recv_many(events, TURN_INPUTS) => if count == 0 { return None },
-        count = clients.recv_many(inputs, TURN_INPUTS) => if count == 0 { return None },
-        () = tokio::time::sleep_until(deadline.into()) => {}
+    if events.is_empty() && inputs.is_empty() {
+        tokio::select! {
+            biased;
+            next = reports.recv() => report = Some(next?),
+            count = peers.recv_many(events, TURN_INPUTS) => if count == 0 { return None },
+            count = clients.recv_many(inputs, TURN_INPUTS) => if count == 0 { return None },
+            () = tokio::time::sleep_until(deadline.into()) => {}
+        }
+    } else {
+        // The peers' connections run on this thread, and send the last turn's messages now.
+        tokio::task::yield_now().await;
+        report = reports.try_recv().ok();
     }
     take_ready(peers, events);
     take_ready(clients, inputs);

@@ -23,7 +23,7 @@ pub(crate) const KEYS_LEVEL: u32 = 5;
 /// How long an idempotency key stays valid. This is longer than any client's timeout.
 pub const KEY_MS: u64 = 5 * 60 * 1000;
 /// Maximum number of unexpired idempotency keys, which allows about 400 new ones a second. A key
-/// takes 80 bytes in memory and about 20 in a checkpoint.
+/// takes 90 bytes in memory and about 20 in a checkpoint.
 pub const KEYS_MAX: usize = 131_072;
 
 /// Whether an append carries an idempotency key in its session field.
@@ -62,6 +62,9 @@ struct KeyedAppend {
     /// The append's result. `placed.sequence` holds the digest of the records instead of a sequence
     /// number.
     placed: Placed,
+    /// How many appends earlier the same key was last used, so that a truncation can go back to that
+    /// append. 0 if the key was new.
+    reused_after: u32,
 }
 
 impl KeyedAppend {
@@ -96,8 +99,19 @@ impl IdempotencyKeys {
     }
 
     pub(crate) fn append(&mut self, key: u64, placed: Placed) {
-        self.numbers.insert(key, self.first + self.appends.len() as u64);
-        self.appends.push_back(KeyedAppend { key, placed });
+        let number = self.first + self.appends.len() as u64;
+        let reused_after = self.numbers.insert(key, number).map_or(0, |earlier| (number - earlier) as u32);
+        self.appends.push_back(KeyedAppend { key, placed, reused_after });
+    }
+
+    /// A copy for a checkpoint. It lacks the map from keys to appends, which is slow to copy.
+    pub(crate) fn without_lookup(&self) -> IdempotencyKeys {
+        IdempotencyKeys {
+            appends: self.appends.clone(),
+            numbers: HashMap::new(),
+            first: self.first,
+            excluded: self.excluded.clone(),
+        }
     }
 
     /// Extends the lifetime of all idempotency keys by `ms`, the length of an outage. `index` and
@@ -152,12 +166,14 @@ impl IdempotencyKeys {
             }
         }
 
-        let kept = self.appends.partition_point(|append| append.placed.index < index);
-        if kept < self.appends.len() {
-            self.appends.truncate(kept);
-            // Rebuild the map from idempotency keys to appends, because the key of a truncated
-            // append may also belong to an earlier append.
-            self.numbers = (self.first..).zip(&self.appends).map(|(number, append)| (append.key, number)).collect();
+        while self.appends.back().is_some_and(|append| append.placed.index >= index)
+            && let Some(KeyedAppend { key, reused_after, .. }) = self.appends.pop_back()
+        {
+            let earlier = self.appends.len().checked_sub(reused_after as usize).filter(|_| reused_after > 0);
+            match earlier {
+                Some(at) => self.numbers.insert(key, self.first + at as u64),
+                None => self.numbers.remove(&key),
+            };
         }
     }
 
@@ -176,7 +192,7 @@ impl IdempotencyKeys {
         put_varint(&mut out, self.appends.len() as u64);
 
         let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
-        for KeyedAppend { key, placed } in &self.appends {
+        for KeyedAppend { key, placed, .. } in &self.appends {
             out.extend(key.to_le_bytes());
             out.extend(placed.sequence.to_le_bytes());
 

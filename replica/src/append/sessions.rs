@@ -21,6 +21,7 @@ mod eviction;
 mod opening;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use graven_frame::{FrameError, GroupHeader};
 use graven_protocol::group_header::{Dedup, Fence};
@@ -139,7 +140,7 @@ pub enum Verdict {
 /// undo those effects.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    table: HashMap<u64, Session>,
+    table: HashMap<u64, Arc<Session>>,
     idle: IdleSessions,
     /// Sessions ordered by the log index of their oldest evictable append result, to find the next
     /// result to evict.
@@ -182,7 +183,7 @@ impl Session {
 #[derive(Debug, Clone)]
 enum Undo {
     Opened { id: u64 },
-    Evicted { id: u64, session: Session },
+    Evicted { id: u64, session: Arc<Session> },
     Appended { id: u64, active_at: u64 },
     Forgotten { id: u64, placed: Placed },
     Fence { before: u64 },
@@ -249,7 +250,7 @@ impl Sessions {
     /// Like [`Sessions::open`], but the session gets the id `id` instead of the index of its log
     /// entry. At most one other session is evicted, by `rule`.
     pub(crate) fn open_as(&mut self, index: u64, id: u64, rule: Eviction) {
-        self.table.insert(id, Session { active_at: index, ..Session::default() });
+        self.table.insert(id, Arc::new(Session { active_at: index, ..Session::default() }));
         self.idle.insert(index, id);
         self.undo.push_back((index, Undo::Opened { id }));
 
@@ -300,7 +301,7 @@ impl Sessions {
             Dedup::Session { id, .. } => id,
         };
 
-        let Some(session) = self.table.get_mut(&id) else { return };
+        let Some(session) = self.table.get_mut(&id).map(Arc::make_mut) else { return };
         if session.results.len() == RESULTS_PER_SESSION
             && let Some(placed) = session.results.pop_front()
         {
@@ -326,7 +327,7 @@ impl Sessions {
     fn evict_results(&mut self, index: u64) {
         while self.results > RESULTS_MAX {
             let Some(id) = self.evictable.first(|id| self.table.get(&id)?.oldest_evictable()) else { return };
-            let forgotten = self.table.get_mut(&id).and_then(|session| session.results.pop_front());
+            let forgotten = self.table.get_mut(&id).map(Arc::make_mut).and_then(|session| session.results.pop_front());
             let Some(placed) = forgotten else { return };
             self.results -= 1;
             self.undo.push_back((index, Undo::Forgotten { id, placed }));
@@ -369,6 +370,18 @@ impl Sessions {
         then.truncate(index + 1);
         then.undo.clear();
         then
+    }
+
+    /// A cheap copy that can be truncated and encoded, but cannot validate appends.
+    pub(crate) fn share(&self) -> Sessions {
+        Sessions {
+            table: self.table.clone(),
+            results: self.results,
+            fence: self.fence,
+            keys: self.keys.without_lookup(),
+            undo: self.undo.clone(),
+            ..Sessions::default()
+        }
     }
 
     /// The table of idempotency keys. A checkpoint stores this table in a section of its own, apart
@@ -420,12 +433,12 @@ impl Sessions {
                 self.table.insert(id, session);
             }
             Undo::Forgotten { id, placed } => {
-                let Some(session) = self.table.get_mut(&id) else { return };
+                let Some(session) = self.table.get_mut(&id).map(Arc::make_mut) else { return };
                 session.results.push_front(placed);
                 self.results += 1;
             }
             Undo::Appended { id, active_at } => {
-                let Some(session) = self.table.get_mut(&id) else { return };
+                let Some(session) = self.table.get_mut(&id).map(Arc::make_mut) else { return };
                 session.active_at = active_at;
                 session.last_sequence -= 1;
                 self.results -= usize::from(session.results.pop_back().is_some());
@@ -709,7 +722,7 @@ mod tests {
             let mut sessions = Sessions { fence, ..Sessions::default() };
             for (id, (last_sequence, active_at, results)) in table {
                 sessions.results += results.len();
-                sessions.table.insert(id, Session { last_sequence, active_at, results: results.into() });
+                sessions.table.insert(id, Arc::new(Session { last_sequence, active_at, results: results.into() }));
             }
             let mut deltas = Vec::new();
             sessions.encode_deltas(&mut deltas);

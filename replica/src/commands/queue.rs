@@ -79,8 +79,8 @@ pub(crate) struct Leader<'a> {
     /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
     /// the clocks of a majority of the nodes have reached.
     pub(crate) time_ms: u64,
-    /// Whether streams may expire. This is `false` until the leader has logged that the outage
-    /// before its election does not count towards the streams' time to live.
+    /// Whether streams and groups may expire. This is `false` until the leader has logged that the
+    /// outage before its election does not count towards their idle time.
     pub(crate) counts_idle_time: bool,
 }
 

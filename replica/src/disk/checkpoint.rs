@@ -2,9 +2,10 @@
 //! entry to be deleted ("released").
 //!
 //! A checkpoint covers entries that are committed and durable on this node. A checkpoint is made
-//! each time the log grows by a segment, and a disk job saves it. The live session table also
-//! includes later entries, so a copy of the table is rolled back to the checkpoint's index. When
-//! the log is trimmed past a durable checkpoint, the segments before that checkpoint are released.
+//! each time the log grows by a segment, a [background job](crate::background) encodes it, and
+//! a disk job saves it. The live session table also includes later entries, so a copy of the table
+//! is rolled back to the checkpoint's index. When the log is trimmed past a durable checkpoint, the
+//! segments before that checkpoint are released.
 //! Records that are neither trimmed nor [archived](crate::archive) are never released.
 //!
 //! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged,
@@ -17,6 +18,7 @@ use graven_raft::Tick;
 use graven_snapshot::Checkpoint;
 
 use crate::append::sessions::Sessions;
+use crate::background::Outcome;
 use crate::bucket::LogHold;
 use crate::codec::Fields;
 use crate::context::Context;
@@ -44,7 +46,7 @@ const DELTAS_LEVEL: u32 = 3;
 pub(crate) const SAVING_MAX: usize = 4;
 const DAY_MS: u64 = 86_400_000;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
-/// tables, which can take ten milliseconds.
+/// tables.
 const RETRY_US: u64 = 1_000_000;
 /// Spaces out large checkpoints, which would otherwise dominate disk use. Between two checkpoints,
 /// the log must grow by at least this factor times the total size of the key table, the stream
@@ -172,7 +174,9 @@ pub(crate) struct Checkpoints {
     last_bytes: u64,
     /// The part of `last_bytes` that [`table_bytes`] does not count.
     other_bytes: u64,
+    /// The number of checkpoints that are being encoded or saved.
     saving: usize,
+    is_encoding: bool,
     /// The last save of a checkpoint, if it failed because the disk was full.
     refused: Option<RefusedSave>,
     /// The index of the last entry that was deleted from the log.
@@ -198,6 +202,17 @@ pub(crate) struct Checkpoints {
     /// The log's first offset, shared with reader threads. This value is raised before any log
     /// segment is deleted.
     pub(crate) first_offset: Arc<AtomicU64>,
+}
+
+/// The result of the job that encodes a checkpoint.
+#[derive(Debug)]
+pub(crate) struct Encoded {
+    /// `None` if the membership exceeds its size limit.
+    checkpoint: Option<Checkpoint>,
+    /// [`table_bytes`] of the encoded tables.
+    table_bytes: u64,
+    /// The log growth in bytes that this checkpoint covers.
+    grown: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -322,11 +337,11 @@ impl Checkpoints {
         })
     }
 
-    /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown
-    /// enough since the previous checkpoint.
+    /// Begins a checkpoint at the last committed, durable entry, if the log has grown enough since
+    /// the previous checkpoint.
     pub(crate) fn maybe_make(&mut self, ctx: &mut Context, sessions: &Sessions, tables: &Tables, now: Tick) {
         let at = ctx.log.readable();
-        if self.awaits_retry(ctx, now) || self.saving >= SAVING_MAX {
+        if self.is_encoding || self.awaits_retry(ctx, now) || self.saving >= SAVING_MAX {
             return;
         }
 
@@ -343,20 +358,51 @@ impl Checkpoints {
             return;
         }
 
-        let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
-        else {
-            return;
-        };
+        let in_force = ctx.members.entries().first().filter(|(index, _)| *index <= at.index);
+        let Some((members_index, members)) = in_force.cloned() else { return };
         let key_history_bytes = usize::try_from(ctx.config.checkpoint_bytes / KEY_HISTORY_PARTS).unwrap_or(usize::MAX);
-        let state = encode_state(*members_index, members, &sessions.as_of(at.index), tables, key_history_bytes);
-        let Some(state) = state else { return };
-        self.note_size(state.len(), tables);
-        let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
+        let cluster = ctx.config.cluster;
+        let mut sessions = sessions.share();
+        let tables = tables.share();
+
+        ctx.background.push(move || {
+            sessions.truncate(at.index + 1);
+            let state = encode_state(members_index, &members, &sessions, &tables, key_history_bytes);
+            let checkpoint = state.map(|state| Checkpoint { cluster, base: at.into(), state });
+            Outcome::Encoded(Encoded { checkpoint, table_bytes: table_bytes(&tables), grown })
+        });
 
         self.grown -= grown;
         self.day = today;
         self.saving += 1;
-        ctx.chore(Chore::Save(Arc::clone(&checkpoint)), After::Saved(Kept::of(&checkpoint.base), grown));
+        self.is_encoding = true;
+    }
+
+    /// Queues the save of an encoded checkpoint, unless an install has replaced the log meanwhile.
+    pub(crate) fn on_encoded(&mut self, ctx: &mut Context, mut encoded: Encoded) {
+        let released = self.released;
+        let Some(checkpoint) = encoded.checkpoint.take_if(|checkpoint| checkpoint.base.index >= released) else {
+            return self.discard(ctx, encoded);
+        };
+
+        self.is_encoding = false;
+        self.last_bytes = checkpoint.state.len() as u64;
+        self.other_bytes = self.last_bytes.saturating_sub(encoded.table_bytes);
+
+        let kept = Kept::of(&checkpoint.base);
+        ctx.chore(Chore::Save(Arc::new(checkpoint)), After::Saved(kept, encoded.grown));
+    }
+
+    /// Gives up an encoded checkpoint, which must not be saved after an install.
+    pub(crate) fn discard(&mut self, ctx: &mut Context, encoded: Encoded) {
+        self.is_encoding = false;
+        self.saving -= 1;
+
+        // An install can fail, and the old log then still needs its checkpoint.
+        if encoded.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.base.index >= self.released) {
+            self.grown += encoded.grown;
+        }
+        ctx.background.free(encoded);
     }
 
     /// Handles the completion of a checkpoint save. `grown` is the log growth in bytes that

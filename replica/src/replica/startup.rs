@@ -9,6 +9,7 @@ use super::Replica;
 use crate::append::pending_replies::PendingReplies;
 use crate::append::proposals::ProposalQueue;
 use crate::append::stage_times::StageTimer;
+use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::context::Context;
 use crate::disk::checkpoint::{Checkpoints, State, StateError};
@@ -132,6 +133,7 @@ impl Replica {
                 diverged: false,
                 cold_copy: None,
                 effects: VecDeque::new(),
+                background: Background::default(),
                 last_token: 0,
                 last_round: 0,
                 schedule_watermark: None,

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use graven_raft::{Index, LogId, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
+use crate::background::Outcome;
 use crate::context::Context;
 use crate::disk::checkpoint::{Checkpoints, State};
 use crate::disk::found::Kept;
@@ -55,6 +56,14 @@ pub(crate) struct Installing {
     pub(crate) from: NodeId,
     pub(crate) checkpoint: Arc<Checkpoint>,
     pub(crate) state: State,
+}
+
+/// The result of decoding a fetched checkpoint.
+#[derive(Debug)]
+pub(crate) struct Decoded {
+    fetch: Fetch,
+    /// `None` if the fetch failed, or has brought another checkpoint or a malformed one.
+    found: Option<(Checkpoint, State)>,
 }
 
 impl Installs {
@@ -162,24 +171,35 @@ impl Installs {
     }
 
     /// Handles the checkpoint for [`Effect::Fetch`]; `None` if the fetch failed.
-    pub(crate) fn fetched(&mut self, ctx: &mut Context, now: Now, token: u64, checkpoint: Option<Checkpoint>) {
-        let Some(fetch) = self.fetching.take_if(|fetch| fetch.token == token) else { return };
-        let fits =
-            |checkpoint: &Checkpoint| checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
-        let usable =
-            checkpoint.filter(fits).and_then(|checkpoint| Some((State::decode(&checkpoint.state).ok()?, checkpoint)));
+    pub(crate) fn fetched(&mut self, ctx: &mut Context, token: u64, checkpoint: Option<Checkpoint>) {
+        let Some(fetch) = self.fetching.filter(|fetch| fetch.token == token) else { return };
+        let cluster = ctx.config.cluster;
+
+        ctx.background.push(move || {
+            let asked =
+                checkpoint.filter(|checkpoint| checkpoint.cluster == cluster && base_of(checkpoint) == fetch.base);
+            let state = asked.as_ref().and_then(|checkpoint| State::decode(&checkpoint.state).ok());
+            Outcome::Decoded(Decoded { fetch, found: asked.zip(state) })
+        });
+    }
+
+    /// Begins to install the fetched checkpoint, if this node still needs it.
+    pub(crate) fn on_decoded(&mut self, ctx: &mut Context, now: Now, Decoded { fetch, found }: Decoded) {
+        if self.fetching.take_if(|current| *current == fetch).is_none() {
+            return ctx.background.free(found);
+        }
 
         // The checkpoint may no longer be needed, because another leader may have sent this node
         // its missing entries during the download.
         let wanted = ctx.core.role() == Role::Follower && fetch.base.index > ctx.core.commit();
-        match usable {
-            Some((state, checkpoint)) if wanted && ctx.core.term_at(fetch.base.index) != Some(fetch.base.term) => {
+        match found {
+            Some((checkpoint, state)) if wanted && ctx.core.term_at(fetch.base.index) != Some(fetch.base.term) => {
                 let checkpoint = Arc::new(checkpoint);
                 ctx.core.abstain(now.tick, true);
                 ctx.chore(Chore::Install(Arc::clone(&checkpoint)), After::Installed);
                 self.installing = Some(Installing { from: fetch.from, checkpoint, state });
             }
-            Some(_) => {}
+            Some(unneeded) => ctx.background.free(unneeded),
             None => {
                 ctx.alarm(Alarm::NotFetched { peer: fetch.from, index: fetch.base.index.0 });
                 ctx.core.answer_install(now.tick, fetch.from, fetch.base, false);

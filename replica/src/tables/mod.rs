@@ -2,12 +2,15 @@
 //!
 //! Each feature implements `Table` in its `table.rs`: its commands, their effects, and its
 //! encoding in a checkpoint. `Replicated` implements everything else. To add a table, add its
-//! field to `Tables`, and list it in `Tables::all` and `Tables::all_mut`.
+//! field to `Tables`, and list it in `Tables::all`, `Tables::all_mut` and `Tables::share`.
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
 pub(crate) mod table;
 mod usage;
+pub(crate) mod view;
+
+use std::sync::LazyLock;
 
 use graven_frame::{Frame, FrameError, Kind};
 
@@ -15,10 +18,12 @@ use self::table::{LogTable, Replicated};
 use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::archive::table::Archive;
 use crate::audit::table::Audit;
+use crate::background::Background;
 use crate::codec::Fields;
 use crate::context::{Context, ControlEntry};
 use crate::cursors::table::Cursors;
 use crate::histories::Histories;
+use crate::idle_time::parts::Outages;
 use crate::keys::table::Keys;
 use crate::locks::table::Locks;
 use crate::snapshots::table::SnapshotCatalogue;
@@ -55,6 +60,7 @@ pub(crate) struct Tables {
     pub(crate) transactional_ids: Replicated<TransactionalIds>,
     pub(crate) histories: Replicated<Histories>,
     pub(crate) expiry: Replicated<Expiry>,
+    pub(crate) outages: Replicated<Outages>,
 }
 
 impl Tables {
@@ -69,7 +75,7 @@ impl Tables {
     }
 
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 14] {
+    fn all(&self) -> [&dyn LogTable; 15] {
         [
             &self.trims,
             &self.cursors,
@@ -85,10 +91,11 @@ impl Tables {
             &self.transactional_ids,
             &self.histories,
             &self.expiry,
+            &self.outages,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 14] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 15] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -104,7 +111,29 @@ impl Tables {
             &mut self.transactional_ids,
             &mut self.histories,
             &mut self.expiry,
+            &mut self.outages,
         ]
+    }
+
+    /// A cheap copy for reading on another thread.
+    pub(crate) fn share(&self) -> Tables {
+        Tables {
+            trims: self.trims.share(),
+            cursors: self.cursors.share(),
+            snapshots: self.snapshots.share(),
+            tokens: self.tokens.share(),
+            keys: self.keys.share(),
+            locks: self.locks.share(),
+            streams: self.streams.share(),
+            stream_cursors: self.stream_cursors.share(),
+            producers: self.producers.share(),
+            audit: self.audit.share(),
+            archive: self.archive.share(),
+            transactional_ids: self.transactional_ids.share(),
+            histories: self.histories.share(),
+            expiry: self.expiry.share(),
+            outages: self.outages.share(),
+        }
     }
 
     /// Checks that the tables can decode an entry. An entry that fails this check must not be
@@ -113,7 +142,9 @@ impl Tables {
         if frame.header().has_commands() {
             return table_commands(frame)?.iter().try_for_each(Tables::check);
         }
-        Tables::default().all().into_iter().try_for_each(|table| table.check(frame))
+
+        static EMPTY: LazyLock<Tables> = LazyLock::new(Tables::default);
+        EMPTY.all().into_iter().try_for_each(|table| table.check(frame))
     }
 
     /// Applies a newly appended entry to the tables' uncommitted state. Readers see the change only
@@ -140,9 +171,9 @@ impl Tables {
         Ok(())
     }
 
-    pub(crate) fn truncate(&mut self, index: u64) {
+    pub(crate) fn truncate(&mut self, index: u64, background: &mut Background) {
         for table in self.all_mut() {
-            table.truncate(index);
+            table.truncate(index, background);
         }
     }
 
@@ -154,12 +185,12 @@ impl Tables {
     }
 
     /// Replaces all tables with those of an installed checkpoint. Their change counters keep
-    /// increasing, so that watchers notice the replacement.
-    pub(crate) fn replace(&mut self, mut by: Tables) {
+    /// increasing, so that watchers notice the replacement. Returns the old tables.
+    pub(crate) fn replace(&mut self, mut by: Tables) -> Tables {
         for (table, before) in by.all_mut().into_iter().zip(self.all()) {
             table.go_on_from(before);
         }
-        *self = by;
+        std::mem::replace(self, by)
     }
 
     /// The first offset to show to readers, given that the log on disk begins at offset
@@ -257,6 +288,7 @@ mod tests {
     use crate::audit::table::AUDIT_BYTES_MAX;
     use crate::cursors::table::CURSORS_MAX;
     use crate::histories::HISTORIES_MAX;
+    use crate::idle_time::parts::OUTAGES_BYTES_MAX;
     use crate::keys::table::{CHANGES_BYTES_MAX, TOTAL_BYTES_MAX};
     use crate::locks::table::LOCKS_BYTES_MAX;
     use crate::snapshots::table::NAMES_MAX;
@@ -289,6 +321,7 @@ mod tests {
             ARCHIVE_BYTES_MAX,
             HISTORIES_MAX * 8,
             size_of::<Expiry>(),
+            OUTAGES_BYTES_MAX,
             // Also count the size of open transactions. The consumer offsets that they have staged
             // become cursors on commit, even if the cursor table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,

@@ -2,13 +2,18 @@
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, Kind};
 
+use crate::background::Background;
 use crate::codec::Fields;
 
 /// Replicated state that every node derives from the log by applying the same commands.
-pub(crate) trait Table: Clone + Debug + Default {
+///
+/// A clone must be cheap, so a table that can be large keeps its rows in a
+/// [`SharedMap`](crate::shared_map::SharedMap).
+pub(crate) trait Table: Clone + Debug + Default + Send + Sync + 'static {
     type Command: Debug;
     /// The kind of the log entries that carry this table's commands.
     const KIND: Kind;
@@ -38,8 +43,8 @@ pub(crate) trait Table: Clone + Debug + Default {
 /// no entry. Checkpoints contain the visible version.
 #[derive(Debug)]
 pub(crate) struct Replicated<T: Table> {
-    visible: T,
-    latest: T,
+    visible: Arc<T>,
+    latest: Arc<T>,
     /// Commands that are applied to `latest` but not yet to `visible`, each with the index of its
     /// entry.
     pending: VecDeque<(u64, T::Command)>,
@@ -48,7 +53,7 @@ pub(crate) struct Replicated<T: Table> {
 
 impl<T: Table> Default for Replicated<T> {
     fn default() -> Replicated<T> {
-        Replicated { visible: T::default(), latest: T::default(), pending: VecDeque::new(), version: 0 }
+        Replicated { visible: Arc::default(), latest: Arc::default(), pending: VecDeque::new(), version: 0 }
     }
 }
 
@@ -77,9 +82,19 @@ impl<T: Table> Replicated<T> {
     /// Applies `change` to both the committed and the uncommitted state, without a log entry. This
     /// is meant for state that comes from a checkpoint.
     pub(crate) fn change(&mut self, change: impl Fn(&mut T)) {
-        change(&mut self.visible);
-        change(&mut self.latest);
+        change(Arc::make_mut(&mut self.visible));
+        change(Arc::make_mut(&mut self.latest));
         self.version += 1;
+    }
+
+    /// A copy of both versions for reading, without the pending commands.
+    pub(crate) fn share(&self) -> Replicated<T> {
+        Replicated {
+            visible: Arc::clone(&self.visible),
+            latest: Arc::clone(&self.latest),
+            pending: VecDeque::new(),
+            version: self.version,
+        }
     }
 }
 
@@ -91,7 +106,7 @@ pub(crate) trait LogTable {
     /// only after a call of `pass`.
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError>;
     /// Undoes the log entries from `index` on. Those entries must not be visible to readers yet.
-    fn truncate(&mut self, index: u64);
+    fn truncate(&mut self, index: u64, background: &mut Background);
     /// Makes the entries up to `index`, now committed and durable, visible to readers.
     fn pass(&mut self, index: u64);
     /// A counter that increases with every change that readers can see.
@@ -114,21 +129,22 @@ impl<T: Table> LogTable for Replicated<T> {
 
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         if let Some(command) = command::<T>(frame)? {
-            self.latest.apply(&command);
+            Arc::make_mut(&mut self.latest).apply(&command);
             self.pending.push_back((frame.header().index, command));
         }
         Ok(())
     }
 
-    fn truncate(&mut self, index: u64) {
+    fn truncate(&mut self, index: u64, background: &mut Background) {
         let kept = self.pending.partition_point(|(at, _)| *at < index);
         if kept == self.pending.len() {
             return;
         }
         self.pending.truncate(kept);
-        self.latest = self.visible.clone();
+
+        background.free(std::mem::replace(&mut self.latest, Arc::clone(&self.visible)));
         for (_, command) in &self.pending {
-            self.latest.apply(command);
+            Arc::make_mut(&mut self.latest).apply(command);
         }
     }
 
@@ -136,7 +152,7 @@ impl<T: Table> LogTable for Replicated<T> {
         while self.pending.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, command)) = self.pending.pop_front()
         {
-            self.visible.apply(&command);
+            Arc::make_mut(&mut self.visible).apply(&command);
             self.version += 1;
         }
     }
@@ -157,9 +173,8 @@ impl<T: Table> LogTable for Replicated<T> {
         if T::SECTION != Some(tag) {
             return None;
         }
-        let state = T::decode(from)?;
-        self.visible = state.clone();
-        self.latest = state;
+        self.visible = Arc::new(T::decode(from)?);
+        self.latest = Arc::clone(&self.visible);
         Some(())
     }
 }

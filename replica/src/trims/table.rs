@@ -89,7 +89,7 @@ mod tests {
             trims.note(&trim(index, encode_trim(offset))).expect("well formed");
         }
         assert_eq!(trims.latest().first_offset, 40);
-        trims.truncate(8);
+        trims.truncate(8, &mut crate::background::Background::default());
         assert_eq!(trims.latest().first_offset, 30);
         for (passed, first_offset) in [(2, 0), (4, 10), (4, 10), (9, 30)] {
             trims.pass(passed);

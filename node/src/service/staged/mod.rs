@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::appends::UnitReply;
 use super::{Admitted, AppendResults, Appending};
-use crate::ask::{ask, look};
+use crate::ask::{ask, look, report};
 use crate::budget::Charge;
 
 use crate::handle::NodeHandle;
@@ -109,8 +109,8 @@ impl Admitted {
     /// the leader.
     pub fn transactional_ids(&self) -> BoxFuture<'_, Result<Vec<Listed>, Failure>> {
         let restricted = self.caller.scope.is_some().then(|| self.caller.name.clone());
-        Box::pin(look(&self.node.context.log, move |replica| {
-            if replica.leads() { replica.transactional_ids().list(restricted.as_deref(), now_ms()) } else { Vec::new() }
+        Box::pin(report(&self.node.context.log, move |tables| {
+            if tables.leads() { tables.transactional_ids().list(restricted.as_deref(), now_ms()) } else { Vec::new() }
         }))
     }
 }

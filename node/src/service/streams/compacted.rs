@@ -10,10 +10,10 @@ use graven_net::tls::Access;
 use graven_protocol::archive::{
     Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones,
 };
-use graven_replica::Replica;
+use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 
-use crate::ask::{look, read_index};
+use crate::ask::{look, read_index, report};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 use crate::service::Admitted;
@@ -147,18 +147,18 @@ async fn describe(
         Some(Progress { compacted, tombstones_as_of: removals.tombstones_as_of })
     };
 
-    let find = move |replica: &Replica| match &source {
-        DescribeCompacted::Stream(name) => progress(replica.streams().named(name)?),
+    let find = move |tables: &TableView| match &source {
+        DescribeCompacted::Stream(name) => progress(tables.streams().named(name)?),
         DescribeCompacted::Topic(name) => {
-            let topic = replica.streams().named(name).filter(|topic| topic.may_have_gaps())?;
-            let partitions = (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number));
+            let topic = tables.streams().named(name).filter(|topic| topic.may_have_gaps())?;
+            let partitions = (0..topic.partitions()).filter_map(|number| tables.streams().partition(topic, number));
             partitions.filter_map(progress).reduce(Progress::max)
         }
-        DescribeCompacted::Prefix(prefix) => {
-            streams_of(replica, scope.as_deref(), Access::Read, prefix, "").filter_map(progress).reduce(Progress::max)
-        }
+        DescribeCompacted::Prefix(prefix) => streams_of(tables.streams(), scope.as_deref(), Access::Read, prefix, "")
+            .filter_map(progress)
+            .reduce(Progress::max),
     };
-    look(log, find).await
+    report(log, find).await
 }
 
 /// Notices that the archive has changed between two reads of a subscription.

@@ -176,8 +176,8 @@ pub(super) async fn list(
     let page = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
-        let found =
-            streams_of(replica, scope.as_deref(), Access::Read, &prefix, &after).map(|stream| stream.info.clone());
+        let found = streams_of(replica.streams(), scope.as_deref(), Access::Read, &prefix, &after)
+            .map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };

@@ -17,11 +17,11 @@ use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::streams::table::{StreamCommand, stream_of};
 use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{Replica, View};
+use graven_replica::{TableView, View};
 use tracing::debug;
 
 use super::feed::unread;
-use crate::ask::{ask, look};
+use crate::ask::{ask, report};
 use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
@@ -129,7 +129,7 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
         return Ok(false);
     }
 
-    let before = look(log, |replica| replica.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
+    let before = report(log, |tables| tables.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > view.first_offset {
         ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
@@ -145,7 +145,7 @@ fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
 /// `end`.
 async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end: u64) -> Result<(), Failure> {
     if let Some(append) = front.append.clone() {
-        front.append = look(log, move |replica| first_needed(replica, vec![append])).await?;
+        front.append = report(log, move |tables| first_needed(tables, vec![append])).await?;
     }
     if front.append.is_some() {
         return Ok(());
@@ -165,7 +165,7 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
         };
 
         let (appends, next) = appends_in(&frames, front.offset)?;
-        let append = look(log, move |replica| first_needed(replica, appends)).await?;
+        let append = report(log, move |tables| first_needed(tables, appends)).await?;
         *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
     }
     Ok(())
@@ -195,11 +195,11 @@ fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure
     Ok((appends, next))
 }
 
-fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
+fn first_needed(tables: &TableView, appends: Vec<Append>) -> Option<Append> {
     let mut wanted = HashMap::new();
     appends.into_iter().find(|append| {
         let Some((id, offsets)) = &append.stream else { return true };
-        let ranges = wanted.entry(*id).or_insert_with(|| replica.streams().wanted(*id));
+        let ranges = wanted.entry(*id).or_insert_with(|| tables.streams().wanted(*id));
         ranges.iter().any(|range| range.start.max(offsets.start) < range.end.min(offsets.end))
     })
 }
@@ -213,14 +213,14 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
     };
     let age_ms = now_ms().saturating_sub(timestamp_ms);
     let log_bytes = context.storage.reader.stats().bytes;
-    let describe = move |replica: &Replica| {
-        let streams = replica.streams();
+    let describe = move |tables: &TableView| {
+        let streams = tables.streams();
         let stream = match stream {
             Some((id, _)) => Some(streams.get(id)?.info.name.clone()),
             None => None,
         };
         let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
-        (streams.has_dead_records() && offset >= replica.archive().front).then_some(LogFront {
+        (streams.has_dead_records() && offset >= tables.archive().front).then_some(LogFront {
             stream,
             offset,
             age_ms,
@@ -228,5 +228,5 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
             stream_bytes,
         })
     };
-    look(&context.log, describe).await
+    report(&context.log, describe).await
 }

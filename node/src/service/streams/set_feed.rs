@@ -123,9 +123,11 @@ impl Members {
     /// pages may follow. For a topic, the page has all partitions.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
-            StreamSet::Prefix(prefix) => streams_of(replica, self.caller.scope.as_deref(), Access::Read, prefix, after)
-                .take(PAGE_STREAMS)
-                .collect(),
+            StreamSet::Prefix(prefix) => {
+                streams_of(replica.streams(), self.caller.scope.as_deref(), Access::Read, prefix, after)
+                    .take(PAGE_STREAMS)
+                    .collect()
+            }
             StreamSet::Topic { .. } => {
                 let topic = self.topic(replica)?;
                 (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number)).collect()

@@ -4,9 +4,8 @@
 //! members are those that the group coordinator has stored. The coordinator stores each new
 //! generation and each removal of a member, but not each join.
 //!
-//! A request takes three steps, of which only the second needs much of the protocol thread:
-//! [`Members::load`] decodes the members, [`Tally`] collects the cursors, and [`describe`] reads
-//! the log for first offsets and ages.
+//! A request takes three steps: [`Members::load`] decodes the members, [`Tally`] collects the
+//! cursors, and [`describe`] reads the log for first offsets and ages.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -17,13 +16,13 @@ use graven_net::tls::{Access, Scope};
 use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
 use graven_protocol::topics::split_partition;
 use graven_protocol::work::dead_letter_stream;
-use graven_replica::Replica;
+use graven_replica::TableView;
 use graven_replica::groups::members::{Consumers, consumers};
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{State, WorkQueue};
 
 use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
-use crate::ask::{look, read_index};
+use crate::ask::{read_index, report};
 use crate::context::NodeContext;
 use crate::range::now_ms;
 use crate::refused::Refused;
@@ -57,8 +56,8 @@ impl Execute for DescribeGroups {
 
         let members = Members::load(context, Some(caller), Some(&topic)).await?;
         let scope = caller.scope.clone();
-        let find = move |replica: &Replica| of_topic(replica, scope.as_deref(), &members, &topic, &names);
-        let mut found = look(&context.log, find).await??;
+        let find = move |tables: &TableView| of_topic(tables, scope.as_deref(), &members, &topic, &names);
+        let mut found = report(&context.log, find).await??;
         let more = found.len() > PAGE;
         found.truncate(PAGE);
         Ok((describe(context, found, usize::MAX).await, more))
@@ -69,7 +68,7 @@ impl Execute for DescribeGroups {
 pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> Result<Vec<GroupInfo>, Failure> {
     let members = Members::load(context, caller, None).await?;
     let scope = caller.and_then(|caller| caller.scope.clone());
-    let found = look(&context.log, move |replica| of_all_topics(replica, scope.as_deref(), &members)).await?;
+    let found = report(&context.log, move |tables| of_all_topics(tables, scope.as_deref(), &members)).await?;
     let mut groups = describe(context, found, READS_MAX).await;
     groups.sort_by_key(|group| Reverse(group.lag));
     Ok(groups)
@@ -85,15 +84,15 @@ struct Members {
 
 impl Members {
     async fn load(context: &NodeContext, caller: Option<&Caller>, topic: Option<&str>) -> Result<Members, Failure> {
-        let copy = |replica: &Replica| -> Vec<(String, Vec<u8>)> {
-            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
+        let copy = |tables: &TableView| -> Vec<(String, Vec<u8>)> {
+            let active = tables.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
         };
         let own = caller.filter(|caller| caller.scope.is_some()).map(|caller| &*caller.name);
 
         let mut groups = BTreeMap::new();
         let split = topic.map(split_partition);
-        for (name, stored) in look(&context.log, copy).await? {
+        for (name, stored) in report(&context.log, copy).await? {
             let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
             teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
             // If the request describes a single partition other than partition 0, keep only the
@@ -150,13 +149,13 @@ struct Found {
 /// The consumer groups of one topic, sorted by name. Returns at most one group more than fits in a
 /// page; the extra group shows that more follow.
 fn of_topic(
-    replica: &Replica,
+    tables: &TableView,
     scope: Option<&Scope>,
     members: &Members,
     topic: &str,
     names: &Names,
 ) -> Result<Vec<Found>, Failure> {
-    let streams: Arc<[_]> = partitions_named(replica, scope, topic)?.into();
+    let streams: Arc<[_]> = partitions_named(tables, scope, topic)?.into();
     let is_wanted = |name: &str| {
         let is_named = match names {
             Names::Only(only) => name == only,
@@ -165,7 +164,7 @@ fn of_topic(
         is_named && scope.is_none_or(|scope| allows(scope, topic, name))
     };
 
-    let table = replica.stream_cursors();
+    let table = tables.stream_cursors();
     let mut tallies = BTreeMap::<&str, Tally<'_>>::new();
     for (partition, stream) in (0..).zip(streams.iter()) {
         let cursors: Vec<(&str, &WorkQueue)> = match names {
@@ -186,7 +185,7 @@ fn of_topic(
 
     let has_details = matches!(names, Names::Only(_));
     let found = tallies.iter().take(PAGE + 1).map(|(name, tally)| {
-        let mut found = tally.to_found(replica, members, &streams, name);
+        let mut found = tally.to_found(tables, members, &streams, name);
         if has_details {
             tally.add_details(members, &mut found);
         }
@@ -197,18 +196,18 @@ fn of_topic(
 
 /// The consumer groups with the largest lag over all topics. The lag is estimated without reading
 /// the log.
-fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) -> Vec<Found> {
+fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -> Vec<Found> {
     let is_allowed = |first: &Stream, name| scope.is_none_or(|scope| allows(scope, &first.info.name, name));
     let mut tallies = BTreeMap::<(u64, &str), Tally<'_>>::new();
-    for ((id, name), queue) in replica.stream_cursors().iter() {
-        let Some(stream) = replica.streams().get(*id) else { continue };
-        let (first, partition) = topic_of(replica, scope, stream);
+    for ((id, name), queue) in tables.stream_cursors().iter() {
+        let Some(stream) = tables.streams().get(*id) else { continue };
+        let (first, partition) = topic_of(tables, scope, stream);
         if is_allowed(first, name) && is_allowed(stream, name) {
             tallies.entry((first.info.id, name)).or_default().queues.push((partition, queue));
         }
     }
     for (topic, name) in members.subscriptions() {
-        if let Some(first) = replica.streams().named(topic).filter(|first| is_allowed(first, name)) {
+        if let Some(first) = tables.streams().named(topic).filter(|first| is_allowed(first, name)) {
             tallies.entry((first.info.id, name)).or_default();
         }
     }
@@ -218,7 +217,7 @@ fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) ->
     let mut ranked = Vec::new();
     for ((id, name), tally) in &tallies {
         let (streams, all_kept) = topics.entry(*id).or_insert_with(|| {
-            let streams = replica.streams().get(*id).map(|first| partitions_of(replica, scope, first));
+            let streams = tables.streams().get(*id).map(|first| partitions_of(tables, scope, first));
             let streams: Arc<[_]> = streams.unwrap_or_default().into();
             let all_kept: u64 = streams.iter().map(|stream| kept(stream)).sum();
             (streams, all_kept)
@@ -233,7 +232,7 @@ fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) ->
 
     ranked.sort_by_key(|(lag, ..)| Reverse(*lag));
     let page = ranked.into_iter().take(PAGE);
-    page.map(|(_, streams, name, tally)| tally.to_found(replica, members, &streams, name)).collect()
+    page.map(|(_, streams, name, tally)| tally.to_found(tables, members, &streams, name)).collect()
 }
 
 fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
@@ -241,8 +240,8 @@ fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
 }
 
 impl Tally<'_> {
-    fn to_found(&self, replica: &Replica, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> Found {
-        let table = replica.stream_cursors();
+    fn to_found(&self, tables: &TableView, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> Found {
+        let table = tables.stream_cursors();
         let topic = &streams[0].info.name;
         let now_ms = now_ms();
         let mut info = GroupInfo { name: name.to_owned(), topic: topic.clone(), ..GroupInfo::default() };

@@ -11,13 +11,13 @@ use graven_net::tls::{Access, Scope};
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
-use graven_replica::Replica;
+use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 
 use super::execute::Execute;
 use super::rights::streams_of;
 use super::streams::feed::first_offset;
-use crate::ask::{look, look_linearizable, page_of};
+use crate::ask::{page_of, report, report_linearizable};
 use crate::context::NodeContext;
 use crate::handle::NodeHandle;
 use crate::refused::Refused;
@@ -33,22 +33,22 @@ fn may_read(scope: Option<&Scope>, stream: &Stream) -> bool {
 /// Returns partition 0 of the topic that `stream` belongs to, and the partition number of `stream`.
 /// If the caller may not read that topic, `stream` is treated as a separate topic with one
 /// partition.
-fn topic_of<'a>(replica: &'a Replica, scope: Option<&Scope>, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
+fn topic_of<'a>(tables: &'a TableView, scope: Option<&Scope>, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
     let (name, partition) = split_partition(&stream.info.name);
     let is_topic = |first: &&Arc<Stream>| !first.info.is_dropped && partition < first.partitions();
-    let first = replica.streams().named(name).filter(is_topic).filter(|first| may_read(scope, first));
+    let first = tables.streams().named(name).filter(is_topic).filter(|first| may_read(scope, first));
     first.map_or((stream, 0), |first| (first, partition))
 }
 
 /// The partitions of a topic that the caller may read, in order: either all, or only partition 0.
-fn partitions_of(replica: &Replica, scope: Option<&Scope>, first: &Stream) -> Vec<Arc<Stream>> {
-    let all = (0..first.partitions()).map_while(|partition| replica.streams().partition(first, partition));
+fn partitions_of(tables: &TableView, scope: Option<&Scope>, first: &Stream) -> Vec<Arc<Stream>> {
+    let all = (0..first.partitions()).map_while(|partition| tables.streams().partition(first, partition));
     all.take_while(|stream| may_read(scope, stream)).cloned().collect()
 }
 
 /// The partitions of the topic `name`; the result is never empty.
-fn partitions_named(replica: &Replica, scope: Option<&Scope>, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
-    let partitions = replica.streams().named(name).map(|first| partitions_of(replica, scope, first));
+fn partitions_named(tables: &TableView, scope: Option<&Scope>, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
+    let partitions = tables.streams().named(name).map(|first| partitions_of(tables, scope, first));
     partitions
         .filter(|partitions| !partitions.is_empty())
         .ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
@@ -66,10 +66,11 @@ impl Execute for DescribeScheduled {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Scheduled, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
         let scope = caller.scope.clone();
-        let count = move |replica: &Replica| {
-            partitions_named(replica, scope.as_deref(), &self.0).map(|partitions| replica.scheduled_for(&partitions))
+        let count = move |tables: &TableView| {
+            partitions_named(tables, scope.as_deref(), &self.0)
+                .map(|partitions| tables.streams().scheduled_for(&partitions))
         };
-        Ok(look_linearizable(&context.log, count).await??)
+        Ok(report_linearizable(&context.log, count).await??)
     }
 }
 
@@ -79,9 +80,9 @@ impl Execute for DescribePartitions {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Vec<PartitionInfo>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
         let scope = caller.scope.clone();
-        let find = move |replica: &Replica| partitions_named(replica, scope.as_deref(), &self.0);
+        let find = move |tables: &TableView| partitions_named(tables, scope.as_deref(), &self.0);
         let mut partitions = Vec::new();
-        for (partition, stream) in (0..).zip(look_linearizable(&context.log, find).await??) {
+        for (partition, stream) in (0..).zip(report_linearizable(&context.log, find).await??) {
             partitions.push(PartitionInfo {
                 partition,
                 first_offset: first_readable(context, &stream).await,
@@ -99,14 +100,18 @@ impl Execute for ListTopics {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<TopicInfo>, bool), Refused> {
         let scope = caller.scope.clone();
-        Ok(look_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), &self)).await?)
+        Ok(report_linearizable(&context.log, move |tables| list(tables, scope.as_deref(), &self)).await?)
     }
 }
 
-fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: &ListTopics) -> (Vec<TopicInfo>, bool) {
-    let streams = streams_of(replica, scope, Access::Read, prefix, after);
-    let topics = streams.filter(|stream| topic_of(replica, scope, stream).1 == 0).map(|first| {
-        let partitions = partitions_of(replica, scope, first);
+fn list(
+    tables: &TableView,
+    scope: Option<&Scope>,
+    ListTopics { prefix, after }: &ListTopics,
+) -> (Vec<TopicInfo>, bool) {
+    let streams = streams_of(tables.streams(), scope, Access::Read, prefix, after);
+    let topics = streams.filter(|stream| topic_of(tables, scope, stream).1 == 0).map(|first| {
+        let partitions = partitions_of(tables, scope, first);
         let sum = |of: fn(&Stream) -> u64| partitions.iter().map(|stream| of(stream)).sum();
         TopicInfo {
             first: first.info.clone(),
@@ -118,28 +123,27 @@ fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: 
         }
     });
     // Limit the page by the total number of partitions of its topics, because that number
-    // determines the work on the protocol thread.
+    // determines the work.
     page_of(topics, PARTITIONS_MAX as usize, |topic| topic.partitions as usize)
 }
 
 impl NodeHandle {
     /// Returns one page of the topics that retain the most bytes, from this node's local state.
     pub fn largest_topics(&self) -> BoxFuture<'_, Result<Vec<TopicInfo>, Failure>> {
-        Box::pin(async move {
+        Box::pin(report(&self.context.log, |tables| {
             let mut largest = Vec::new();
             let mut after = String::new();
             loop {
-                let request = ListTopics { prefix: String::new(), after };
-                let (page, more) = look(&self.context.log, move |replica| list(replica, None, &request)).await?;
+                let (page, more) = list(tables, None, &ListTopics { prefix: String::new(), after });
                 after = page.last().map(|last| last.first.name.clone()).unwrap_or_default();
                 largest.extend(page);
                 largest.sort_by_key(|topic| std::cmp::Reverse(topic.kept_bytes));
                 largest.truncate(PAGE);
                 if !more {
-                    return Ok(largest);
+                    return largest;
                 }
             }
-        })
+        }))
     }
 
     /// Returns one page of the consumer groups with the largest lag, from this node's local state.

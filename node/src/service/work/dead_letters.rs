@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 
 use super::change;
 use super::reads::read;
-use crate::ask::{ask, look};
+use crate::ask::{ask, look, report};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
@@ -79,7 +79,7 @@ async fn keep_moving(
             continue;
         }
 
-        let failing = look(&log, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
+        let failing = report(&log, |tables| tables.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
             if let Err(failure) = move_letters(&log, &storage, &work, &archive, &clients, &key).await {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
-use graven_replica::Replica;
+use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{Delivery, State, WorkQueue};
 
 use super::reads::read;
 use super::{allows, named, stream_of};
-use crate::ask::{look, look_linearizable};
+use crate::ask::{report, report_linearizable};
 use crate::context::NodeContext;
 use crate::range::now_ms;
 use crate::refused::Refused;
@@ -34,13 +34,13 @@ impl Execute for DescribeCursors {
         let mut found = match self {
             DescribeCursors::One(cursor) => {
                 let key = (stream_of(&context.log, caller, &cursor).await?.info.id, cursor.name);
-                let find = move |replica: &Replica| {
-                    let stream = replica.streams().get(key.0)?;
-                    let queue = replica.stream_cursors().get(&key)?;
-                    let (stream, info) = describe(replica, stream, &key.1, queue);
+                let find = move |tables: &TableView| {
+                    let stream = tables.streams().get(key.0)?;
+                    let queue = tables.stream_cursors().get(&key)?;
+                    let (stream, info) = describe(tables, stream, &key.1, queue);
                     Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
                 };
-                Vec::from_iter(look_linearizable(&context.log, find).await?)
+                Vec::from_iter(report_linearizable(&context.log, find).await?)
             }
             DescribeCursors::List { stream, after } => {
                 if let Some(stream) = &stream {
@@ -48,8 +48,8 @@ impl Execute for DescribeCursors {
                     named(&context.log, stream).await?;
                 }
                 let after = after.unwrap_or(CursorName { stream: String::new(), name: String::new() });
-                look_linearizable(&context.log, move |replica| {
-                    list(replica, scope.as_deref(), stream.as_deref(), &after)
+                report_linearizable(&context.log, move |tables| {
+                    list(tables, scope.as_deref(), stream.as_deref(), &after)
                 })
                 .await?
             }
@@ -65,38 +65,38 @@ impl Execute for DescribeCursors {
 /// Lists the cursors that sort after `after`, by stream name and then by cursor name.
 /// `only` limits the list to one stream. Returns up to `PAGE + 1` cursors, so that the caller can
 /// tell whether more follow.
-fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> Found {
-    let current = replica.streams().named(only.unwrap_or(&after.stream));
-    let later = streams_of(replica, scope, Access::Read, "", &after.stream).take_while(|_| only.is_none());
+fn list(tables: &TableView, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> Found {
+    let current = tables.streams().named(only.unwrap_or(&after.stream));
+    let later = streams_of(tables.streams(), scope, Access::Read, "", &after.stream).take_while(|_| only.is_none());
     let streams =
         current.map(|stream| (stream, after.name.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
     let cursors = streams.flat_map(|(stream, after)| {
-        replica.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
+        tables.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
     });
     let allowed = cursors.filter(|(stream, name, _)| scope.is_none_or(|scope| allows(scope, &stream.info.name, name)));
-    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
+    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
 }
 
 /// Returns one page of the cursors with the largest lag, from this node's local state.
 pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
-    let find = move |replica: &Replica| -> Found {
-        let all = replica
+    let find = move |tables: &TableView| -> Found {
+        let all = tables
             .stream_cursors()
             .iter()
-            .filter_map(|((id, name), queue)| Some((replica.streams().get(*id)?, name, queue)));
+            .filter_map(|((id, name), queue)| Some((tables.streams().get(*id)?, name, queue)));
         let mut all: Vec<_> = all
             .filter(|(stream, name, _)| scope.as_ref().is_none_or(|scope| allows(scope, &stream.info.name, name)))
             .collect();
         all.sort_by_cached_key(|(stream, _, queue)| {
             std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
         });
-        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
+        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
     };
-    with_ages(context, look(&context.log, find).await?).await
+    with_ages(context, report(&context.log, find).await?).await
 }
 
 pub(super) fn describe(
-    replica: &Replica,
+    tables: &TableView,
     stream: &Arc<Stream>,
     name: &str,
     queue: &WorkQueue,
@@ -109,7 +109,7 @@ pub(super) fn describe(
         still_ms: now_ms().saturating_sub(queue.moved_ms),
         workers: holders(queue).collect::<HashSet<_>>().len() as u64,
         failed: queue.failed,
-        full: replica.stream_cursors().is_full(queue),
+        full: tables.stream_cursors().is_full(queue),
         ..CursorInfo::default()
     };
     (Arc::clone(stream), info)

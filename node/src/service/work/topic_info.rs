@@ -7,7 +7,7 @@ use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::topic_work::{DescribeTopicCursor, PartitionCursor, TopicCursorInfo};
 use graven_protocol::work::{CursorInfo, CursorName};
-use graven_replica::Replica;
+use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{UNFINISHED_MAX, WorkQueue};
 use graven_replica::work::topic::partitions_of;
@@ -15,7 +15,7 @@ use graven_replica::work::topic::partitions_of;
 use super::info::{Found, describe, holders, unfinished, with_ages};
 use super::topic::{TopicCursor, partitions_max};
 use super::{allows, named};
-use crate::ask::{look, read_index};
+use crate::ask::{read_index, report};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 use crate::service::execute::Execute;
@@ -29,15 +29,15 @@ impl Execute for DescribeTopicCursor {
         let found = match self {
             DescribeTopicCursor::Named(cursor) => {
                 let (id, name) = TopicCursor::open(context, caller, &cursor).await?.key;
-                look(&context.log, move |replica| summary(replica, id, name, UNFINISHED_MAX)).await?
+                report(&context.log, move |tables| summary(tables, id, name, UNFINISHED_MAX)).await?
             }
             DescribeTopicCursor::After(CursorName { stream, name }) => {
                 caller.check_stream(&stream, Access::Read)?;
                 let id = named(&context.log, &stream).await?.info.id;
                 let scope = caller.scope.clone();
                 let next =
-                    move |replica: &Replica| summary(replica, id, after(replica, scope.as_deref(), id, &name)?, 0);
-                look(&context.log, next).await?
+                    move |tables: &TableView| summary(tables, id, after(tables, scope.as_deref(), id, &name)?, 0);
+                report(&context.log, next).await?
             }
         };
 
@@ -48,15 +48,15 @@ impl Execute for DescribeTopicCursor {
 
 /// The first cursor name after `name` in the topic `id`, skipping the cursors that `scope` does not
 /// permit.
-fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
-    let partitions = partitions_of(replica.streams(), id);
+fn after(tables: &TableView, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
+    let partitions = partitions_of(tables.streams(), id);
     let topic = partitions.first()?;
     let is_allowed = |name: &&str| {
         scope.is_none_or(|scope| allows(scope, &topic.info.name, name))
             && topic.partitions() <= partitions_max(scope, &topic.info.name, name)
     };
     let next = |stream: &&Arc<Stream>| {
-        replica.stream_cursors().of_stream(stream.info.id, name).map(|(name, _)| name).find(is_allowed)
+        tables.stream_cursors().of_stream(stream.info.id, name).map(|(name, _)| name).find(is_allowed)
     };
     partitions.iter().filter_map(next).min().map(str::to_owned)
 }
@@ -64,14 +64,14 @@ fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Optio
 /// Describes a topic's cursor from the replicated state alone: a summary with up to `listed`
 /// unfinished records, and the cursor's state in each partition. Returns `None` if no partition has
 /// the cursor.
-fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
-    let partitions = partitions_of(replica.streams(), id);
-    let queues = replica.stream_cursors().in_each(&partitions, &name);
+fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
+    let partitions = partitions_of(tables.streams(), id);
+    let queues = tables.stream_cursors().in_each(&partitions, &name);
     let numbered = || (0..).zip(&queues).filter_map(|(number, queue)| Some((number, (*queue)?)));
     let records = || numbered().flat_map(|(number, queue)| queue.unfinished.iter().map(move |record| (number, record)));
 
     let describe = |(stream, queue): (&&Arc<Stream>, &Option<&WorkQueue>)| match queue {
-        Some(queue) => describe(replica, stream, &name, queue),
+        Some(queue) => describe(tables, stream, &name, queue),
         None => (Arc::clone(stream), CursorInfo::default()),
     };
     let found: Found = partitions.iter().zip(&queues).map(describe).collect();

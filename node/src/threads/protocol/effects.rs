@@ -21,12 +21,15 @@ impl Protocol {
     pub(super) fn carry_out_effects(&mut self, now: Now) {
         let mut undone = Undone::default();
         loop {
+            self.start_jobs(now);
             // Publishes snapshots, keys, locks and streams before any answer is sent. A client that
             // receives a read index must already find all state up to that index.
             self.channels.publisher.publish_tables(&mut self.replica);
             while let Some(effect) = self.replica.poll() {
                 self.carry_out(effect, &mut undone);
             }
+            // A download that could not start is reported through a job.
+            self.start_jobs(now);
 
             if undone.lost.is_empty() && undone.loads.is_empty() {
                 break;

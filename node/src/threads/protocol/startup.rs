@@ -12,7 +12,7 @@ use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
-use super::{Channels, Protocol};
+use super::{Channels, Protocol, background};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
 use crate::peers_file::{MovedPeers, roster_of};
@@ -30,6 +30,7 @@ pub(crate) async fn start(
     let members = replica.members().cloned().unwrap_or_default();
     let moved_to = moved.still_moved(&members).map(|peer| (NodeId(peer.id), peer.peer_address.clone())).collect();
 
+    let (background, tables_thread) = background::start(context.log.inputs.clone())?;
     let (ready, is_ready) = oneshot::channel();
     let context = Arc::clone(context);
     let thread = spawn("graven-protocol", move || {
@@ -46,7 +47,7 @@ pub(crate) async fn start(
             let _ = context.clients.tcp_executor.set(executor);
             let _ = ready.send(Ok(()));
 
-            let protocol = Protocol::new(replica, plane, channels, &context);
+            let protocol = Protocol::new(replica, plane, channels, background, &context);
             // Drop this reference to the node context, because the context holds a sender
             // to this thread's queue. Keeping the reference would prevent the queue from
             // ever closing.
@@ -62,6 +63,8 @@ pub(crate) async fn start(
         });
         // Does not wait for name resolution on helper threads, which may take long.
         runtime.shutdown_background();
+        // If the thread panicked, its message has been printed already.
+        let _ = tables_thread.join();
     })?;
 
     match is_ready.await {

@@ -1,6 +1,7 @@
 //! Encoding of the session table in a checkpoint; see `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SHARED_SESSIONS_MAX, Session, Sessions};
 use crate::codec::{Fields, put_varint};
@@ -98,7 +99,7 @@ impl Sessions {
                 });
             }
             sessions.results += session.results.len();
-            if sessions.table.insert(id, session).is_some() {
+            if sessions.table.insert(id, Arc::new(session)).is_some() {
                 return None;
             }
         }
@@ -156,7 +157,7 @@ impl Sessions {
             }
 
             sessions.results += results.len();
-            sessions.table.insert(id, Session { last_sequence, active_at, results });
+            sessions.table.insert(id, Arc::new(Session { last_sequence, active_at, results }));
         }
 
         sessions.rebuild_heaps();

@@ -22,6 +22,7 @@ use graven_frame::{Frame, Kind};
 
 use crate::audit::table::changes_audit;
 use crate::codec::Fields;
+use crate::idle_time::parts::is_outage_part;
 use crate::keys::table::changes_keys;
 use crate::locks::table::changes_locks;
 use crate::shares::Owner;
@@ -195,6 +196,7 @@ impl Table for Cursors {
             changes_stream_cursors,
             changes_audit,
             changes_transactional_ids,
+            is_outage_part,
         ]
         .iter()
         .any(|is| is(&body));
@@ -333,9 +335,9 @@ mod tests {
         let mut cursors = cursors(&[&[advance("a", 10)], &[advance("a", 20)], &[gone("a")]]);
         cursors.pass(1);
         assert_eq!(*cursors.latest(), table(&[]));
-        cursors.truncate(3);
+        cursors.truncate(3, &mut crate::background::Background::default());
         assert_eq!(*cursors.latest(), table(&[("a", 20)]));
-        cursors.truncate(2);
+        cursors.truncate(2, &mut crate::background::Background::default());
         cursors.pass(9);
         assert_eq!((cursors.visible(), cursors.latest()), (&table(&[("a", 10)]), &table(&[("a", 10)])));
     }

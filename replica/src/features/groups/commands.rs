@@ -141,8 +141,10 @@ impl Queue for GroupQueue {
 
         // Do not expire groups while the feature level is below `OUTAGE_LEVEL`, because their idle
         // time may then include time in which the cluster was down.
-        let may_expire =
-            leader.ctx.no_room().is_none() && leader.ctx.knows_its_term() && leader.ctx.feature_level() >= OUTAGE_LEVEL;
+        let may_expire = leader.ctx.no_room().is_none()
+            && leader.ctx.knows_its_term()
+            && leader.counts_idle_time
+            && level >= OUTAGE_LEVEL;
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }

@@ -5,11 +5,15 @@
 //! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
 //! `GroupBatch` in bincode's standard encoding.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
+use crate::idle_time::parts::{Outage, OutagePart, Position};
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 use crate::work::table::CursorKey;
 
@@ -141,21 +145,21 @@ impl Committed {
 /// All groups by name.
 #[derive(Debug, Clone, Default)]
 pub struct ConsumerGroups {
-    pub(crate) rows: BTreeMap<String, ConsumerGroup>,
+    rows: SharedMap<String, Arc<ConsumerGroup>>,
     /// The groups without members, as (time of last use, name).
-    idle: BTreeSet<(u64, String)>,
+    idle: SharedSet<(u64, String)>,
 }
 
 impl ConsumerGroups {
     /// Looks up a group by name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&ConsumerGroup> {
-        self.rows.get(name)
+        self.rows.get(name).map(Arc::as_ref)
     }
 
     /// All groups in order of name.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ConsumerGroup)> {
-        self.rows.iter()
+        self.rows.iter().map(|(name, group)| (name, &**group))
     }
 
     /// Whether a consumer group has committed an offset to this cursor, and no other consumer has
@@ -165,17 +169,27 @@ impl ConsumerGroups {
     }
 
     pub(crate) fn claim(&mut self, (stream, name): &CursorKey) {
-        if let Some(committed) = self.rows.get_mut(name).and_then(|group| group.offsets.get_mut(stream)) {
+        if let Some(committed) = self.rows.get_mut(name).and_then(|group| Arc::make_mut(group).offsets.get_mut(stream))
+        {
             committed.cursor = CLAIMED;
         }
     }
 
-    /// Subtracts an outage of `ms` milliseconds from the idle time of the groups without members.
-    pub(crate) fn exclude_time(&mut self, ms: u64, time_ms: u64) {
-        for (used_ms, name) in std::mem::take(&mut self.idle) {
-            if let Some(group) = self.rows.get_mut(&name) {
-                group.used_ms = used_ms.saturating_add(ms).min(time_ms.max(used_ms));
-                self.idle.insert((group.used_ms, name));
+    /// The groups that `part` covers; none if all groups have members, and so cannot expire.
+    pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a String, &'a ConsumerGroup)> {
+        let later = self.rows.range_from(Bound::Included(part.first_group())).map(|(name, group)| (name, &**group));
+        later.take_while(|(name, _)| !self.idle.is_empty() && part.ends_after(&Position::Group((*name).clone())))
+    }
+
+    /// Subtracts an outage from the idle time of the groups in `part` that have no members.
+    pub(crate) fn exclude_time(&mut self, part: &OutagePart) {
+        let Outage { ms, until_ms } = part.outage;
+        let idle = self.rows_in(part).filter(|(_, group)| !group.has_members());
+
+        for name in Vec::from_iter(idle.map(|(name, _)| name.clone())) {
+            if let Some(mut group) = self.remove(&name) {
+                group.used_ms = group.used_ms.saturating_add(ms).min(until_ms.max(group.used_ms));
+                self.insert(name, group);
             }
         }
     }
@@ -187,19 +201,20 @@ impl ConsumerGroups {
 
     /// The name of a group that is due for deletion at `time_ms`.
     pub(crate) fn expired(&self, time_ms: u64) -> Option<&str> {
-        self.idle.first().map(|(_, name)| &**name).filter(|name| self.rows[*name].is_expired(time_ms))
+        let (_, name) = self.idle.first()?;
+        self.get(name)?.is_expired(time_ms).then_some(name.as_str())
     }
 
     pub(crate) fn remove(&mut self, name: &str) -> Option<ConsumerGroup> {
         let (name, group) = self.rows.remove_entry(name)?;
         self.idle.remove(&(group.used_ms, name));
-        Some(group)
+        Some(Arc::unwrap_or_clone(group))
     }
 
     pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
         if !group.has_members() {
             self.idle.insert((group.used_ms, name.clone()));
         }
-        self.rows.insert(name, group);
+        self.rows.insert(name, Arc::new(group));
     }
 }

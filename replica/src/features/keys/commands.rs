@@ -46,17 +46,6 @@ pub struct KeyBatch(pub Vec<KeyRequest>);
 pub struct KeyQueue {
     waiting: Waiting<(Submitter, KeyBatch)>,
     bytes: usize,
-    orphans: Orphans,
-}
-
-/// Whether the log entry being built deletes all orphans: the keys whose lease has ended.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Orphans {
-    /// Some keys whose lease has ended may still exist after this log entry is applied.
-    #[default]
-    Left,
-    /// The entry deletes every key whose lease has ended.
-    Deleted,
 }
 
 impl Command for KeyRequest {
@@ -144,19 +133,15 @@ impl Queue for KeyQueue {
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let locks = leader.tables.locks.latest();
-        let mut entry = Entry::after(leader.tables.keys.latest());
-        self.orphans = Orphans::Left;
-        if leader.leases.has_orphans && leader.ctx.no_room().is_none() {
-            self.orphans = entry.delete_orphans(locks);
-            leader.leases.has_orphans = !entry.changes.is_empty();
+        let keys = leader.tables.keys.latest();
+        let mut entry = Entry::after(keys);
+
+        let ended = &mut leader.leases.ended_with_keys;
+        if !ended.is_empty() && leader.ctx.no_room().is_none() {
+            ended.retain(|lease| keys.leased_to(*lease).next().is_some());
+            entry.delete_orphans(ended.iter().copied());
         }
         self.fill(&mut entry, locks, &leader.ctx.space)
-    }
-
-    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
-        if index.is_some() && self.orphans == Orphans::Deleted {
-            leader.leases.has_orphans = false;
-        }
     }
 }
 
@@ -214,14 +199,15 @@ impl Entry<'_> {
         }
     }
 
-    fn delete_orphans(&mut self, locks: &Locks) -> Orphans {
-        for key in self.latest.orphans(|lease| locks.lease(lease).is_none()) {
+    /// Deletes as many keys of the `ended` leases as fit into the entry.
+    fn delete_orphans(&mut self, ended: impl Iterator<Item = u64>) {
+        let latest = self.latest;
+        for key in ended.flat_map(|lease| latest.leased_to(lease)) {
             if self.bytes >= ENTRY_BYTES {
-                return Orphans::Left;
+                return;
             }
             self.add(KeyChange::new(key.to_owned(), None));
         }
-        Orphans::Deleted
     }
 
     /// The state of `key`, including this entry's changes so far.
@@ -343,7 +329,7 @@ mod tests {
         for (request, command) in (1..).zip(commands) {
             command.enqueue(&mut queue, RequestId(request), "".into()).expect("valid");
         }
-        entry.delete_orphans(&Locks::default());
+        entry.delete_orphans(std::iter::successors(latest.next_lease(0), |lease| latest.next_lease(lease + 1)));
         let draft = queue.fill(&mut entry, &Locks::default(), &Account::default());
         let mut after = latest.clone();
         after.apply(&KeyCommand::Change(entry.changes));

@@ -23,14 +23,16 @@
 //! time in seconds times 2^21. That exceeds every earlier revision, because no cluster makes two
 //! million changes a second.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
@@ -181,12 +183,12 @@ fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     revision: u64,
-    by_name: BTreeMap<String, KeyValue>,
+    by_name: SharedMap<String, KeyValue>,
     /// Keys that are bound to leases, ordered by lease.
-    leased: BTreeSet<(u64, String)>,
+    leased: SharedSet<(u64, String)>,
     bytes: usize,
     pub(crate) usage: Usage,
-    changes: VecDeque<(u64, KeyChange)>,
+    changes: VecDeque<Arc<(u64, KeyChange)>>,
     changes_bytes: usize,
     /// The newest revision that was dropped from the history in `changes`. A client cannot resume
     /// watching keys from an earlier revision.
@@ -214,7 +216,7 @@ impl Keys {
     /// gives all keys with the prefix.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = (&'a str, &'a KeyValue)> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let later = self.by_name.range::<str, _>((start, Bound::Unbounded));
+        let later = self.by_name.range_from(start);
         later.map(|(key, value)| (key.as_str(), value)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
@@ -227,24 +229,19 @@ impl Keys {
         if after < self.forgotten {
             return Err(self.forgotten);
         }
-        let first = self.changes.partition_point(|(revision, _)| *revision <= after);
-        Ok(self.changes.range(first..))
+        let first = self.changes.partition_point(|numbered| numbered.0 <= after);
+        Ok(self.changes.range(first..).map(Arc::as_ref))
     }
 
-    /// The keys whose leases have ended according to `has_ended`.
-    pub(crate) fn orphans(&self, has_ended: impl Fn(u64) -> bool) -> impl Iterator<Item = &str> {
-        // The last lease looked up, and whether it has ended. Keys are sorted by lease, so each
-        // lease is looked up once. No lease has the id 0.
-        let mut last_lease = 0;
-        let mut is_ended = false;
-        let orphans = self.leased.iter().filter(move |(lease, _)| {
-            if last_lease != *lease {
-                last_lease = *lease;
-                is_ended = has_ended(*lease);
-            }
-            is_ended
-        });
-        orphans.map(|(_, key)| key.as_str())
+    /// The keys that are bound to `lease`.
+    pub(crate) fn leased_to(&self, lease: u64) -> impl Iterator<Item = &str> {
+        let later = self.leased.range_from(&(lease, String::new()));
+        later.take_while(move |(of, _)| *of == lease).map(|(_, key)| key.as_str())
+    }
+
+    /// The lowest lease from `lease` on that has a key.
+    pub(crate) fn next_lease(&self, lease: u64) -> Option<u64> {
+        self.leased.range_from(&(lease, String::new())).next().map(|(lease, _)| *lease)
     }
 
     fn change(&mut self, change: &KeyChange) {
@@ -276,11 +273,12 @@ impl Keys {
         }
 
         self.changes_bytes += change.len_bytes();
-        self.changes.push_back((revision, change.clone()));
+        self.changes.push_back(Arc::new((revision, change.clone())));
         while self.changes.len() > CHANGES_MAX || self.changes_bytes > CHANGES_BYTES_MAX {
-            let Some((revision, oldest)) = self.changes.pop_front() else { return };
+            let Some(numbered) = self.changes.pop_front() else { return };
+            let (revision, oldest) = &*numbered;
             self.changes_bytes -= oldest.len_bytes();
-            self.forgotten = revision;
+            self.forgotten = *revision;
         }
     }
 }
@@ -331,7 +329,7 @@ impl Table for Keys {
         let mut out = Vec::with_capacity(self.bytes + 16);
         out.extend(self.revision.to_le_bytes());
         out.extend((self.by_name.len() as u32).to_le_bytes());
-        for (key, KeyValue { value, revision, .. }) in &self.by_name {
+        for (key, KeyValue { value, revision, .. }) in self.by_name.iter() {
             out.extend(revision.to_le_bytes());
             put_key(key, value, &mut out);
         }
@@ -342,7 +340,7 @@ impl Table for Keys {
         if !self.leased.is_empty() || has_owners {
             out.extend((self.leased.len() as u32).to_le_bytes());
         }
-        for (lease, key) in &self.leased {
+        for (lease, key) in self.leased.iter() {
             out.extend(lease.to_le_bytes());
             out.extend((key.len() as u16).to_le_bytes());
             out.extend(key.as_bytes());
@@ -360,7 +358,7 @@ impl Table for Keys {
         for _ in 0..from.u32()? {
             let revision = from.u64().filter(|revision| (1..=keys.revision).contains(revision))?;
             let (key, value) = read_key(from)?;
-            if keys.by_name.last_key_value().is_some_and(|(last, _)| *last >= key) {
+            if keys.by_name.last_key().is_some_and(|last| *last >= key) {
                 return None;
             }
             keys.bytes += KEY_COST_BYTES + key.len() + value.len();
@@ -371,7 +369,7 @@ impl Table for Keys {
             keys.read_leased(from)?;
         }
         if !from.rest().is_empty() {
-            for (key, found) in &mut keys.by_name {
+            for (key, found) in keys.by_name.iter_mut() {
                 found.owner = Owner::decode(from)?;
                 keys.usage.add(found.owner, KEY_COST_BYTES + key.len() + found.value.len());
             }
@@ -385,7 +383,7 @@ impl Keys {
     pub(crate) fn encode_history(&self, max_bytes: usize) -> Option<Vec<u8>> {
         let mut changes = Vec::new();
         let mut bytes = 0;
-        for (_, change) in self.changes.iter().rev() {
+        for (_, change) in self.changes.iter().rev().map(Arc::as_ref) {
             bytes += change.len_bytes();
             if bytes > max_bytes {
                 break;
@@ -409,7 +407,7 @@ impl Keys {
     /// Replaces the history by `changes`, the last of which has the table's revision.
     pub(crate) fn set_history(&mut self, changes: &[KeyChange]) {
         self.forgotten = self.revision - changes.len() as u64;
-        let numbered = |(nth, change): (u64, &KeyChange)| (self.forgotten + nth, change.clone());
+        let numbered = |(nth, change): (u64, &KeyChange)| Arc::new((self.forgotten + nth, change.clone()));
         self.changes = (1..).zip(changes).map(numbered).collect();
         self.changes_bytes = changes.iter().map(KeyChange::len_bytes).sum();
     }
@@ -541,6 +539,6 @@ pub(super) mod tests {
         let bytes = before.encode().expect("there is one");
         let latest = Keys::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!((&latest.leased, &latest.by_name), (&before.leased, &before.by_name));
-        assert_eq!(latest.orphans(|lease| lease == 1).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(latest.leased_to(1).collect::<Vec<_>>(), ["a", "b"]);
     }
 }

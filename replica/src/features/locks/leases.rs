@@ -8,7 +8,7 @@
 //! sent the renewal. The client measures the lease's duration from that same moment.
 //!
 //! A new leader gives every lease its full duration again, once an entry of its term is committed.
-//! So a lease may end late, but never early.
+//! So a lease may end late, but never early. The leader starts many timers in several steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,7 @@ use graven_raft::Tick;
 use super::table::Locks;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::keys::table::Keys;
 
 /// Expiry times of all leases, kept by the leader.
 #[derive(Debug, Default)]
@@ -24,15 +25,23 @@ pub(crate) struct LeaseTimers {
     /// Whether the lease timers are running. They run once this node is the leader and has
     /// committed an entry of its term.
     are_running: bool,
+    unstarted: Option<Unstarted>,
     ends: BTreeMap<u64, Tick>,
     /// The contents of `ends` as (expiry time, lease id), so that the next lease to expire is
     /// first.
     by_end: BTreeSet<(Tick, u64)>,
     renewals: BTreeMap<u64, Renewal>,
     last_look: Tick,
-    /// Whether the key-value table may still contain keys whose lease has ended. The leader deletes
-    /// such keys.
-    pub(crate) has_orphans: bool,
+    /// The ended leases that may still have keys. The leader deletes such keys.
+    pub(crate) ended_with_keys: BTreeSet<u64>,
+}
+
+/// The leases that a new leader has not looked at yet.
+#[derive(Debug, Clone, Copy)]
+struct Unstarted {
+    first: u64,
+    /// When the leader looks at the next [`STARTED_AT_ONCE`] of them.
+    due: Tick,
 }
 
 /// A request to renew leases, waiting for a heartbeat round to confirm that this node still leads.
@@ -44,16 +53,24 @@ struct Renewal {
 }
 
 impl LeaseTimers {
-    /// Starts the timers of all leases once a new leader has committed an entry of its term.
-    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, now: Tick) {
-        if self.are_running || !ctx.leads() || !ctx.knows_its_term() {
-            return;
+    /// Starts the timers of the next leases, once a new leader has committed an entry of its term.
+    /// Also finds the leases that have ended under an earlier leader, and still have keys.
+    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &Keys, now: Tick) {
+        if !self.are_running && ctx.leads() && ctx.knows_its_term() {
+            self.are_running = true;
+            self.unstarted = Some(Unstarted { first: 0, due: now });
         }
-        self.are_running = true;
-        self.has_orphans = true;
-        for (id, lease) in locks.leases() {
-            self.renew(id, lease.ttl_ms, now);
+        let Some(Unstarted { mut first, .. }) = self.unstarted.take_if(|next| next.due <= now) else { return };
+
+        for _ in 0..STARTED_AT_ONCE {
+            let Some(id) = locks.next_lease(first).into_iter().chain(keys.next_lease(first)).min() else { return };
+            match locks.lease(id) {
+                Some(lease) => self.renew(id, lease.ttl_ms, now),
+                None => _ = self.ended_with_keys.insert(id),
+            }
+            first = id + 1;
         }
+        self.unstarted = Some(Unstarted { first, due: now.after(LOOK_AGAIN_US) });
     }
 
     /// Stops all lease timers after a loss of leadership. Each pending renewal is answered when the
@@ -75,7 +92,7 @@ impl LeaseTimers {
 
     /// Removes the timer of a lease, because the log now has an entry that ends the lease.
     pub(crate) fn ended(&mut self, lease: u64) {
-        self.has_orphans = true;
+        self.ended_with_keys.insert(lease);
         if let Some(end) = self.ends.remove(&lease) {
             self.by_end.remove(&(end, lease));
         }
@@ -95,8 +112,9 @@ impl LeaseTimers {
     }
 
     pub(crate) fn deadline(&self) -> Option<Tick> {
-        let (end, _) = self.by_end.first()?;
-        Some(*end.max(&Tick(self.last_look.0 + LOOK_AGAIN_US)))
+        let end = self.by_end.first().map(|(end, _)| *end);
+        let due = end.into_iter().chain(self.unstarted.map(|next| next.due)).min()?;
+        Some(due.max(self.last_look.after(LOOK_AGAIN_US)))
     }
 
     /// Renews `leases` when heartbeat round `round` confirms this leader.
@@ -134,4 +152,6 @@ impl LeaseTimers {
 /// Maximum number of expired leases that the leader ends in one log entry. The same entry passes
 /// the locks of those leases on to the next waiting clients.
 const ENDED_AT_ONCE: usize = 512;
+/// Starting this many timers takes about two milliseconds.
+const STARTED_AT_ONCE: usize = 2048;
 const LOOK_AGAIN_US: u64 = 10_000;

@@ -26,8 +26,9 @@
 //!
 //! Strings are prefixed with their length (2). Checkpoint format: `snapshot/FORMAT.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
@@ -35,6 +36,7 @@ use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHo
 use crate::codec::Fields;
 use crate::keys::table::lifted_revision;
 use crate::membership::{Members, voids_sessions};
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
@@ -244,10 +246,10 @@ pub struct Locks {
     /// The last number used as a lease id, queue position or fencing token. All three share this
     /// counter.
     counter: u64,
-    leases: BTreeMap<u64, Lease>,
-    locks: BTreeMap<LockName, Lock>,
+    leases: SharedMap<u64, Arc<Lease>>,
+    locks: SharedMap<LockName, Arc<Lock>>,
     /// The fencing tokens of all held locks.
-    fences: BTreeSet<u64>,
+    fences: SharedSet<u64>,
     bytes: usize,
     pub(crate) usage: Usage,
     /// The events that the most recent log entry with lock commands caused, such as granted locks
@@ -266,11 +268,12 @@ impl Locks {
     /// The lease with this id, unless it has ended.
     #[must_use]
     pub fn lease(&self, id: u64) -> Option<&Lease> {
-        self.leases.get(&id)
+        self.leases.get(&id).map(Arc::as_ref)
     }
 
-    pub(crate) fn leases(&self) -> impl Iterator<Item = (u64, &Lease)> {
-        self.leases.iter().map(|(id, lease)| (*id, lease))
+    /// The lowest id of a lease from `id` on.
+    pub(crate) fn next_lease(&self, id: u64) -> Option<u64> {
+        self.leases.range_from(Bound::Included(&id)).next().map(|(id, _)| *id)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -312,7 +315,7 @@ impl Locks {
     /// empty `after` gives all of them.
     pub fn holders(&self, kind: LockKind, after: &str) -> impl Iterator<Item = LockHolder> + '_ {
         let after = LockName { kind, name: after.to_owned() };
-        let later = self.locks.range((Bound::Excluded(after), Bound::Unbounded));
+        let later = self.locks.range_from(Bound::Excluded(&after));
         later.take_while(move |(name, _)| name.kind == kind).filter_map(|(name, lock)| self.holder_of(name, lock))
     }
 
@@ -356,7 +359,7 @@ impl Locks {
             LockCommand::Open { owner, ttl_ms } => {
                 let id = self.next_number();
                 let lease = Lease { owner: owner.clone(), ttl_ms: *ttl_ms, last_claim: 0, claims: BTreeMap::new() };
-                self.leases.insert(id, lease);
+                self.leases.insert(id, Arc::new(lease));
                 self.bytes += command.len_bytes();
                 self.events.push(LockEvent::Opened { lease: id });
             }
@@ -370,7 +373,7 @@ impl Locks {
             }
             LockCommand::Claim(claim) => self.enter(at_ms, claim, command.len_bytes()),
             LockCommand::Release { lease: id, number } => {
-                let Some(lease) = self.leases.get_mut(id) else { return };
+                let Some(lease) = self.leases.get_mut(id).map(Arc::make_mut) else { return };
                 lease.last_claim = lease.last_claim.max(*number);
                 if let Some((name, place)) = lease.claims.remove(number) {
                     self.leave(at_ms, &name, place);
@@ -383,16 +386,20 @@ impl Locks {
     /// Adds a claim at the end of its lock's queue, and grants the lock if it was free.
     fn enter(&mut self, at_ms: u64, LockClaim { lease: id, number, lock: name, value }: &LockClaim, bytes: usize) {
         let place = self.counter + 1;
-        let Some(lease) = self.leases.get_mut(id).filter(|lease| *number > lease.last_claim) else { return };
+        let Some(lease) = self.leases.get_mut(id).map(Arc::make_mut).filter(|lease| *number > lease.last_claim) else {
+            return;
+        };
         lease.last_claim = *number;
         lease.claims.insert(*number, (name.clone(), place));
         self.counter = place;
         self.bytes += bytes;
 
-        let none = || Lock { fence: 0, since_ms: 0, queue: BTreeMap::new() };
-        let lock = self.locks.entry(name.clone()).or_insert_with(none);
-        lock.queue.insert(place, Claim { lease: *id, number: *number, value: value.clone() });
-        if lock.queue.len() == 1 {
+        let claim = Claim { lease: *id, number: *number, value: value.clone() };
+        if let Some(lock) = self.locks.get_mut(name) {
+            Arc::make_mut(lock).queue.insert(place, claim);
+        } else {
+            let lock = Lock { fence: 0, since_ms: 0, queue: BTreeMap::from([(place, claim)]) };
+            self.locks.insert(name.clone(), Arc::new(lock));
             self.grant(at_ms, name);
         }
     }
@@ -400,7 +407,7 @@ impl Locks {
     /// Removes the claim at position `place` from a lock's queue. If that claim held the lock, the
     /// lock is granted to the next claim.
     fn leave(&mut self, at_ms: u64, name: &LockName, place: u64) {
-        let Some(lock) = self.locks.get_mut(name) else { return };
+        let Some(lock) = self.locks.get_mut(name).map(Arc::make_mut) else { return };
         let held = lock.queue.first_key_value().is_some_and(|(first, _)| *first == place);
         let Some(claim) = lock.queue.remove(&place) else { return };
         self.bytes -= CLAIM_BYTES + name.name.len() + claim.value.len();
@@ -422,7 +429,7 @@ impl Locks {
     /// Grants the lock to the first claim in its queue, with a new fencing token.
     fn grant(&mut self, at_ms: u64, name: &LockName) {
         let fence = self.next_number();
-        let Some(lock) = self.locks.get_mut(name) else { return };
+        let Some(lock) = self.locks.get_mut(name).map(Arc::make_mut) else { return };
         lock.fence = fence;
         lock.since_ms = at_ms;
         self.fences.insert(fence);
@@ -480,7 +487,7 @@ impl Table for Locks {
 
         let mut out = self.counter.to_le_bytes().to_vec();
         out.extend((self.leases.len() as u32).to_le_bytes());
-        for (id, lease) in &self.leases {
+        for (id, lease) in self.leases.iter() {
             out.extend(id.to_le_bytes());
             out.extend(lease.ttl_ms.to_le_bytes());
             out.extend(lease.last_claim.to_le_bytes());
@@ -488,7 +495,7 @@ impl Table for Locks {
         }
 
         out.extend((self.locks.len() as u32).to_le_bytes());
-        for (name, lock) in &self.locks {
+        for (name, lock) in self.locks.iter() {
             put_name(name, &mut out);
             out.extend(lock.fence.to_le_bytes());
             out.extend(lock.since_ms.to_le_bytes());
@@ -507,7 +514,7 @@ impl Table for Locks {
         let mut locks = Locks { counter: from.u64().filter(|counter| *counter > 0)?, ..Locks::default() };
         for _ in 0..from.u32()? {
             let id = from.u64().filter(|id| *id <= locks.counter)?;
-            if locks.leases.last_key_value().is_some_and(|(last, _)| *last >= id) {
+            if locks.leases.last_key().is_some_and(|last| *last >= id) {
                 return None;
             }
             let lease = Lease {
@@ -518,16 +525,16 @@ impl Table for Locks {
             };
             locks.bytes += LEASE_BYTES + lease.owner.len();
             locks.usage.add(Owner::of(&lease.owner), LEASE_BYTES + lease.owner.len());
-            locks.leases.insert(id, lease);
+            locks.leases.insert(id, Arc::new(lease));
         }
 
         for _ in 0..from.u32()? {
             let name = read_name(from)?;
-            if locks.locks.last_key_value().is_some_and(|(last, _)| *last >= name) {
+            if locks.locks.last_key().is_some_and(|last| *last >= name) {
                 return None;
             }
             let lock = locks.read_lock(&name, from)?;
-            locks.locks.insert(name, lock);
+            locks.locks.insert(name, Arc::new(lock));
         }
         (locks.bytes <= LOCKS_BYTES_MAX).then_some(locks)
     }
@@ -551,6 +558,7 @@ impl Locks {
 
             let claim = Claim { lease: from.u64()?, number: from.u64()?, value: read_text(from)? };
             let lease = self.leases.get_mut(&claim.lease).filter(|lease| claim.number <= lease.last_claim)?;
+            let lease = Arc::make_mut(lease);
             if lease.claims.insert(claim.number, (name.clone(), place)).is_some() {
                 return None;
             }

@@ -331,7 +331,15 @@ impl Replica {
     /// committed state.
     #[must_use]
     pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
-        let hidden = streams.iter().filter_map(|stream| self.tables.streams.committed_hidden_of(stream.info.id));
+        self.tables.streams.scheduled_for(streams)
+    }
+}
+
+impl Streams {
+    /// The committed records that wait for any of `streams`.
+    #[must_use]
+    pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
+        let hidden = streams.iter().filter_map(|stream| self.committed_hidden_of(stream.info.id));
         let mut scheduled = Scheduled::default();
         for schedule in hidden.map(|hidden| hidden.schedule()).filter(|schedule| schedule.records > 0) {
             scheduled.add(schedule.records, schedule.next_due_ms);

@@ -319,7 +319,7 @@ mod tests {
         let a = NamedSnapshot { current: Some(snapshot(1, 10)), offered: Some(snapshot(2, 30)) };
         assert_eq!(names.visible().get("a"), Some(&a));
         assert_eq!((names.visible().lowest(), names.latest().get("b").is_some()), (Some(("a", 10)), true));
-        names.truncate(4);
+        names.truncate(4, &mut crate::background::Background::default());
         assert!(names.latest().get("b").is_none());
         names.note(&frame(4, SnapshotCommand::Commit("a".into(), 2).encode())).expect("well formed");
         assert!(names.is_committing(2));

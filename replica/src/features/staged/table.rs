@@ -13,7 +13,9 @@ use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
 use crate::groups::table::{Committed, GroupBatch, GroupChange};
+use crate::idle_time::parts::{OutagePart, is_outage_part};
 use crate::membership::voids_sessions;
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Submitter, Usage};
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
@@ -32,12 +34,12 @@ const DECODED_BYTES_MAX: usize = 8 * IDS_BYTES_MAX;
 
 /// Transactional ids, each with a time, earliest first. The times are measured on a clock that
 /// stops during outages.
-type Schedule = BTreeSet<(i64, Arc<str>)>;
+type Schedule = SharedSet<(i64, Arc<str>)>;
 
 /// All transactional ids, as of one log entry. Only `rows` and `outages_ms` are stored.
 #[derive(Debug, Clone, Default)]
 pub struct TransactionalIds {
-    rows: BTreeMap<Arc<str>, Row>,
+    rows: SharedMap<Arc<str>, Arc<Row>>,
     /// The total duration of all outages since the table was last empty.
     outages_ms: u64,
     pub(crate) bytes: usize,
@@ -45,12 +47,12 @@ pub struct TransactionalIds {
     /// idle.
     due: Schedule,
     /// The ids with an unfinished transaction.
-    open: BTreeSet<Arc<str>>,
+    open: SharedSet<Arc<str>>,
     pub(crate) open_bytes: usize,
     pub(super) open_usage: Usage,
     idle: BTreeMap<Owner, IdleIds>,
     /// [`Open::first`] of all unfinished transactions.
-    firsts: BTreeSet<EntryPosition>,
+    firsts: SharedSet<EntryPosition>,
     staged_bytes: u64,
 }
 
@@ -249,11 +251,11 @@ impl TransactionalIds {
     }
 
     pub(super) fn get(&self, id: &str) -> Option<&Row> {
-        self.rows.get(id)
+        self.rows.get(id).map(Arc::as_ref)
     }
 
     pub(super) fn unfinished(&self) -> impl Iterator<Item = (&str, &Row, &Open)> {
-        self.open.iter().filter_map(|id| self.rows.get(id).and_then(|row| Some((&**id, row, row.open()?))))
+        self.open.iter().filter_map(|id| self.get(id).and_then(|row| Some((&**id, row, row.open()?))))
     }
 
     fn clock(&self, time_ms: u64) -> i64 {
@@ -337,20 +339,24 @@ impl TransactionalIds {
         let cost = row.cost(&id);
         let owner = row.creator.owner;
         self.bytes += cost;
-        self.due.extend(due_ms(&row).map(|due_ms| (due_ms, Arc::clone(&id))));
+        if let Some(due_ms) = due_ms(&row) {
+            self.due.insert((due_ms, Arc::clone(&id)));
+        }
 
         if let Some(open) = row.open() {
             self.open.insert(Arc::clone(&id));
             self.open_bytes += cost;
             self.open_usage.add(owner, cost);
-            self.firsts.extend(open.first);
+            if let Some(first) = open.first {
+                self.firsts.insert(first);
+            }
             self.staged_bytes = self.staged_bytes.wrapping_add(open.bytes);
         } else {
             let idle = self.idle.entry(owner).or_default();
             idle.bytes += cost;
             idle.by_last_use.insert((row.since_ms, Arc::clone(&id)));
         }
-        self.rows.insert(id, row);
+        self.rows.insert(id, Arc::new(row));
     }
 
     fn remove(&mut self, id: &str) -> Option<(Arc<str>, Row)> {
@@ -377,7 +383,7 @@ impl TransactionalIds {
                 self.idle.remove(&owner);
             }
         }
-        Some((id, row))
+        Some((id, Arc::unwrap_or_clone(row)))
     }
 }
 
@@ -441,7 +447,8 @@ impl Table for TransactionalIds {
             Kind::Staged => true,
             Kind::Cursor | Kind::Trim => {
                 let version = frame.body().slice(0..frame.body().len().min(4));
-                changes_transactional_ids(&version) || changes_streams(&version) || outage_ms(frame).is_some()
+                let is_outage = outage_ms(frame).is_some() || is_outage_part(&version);
+                changes_transactional_ids(&version) || changes_streams(&version) || is_outage
             }
             Kind::Membership => voids_sessions(&frame.body().concat()),
             _ => false,
@@ -463,6 +470,7 @@ impl Table for TransactionalIds {
             _ => Changes::decode(&body.concat())
                 .map(|changes| IdsEntry::Changes(header.index, changes))
                 .or_else(|| outage_ms(frame).map(IdsEntry::Outage))
+                .or_else(|| OutagePart::of(frame).map(|part| IdsEntry::Outage(part.first_ms().unwrap_or(0))))
                 .or_else(|| dropped_by(frame).map(|ids| IdsEntry::Dropped(ids.into_iter().collect()))),
         }
     }
@@ -494,7 +502,7 @@ impl Table for TransactionalIds {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let rows: Vec<(&str, &Row)> = self.rows.iter().map(|(id, row)| (&**id, row)).collect();
+        let rows: Vec<(&str, &Row)> = self.rows.iter().map(|(id, row)| (&**id, &**row)).collect();
         let encode = || wire::encode::<DECODED_BYTES_MAX>(&(self.outages_ms, &rows)).expect("the table is bounded");
         (!rows.is_empty()).then(encode)
     }

@@ -519,7 +519,7 @@ impl Stream {
     /// Approximate size in a checkpoint, charged against the stream table's limit. The size omits
     /// the owner, the highest timestamp, compaction and the trim state, so that no trim or plain
     /// append fails because the table is full.
-    pub(super) fn cost(&self) -> usize {
+    pub(crate) fn cost(&self) -> usize {
         let info = &self.info;
         let Rare { order, sources, producer_bytes, closed_by, .. } = self.rare();
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();

@@ -14,8 +14,9 @@
 
 mod append;
 mod hidden;
+mod outage;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
@@ -31,14 +32,15 @@ use super::entry::commands_of;
 pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use super::entry::{changes_streams, encode_commands, excluded_ms};
 pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
+use crate::background::Background;
 use crate::codec::Fields;
 use crate::effect::Rejection;
-use crate::id_map::IdMap;
+use crate::idle_time::parts::OutagePart;
 use crate::keys::table::lifted_revision;
 use crate::membership::{Members, voids_sessions};
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
-use crate::topics::commands as topics;
 use crate::work::slowest::Slowest;
 use crate::work::table::outage_ms;
 
@@ -93,10 +95,10 @@ impl From<TableLimit> for Rejection {
 /// Streams by id and by name, as of one log entry.
 #[derive(Debug, Clone, Default)]
 struct Rows {
-    by_id: IdMap<Arc<Stream>>,
-    by_name: BTreeMap<Arc<str>, u64>,
+    by_id: SharedMap<u64, Arc<Stream>>,
+    by_name: SharedMap<Arc<str>, u64>,
     last_id: u64,
-    forks: BTreeSet<u64>,
+    forks: SharedSet<u64>,
 }
 
 impl Rows {
@@ -131,23 +133,23 @@ impl Rows {
 }
 
 /// Totals and sorted indexes over all streams, as of the end of the log.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Summary {
     /// Size of all streams in a checkpoint.
     pub(crate) bytes: usize,
     pub(crate) bytes_by_owner: Usage,
     pub(crate) count_by_owner: Usage,
     /// Expiry time and id of each stream that can expire, soonest first.
-    ending: BTreeSet<(u64, u64)>,
+    ending: SharedSet<(u64, u64)>,
     /// [`Stream::due_ms`] and id of each stream that is to be checked for records to trim.
-    due: BTreeSet<(u64, u64)>,
+    due: SharedSet<(u64, u64)>,
     /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
-    pins: BTreeSet<(u64, u64)>,
+    pins: SharedSet<(u64, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
-    until_read: BTreeSet<(u64, u64)>,
+    until_read: SharedSet<(u64, u64)>,
     /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
     /// are read.
-    replays: BTreeSet<(u64, u64)>,
+    replays: SharedSet<(u64, u64)>,
     /// Number of streams that are trimmed, or do not follow the log's retention.
     uncounted: usize,
     pub(crate) schedules: hidden::Schedules,
@@ -173,7 +175,7 @@ impl Summary {
         self.uncounted += usize::from(after.is_some_and(is_uncounted));
         self.uncounted -= usize::from(before.is_some_and(is_uncounted));
 
-        let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
+        let reorder = |order: &mut SharedSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
             let old = before.and_then(key);
             let new = after.and_then(key);
             if old != new {
@@ -254,6 +256,16 @@ impl Default for Streams {
 }
 
 impl Streams {
+    /// A cheap copy of both versions for reading, without the pending changes.
+    pub(crate) fn share(&self) -> Streams {
+        Streams {
+            latest: self.latest.clone(),
+            visible: self.visible.clone(),
+            summary: self.summary.clone(),
+            ..Streams::default()
+        }
+    }
+
     /// Whether the table has no change from the entry `index` or a later one.
     pub(crate) fn ends_before(&self, index: u64) -> bool {
         self.pending.back().is_none_or(|change| change.index < index)
@@ -301,7 +313,7 @@ impl Streams {
         own.into_iter().chain(inherited).collect()
     }
 
-    /// All committed streams, including dropped ones that still have forks, in no order.
+    /// All committed streams, including dropped ones that still have forks, by id.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.visible.by_id.values()
     }
@@ -324,7 +336,7 @@ impl Streams {
         self.summary.uncounted > 0 || self.latest.last_id > self.latest.by_id.len() as u64
     }
 
-    /// The streams that follow the log's retention, including uncommitted changes, in no order.
+    /// The streams that follow the log's retention, including uncommitted changes, by id.
     pub(crate) fn under_log_retention(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.latest.by_id.values().filter(|row| follows_log_retention(row))
     }
@@ -341,7 +353,7 @@ impl Streams {
     /// copied to the end of the log.
     pub(crate) fn first_kept_for_admin(&self, limit: u64) -> u64 {
         let stops_retention = |id| self.latest(id).is_none_or(|row| !row.owner.is_some() || row.is_hidden());
-        let mut pins = self.summary.pins.range(..=(limit, u64::MAX));
+        let mut pins = self.summary.pins.iter().take_while(|(place, _)| *place <= limit);
         pins.find(|(_, id)| stops_retention(*id)).map_or(limit, |(place, _)| place.saturating_sub(1))
     }
 
@@ -373,7 +385,9 @@ impl Streams {
             let reading = self.latest(*id).map(|row| row.reading(slowest.of(*id), time_ms)).unwrap_or_default();
             reading.floor > *first || reading.needs_sample
         });
-        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
+        let old = due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms);
+        let overtaken = pins.iter().take_while(|(place, _)| *place <= log_first);
+        let ids = old.chain(overtaken).chain(read);
 
         // Trims are planned from committed state, so skip a stream whose last trim is still
         // uncommitted.
@@ -389,7 +403,7 @@ impl Streams {
     /// order of name.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Arc<Stream>> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let later = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
+        let later = self.visible.by_name.range_from(start);
         let found = later
             .take_while(move |(name, _)| name.starts_with(prefix))
             .filter_map(|(_, id)| self.visible.by_id.get(id));
@@ -431,7 +445,7 @@ impl Streams {
     /// The next time after `after_ms` at which a stream's retention period for already read records
     /// ends, so that some records may be trimmed.
     pub(crate) fn next_replay_end(&self, after_ms: u64) -> Option<u64> {
-        self.summary.replays.range((after_ms.saturating_add(1), 0)..).next().map(|(end, _)| *end)
+        self.summary.replays.range_from(&(after_ms.saturating_add(1), 0)).next().map(|(end, _)| *end)
     }
 
     /// The streams with ids above `id` whose creation is not committed yet. A stream may appear
@@ -536,16 +550,6 @@ impl Streams {
         self.set(index, id, Some(Arc::new(row)));
     }
 
-    /// Postpones the expiry of each stream with a time to live by an outage of `ms` milliseconds.
-    fn exclude_idle_time(&mut self, index: u64, ms: u64, now_ms: u64) {
-        let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
-        for id in ending {
-            if self.latest(id).is_some_and(|row| row.info.attributes.ttl_seconds.is_some()) {
-                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
-            }
-        }
-    }
-
     fn update(&mut self, index: u64, id: u64, change: impl FnOnce(&mut Stream)) {
         let Some(mut row) = self.latest(id).map(|row| Stream::clone(row)) else { return };
         change(&mut row);
@@ -572,6 +576,30 @@ impl Streams {
             }
             next = Some(Arc::new(source));
         }
+    }
+
+    /// Undoes the log entries from `index` on, which must not be visible yet.
+    pub(crate) fn undo_from(&mut self, index: u64) {
+        self.noted = self.noted.min(index.saturating_sub(1));
+
+        let kept = self.pending.partition_point(|change| change.index < index);
+        let mut earlier = BTreeMap::new();
+        for Change { id, .. } in self.pending.drain(kept..) {
+            earlier.insert(id, self.visible.by_id.get(&id).cloned());
+        }
+        for change in &self.pending {
+            if let Some(row) = earlier.get_mut(&change.id) {
+                row.clone_from(&change.row);
+            }
+        }
+        for (id, row) in earlier {
+            self.set_latest(id, row);
+        }
+
+        self.lifted.retain(|(at, _)| *at < index);
+        let made = self.pending.iter().map(|change| change.id);
+        let lifted = self.lifted.iter().map(|(_, to)| *to);
+        self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
     }
 
     fn lift(&mut self, index: u64, to: u64) {
@@ -606,15 +634,9 @@ impl LogTable for Streams {
         }
 
         if let Some(ms) = outage_ms(frame) {
-            for (_, id) in self.summary.replays.clone() {
-                self.update(index, id, |row| row.extend_replays(ms, now_ms));
-            }
-            // Subtract the outage from the idle time of each topic's other partitions too. The
-            // `Exclude` command covers only partition 0, but a topic's expiry compares the last use
-            // of all its partitions.
-            for id in Vec::from_iter(topics::expiring_partitions(self)) {
-                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
-            }
+            self.extend_replays(index, ms, now_ms);
+        } else if let Some(part) = OutagePart::of(frame) {
+            self.exclude_part(index, &part);
         }
 
         if header.kind == Kind::Membership {
@@ -631,28 +653,8 @@ impl LogTable for Streams {
         each_append(frame, &mut |at, append| self.append(index, append, at, now_ms))
     }
 
-    fn truncate(&mut self, index: u64) {
-        self.noted = self.noted.min(index.saturating_sub(1));
-
-        let mut gone = BTreeSet::new();
-        while self.pending.back().is_some_and(|change| change.index >= index)
-            && let Some(change) = self.pending.pop_back()
-        {
-            gone.insert(change.id);
-        }
-
-        for id in gone {
-            let row = match self.pending.iter().rev().find(|change| change.id == id) {
-                Some(change) => change.row.clone(),
-                None => self.visible.by_id.get(&id).cloned(),
-            };
-            self.set_latest(id, row);
-        }
-
-        self.lifted.retain(|(at, _)| *at < index);
-        let made = self.pending.iter().map(|change| change.id);
-        let lifted = self.lifted.iter().map(|(_, to)| *to);
-        self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
+    fn truncate(&mut self, index: u64, _: &mut Background) {
+        self.undo_from(index);
     }
 
     fn pass(&mut self, index: u64) {
@@ -707,7 +709,7 @@ impl LogTable for Streams {
         for _ in 0..from.u32()? {
             let row = Stream::decode(from)?;
             let id = row.info.id;
-            if id > rows.last_id || rows.by_name.last_key_value().is_some_and(|(last, _)| *last >= row.name) {
+            if id > rows.last_id || rows.by_name.last_key().is_some_and(|last| *last >= row.name) {
                 return None;
             }
             rows.by_name.insert(Arc::clone(&row.name), id);
@@ -720,7 +722,7 @@ impl LogTable for Streams {
         }
 
         self.summary = Summary::default();
-        for (id, row) in &rows.by_id {
+        for (id, row) in rows.by_id.iter() {
             self.summary.replace(*id, None, Some(row));
         }
         self.latest = rows.clone();

@@ -6,6 +6,7 @@
 //! stream headers of appends. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
 
 use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
 use graven_protocol::reason::{Numbering, Reason};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::Replica;
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
+use crate::shared_map::SharedMap;
 use crate::staged::ProducerEpoch;
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
@@ -176,7 +178,7 @@ impl Row {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Producers {
-    rows: HashMap<Key, Row>,
+    rows: SharedMap<Key, Row>,
     /// Eviction candidates with their [`Row::used_at`], least recently used last. The list is built
     /// lazily, so that appends need not maintain an LRU order. A row that was used after the list
     /// was built is newer than all candidates.
@@ -223,15 +225,31 @@ impl Producers {
         self.rows.len()
     }
 
-    /// The idempotent producers of each stream in `streams`, keyed by stream id. Scans the whole
-    /// table.
+    /// The idempotent producers of each stream in `streams`, keyed by stream id.
     pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
         let mut found: BTreeMap<u64, Vec<KafkaProducer>> = BTreeMap::new();
-        for (&Key { stream, producer: id }, row) in self.rows.iter().filter(|(key, _)| streams.contains(&key.stream)) {
+        for (&Key { stream, producer: id }, row) in streams.iter().flat_map(|stream| self.of_stream(*stream)) {
             let last_sequence = row.next_sequence().wrapping_sub(1) % SEQUENCES;
             found.entry(stream).or_default().push(KafkaProducer { id, epoch: row.epoch, last_sequence });
         }
         found
+    }
+
+    fn of_stream(&self, stream: u64) -> impl Iterator<Item = (&Key, &Row)> {
+        let later = self.rows.range_from(Bound::Included(&Key { stream, producer: 0 }));
+        later.take_while(move |(key, _)| key.stream == stream)
+    }
+
+    fn add(&mut self, at: u64, batch: &Batch) {
+        self.window.end = at.saturating_add(1);
+        if let Some(row) = self.rows.get_mut(&batch.key) {
+            row.add(batch);
+            row.used_at = at;
+        } else {
+            let mut row = Row { used_at: at, ..Row::default() };
+            row.add(batch);
+            self.rows.insert(batch.key, row);
+        }
     }
 
     /// The lowest log offset above every [`Row::used_at`].
@@ -405,21 +423,18 @@ impl Table for Producers {
         match entry {
             ProducerEntry::Appended(batches) => {
                 for (at, batch) in batches {
-                    let row = self.rows.entry(batch.key).or_default();
-                    row.add(batch);
-                    row.used_at = *at;
-                    self.window.end = at.saturating_add(1);
+                    self.add(*at, batch);
                 }
                 while self.rows.len() > KAFKA_PRODUCERS_MAX {
                     self.evict();
                 }
             }
             ProducerEntry::Restored => self.restored_at = self.used_end(),
-            ProducerEntry::Dropped(streams) if streams.is_empty() => {}
             ProducerEntry::Dropped(streams) => {
-                let streams: BTreeSet<u64> = streams.iter().copied().collect();
-                self.rows.retain(|key, _| !streams.contains(&key.stream));
-                for id in &streams {
+                for id in streams {
+                    for key in Vec::from_iter(self.of_stream(*id).map(|(key, _)| *key)) {
+                        self.rows.remove(&key);
+                    }
                     self.evicted.remove(id);
                 }
             }
@@ -427,8 +442,8 @@ impl Table for Producers {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let rows: BTreeMap<&Key, &Row> = self.rows.iter().collect();
-        if rows.values().any(|row| self.predates_restore(row)) {
+        let rows = Vec::from_iter(self.rows.iter());
+        if self.rows.values().any(|row| self.predates_restore(row)) {
             let encoded = wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted, self.restored_at));
             return Some(encoded.expect("the table is bounded"));
         }
@@ -439,9 +454,13 @@ impl Table for Producers {
 
     fn decode(from: &mut Fields<'_>) -> Option<Producers> {
         let bytes = from.bytes(from.rest().len())?;
-        let usual = wire::decode::<DECODED_BYTES_MAX, (_, _)>(bytes).map(|(rows, evicted)| (rows, evicted, 0));
+        let usual =
+            wire::decode::<DECODED_BYTES_MAX, (Vec<(Key, Row)>, _)>(bytes).map(|(rows, evicted)| (rows, evicted, 0));
         let (rows, evicted, restored_at) = usual.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
-        let mut table = Producers { rows, evicted, restored_at, ..Producers::default() };
+        let mut table = Producers { evicted, restored_at, ..Producers::default() };
+        for (key, row) in rows {
+            table.rows.insert(key, row);
+        }
         table.window.end = table.used_end();
 
         let uses: BTreeSet<u64> = table.rows.values().map(|row| row.used_at).collect();
@@ -524,7 +543,7 @@ mod tests {
         for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
             table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
         }
-        let is_known = [0, 1, 2, 3].map(|producer| table.rows.contains_key(&Key { stream: 2, producer }));
+        let is_known = [0, 1, 2, 3].map(|producer| table.rows.get(&Key { stream: 2, producer }).is_some());
         assert_eq!(is_known, [false, true, false, true], "producer 1 was used while it was a candidate");
         table.apply(&ProducerEntry::Dropped(vec![1, 2]));
         assert!(table.encode().is_none());

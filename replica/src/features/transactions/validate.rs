@@ -24,7 +24,6 @@ use crate::scheduled::leader as scheduled;
 use crate::shares::Submitter;
 use crate::streams::table::{StreamAppend, stream_of};
 use crate::tables::Tables;
-use crate::tables::table::LogTable as _;
 use crate::trims::retention::timestamp;
 use crate::work::transaction::{self as cursors, CursorSteps};
 
@@ -81,7 +80,7 @@ impl Replica {
         let (frame, answer) = match self.draft_transaction(now, time_ms, spec, queued) {
             Ok((Some(frame), answer)) => (frame, answer),
             unlogged => {
-                self.tables.streams.truncate(spec.index);
+                self.tables.streams.undo_from(spec.index);
                 assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
                 self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
                 return 0;
@@ -91,7 +90,7 @@ impl Replica {
         let header = *frame.header();
         let stamp = Stamp::of(&frame);
         if let Err(error) = self.propose_frame(now, frame, None) {
-            self.tables.streams.truncate(spec.index);
+            self.tables.streams.undo_from(spec.index);
             assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
             self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
             return 0;
@@ -129,7 +128,8 @@ impl Replica {
 
         let demand = transaction.demand();
         let Replica { ctx, tables, leases, idle_time, .. } = self;
-        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
+        let counts_idle_time = idle_time.is_counted(tables);
+        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
         let Validated { appends, mut commands, revision } = validate(&leader, &by, transaction)?;
         if let Some(attempt) = attempt {
             commands.insert(0, Stamp { attempt, revision, steps }.encode());

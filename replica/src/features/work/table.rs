@@ -4,8 +4,9 @@
 //! `Batch` in bincode's standard encoding. An entry that drops a stream removes its cursors.
 //! Checkpoint format: `snapshot/FORMAT.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::wire;
@@ -17,6 +18,8 @@ use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
 use crate::codec::Fields;
 use crate::groups::table as consumer_groups;
 use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
+use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
@@ -243,7 +246,7 @@ pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
 /// The cursors of all streams, as of one log entry.
 #[derive(Debug, Clone, Default)]
 pub struct StreamCursors {
-    rows: BTreeMap<CursorKey, WorkQueue>,
+    rows: SharedMap<CursorKey, Arc<WorkQueue>>,
     /// The last id assigned to a worker's lease or to a dead letter. Leases and dead letters share
     /// this counter.
     pub(crate) counter: u64,
@@ -251,7 +254,9 @@ pub struct StreamCursors {
     pub(crate) bytes: usize,
     pub(crate) usage: Usage,
     /// The cursors that have failed records which are not yet moved to the dead letter stream.
-    failing: BTreeSet<CursorKey>,
+    failing: SharedSet<CursorKey>,
+    /// The cursors that have unfinished records.
+    busy: SharedSet<CursorKey>,
     groups: ConsumerGroups,
 }
 
@@ -259,18 +264,18 @@ impl StreamCursors {
     /// Looks up a cursor by stream id and name. Dropping a stream deletes its cursors.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
-        self.rows.get(key)
+        self.rows.get(key).map(Arc::as_ref)
     }
 
     /// The cursors of `stream` whose names sort after `after`, in ascending order of name.
     pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
-        let later = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
-        later.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
+        let later = self.rows.range_from(Bound::Excluded(&(stream, after.to_owned())));
+        later.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), &**row))
     }
 
     /// All cursors, by stream id and name.
     pub fn iter(&self) -> impl Iterator<Item = (&CursorKey, &WorkQueue)> {
-        self.rows.iter()
+        self.rows.iter().map(|(key, row)| (key, &**row))
     }
 
     /// The cursors that have failed records which are not yet moved to the dead letter stream.
@@ -305,7 +310,14 @@ impl StreamCursors {
 
     /// Whether any group or lease has a timeout that an outage could affect.
     pub(crate) fn has_timeouts(&self) -> bool {
-        self.groups.next_end().is_some() || self.rows.values().any(|row| !row.unfinished.is_empty())
+        self.groups.next_end().is_some() || !self.busy.is_empty()
+    }
+
+    /// The cursors with unfinished records that `part` covers.
+    pub(crate) fn busy_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a CursorKey, &'a WorkQueue)> {
+        let later = part.first_cursor().into_iter().flat_map(|first| self.busy.range_from(first));
+        let covered = later.take_while(|key| part.ends_after(&Position::Cursor((*key).clone())));
+        covered.filter_map(|key| Some((key, self.get(key)?)))
     }
 
     fn apply_batch(&mut self, Batch { time_ms, commands }: &Batch) {
@@ -315,7 +327,7 @@ impl StreamCursors {
         for command in commands {
             match command.change {
                 CursorChange::Claim => self.groups.claim(&command.key),
-                CursorChange::Outage(ms) => self.exclude_outage(ms, *time_ms),
+                CursorChange::Outage(ms) => self.exclude_outage(&OutagePart::whole(Outage { ms, until_ms: *time_ms })),
                 _ => {}
             }
             let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
@@ -333,10 +345,12 @@ impl StreamCursors {
         }
     }
 
-    fn exclude_outage(&mut self, ms: u64, time_ms: u64) {
-        self.groups.exclude_time(ms, time_ms);
-        for row in self.rows.values_mut() {
-            row.excuse_outage(time_ms.saturating_sub(ms));
+    fn exclude_outage(&mut self, part: &OutagePart) {
+        self.groups.exclude_time(part);
+        for key in Vec::from_iter(self.busy_in(part).map(|(key, _)| key.clone())) {
+            if let Some(row) = self.rows.get_mut(&key) {
+                Arc::make_mut(row).excuse_outage(part.outage.since_ms());
+            }
         }
     }
 
@@ -415,15 +429,22 @@ impl StreamCursors {
         self.bytes -= bytes;
         self.usage.remove(row.owner, bytes);
         self.failing.remove(key);
-        Some(row)
+        self.busy.remove(key);
+        Some(Arc::unwrap_or_clone(row))
     }
 
     fn insert(&mut self, key: CursorKey, row: WorkQueue) {
         let bytes = CURSOR_BYTES + row.cost();
         self.bytes += bytes;
         self.usage.add(row.owner, bytes);
-        self.failing.extend(row.has_dead_letters().then(|| key.clone()));
-        self.rows.insert(key, row);
+
+        if row.has_dead_letters() {
+            self.failing.insert(key.clone());
+        }
+        if !row.unfinished.is_empty() {
+            self.busy.insert(key.clone());
+        }
+        self.rows.insert(key, Arc::new(row));
     }
 }
 
@@ -434,6 +455,7 @@ pub(crate) enum CursorEntry {
     Groups(GroupBatch),
     /// The ids of dropped streams, whose cursors must be deleted.
     Dropped(Vec<u64>),
+    Outage(OutagePart),
 }
 
 impl Table for StreamCursors {
@@ -443,7 +465,10 @@ impl Table for StreamCursors {
 
     fn concerns(frame: &Frame) -> bool {
         match frame.header().kind {
-            Kind::Cursor => [changes_stream_cursors, changes_streams].iter().any(|is| is(&frame.body().concat())),
+            Kind::Cursor => {
+                let body = frame.body().concat();
+                changes_stream_cursors(&body) || changes_streams(&body) || is_outage_part(&body)
+            }
             Kind::Trim => changes_streams(&frame.body().concat()),
             _ => false,
         }
@@ -456,6 +481,7 @@ impl Table for StreamCursors {
             (consumer_groups::ENTRY_VERSION, rest) => {
                 wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups)
             }
+            _ if is_outage_part(&body) => OutagePart::of(frame).map(CursorEntry::Outage),
             _ => dropped_by(frame).map(CursorEntry::Dropped),
         }
     }
@@ -476,19 +502,23 @@ impl Table for StreamCursors {
                 }
             }
             CursorEntry::Batch(batch) => self.apply_batch(batch),
+            CursorEntry::Outage(part) => self.exclude_outage(part),
         }
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
+        let rows = Vec::from_iter(self.iter());
+        let groups = Vec::from_iter(self.groups.iter());
+
         // Omit this checkpoint section while it is unused, so that older releases can read the
         // checkpoint.
         let encoded = if self.rows.values().any(|row| row.decided.is_some()) {
             let orders: Vec<_> = self.rows.values().map(|row| row.decided).collect();
-            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows, orders))
-        } else if !self.groups.rows.is_empty() {
-            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows))
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, rows, groups, orders))
+        } else if !groups.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, rows, groups))
         } else if self.counter > 0 || !self.rows.is_empty() {
-            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows))
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, rows))
         } else {
             return None;
         };

@@ -1,15 +1,15 @@
 //! The hidden streams in which [scheduled](crate::scheduled) records wait. Stream lookups for
 //! readers and clients do not return hidden streams.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Stream, Streams};
 use crate::scheduled::hidden_name;
+use crate::shared_map::SharedSet;
 use crate::shares::Usage;
 
 /// Totals over all hidden streams, as of the end of the log.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Schedules {
     pub(crate) records: usize,
     pub(crate) bytes: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Schedules {
     pub(crate) by_owner: Usage,
     /// For each hidden stream with waiting scheduled records: the earliest due time, and the
     /// stream's id.
-    waiting: BTreeSet<(u64, u64)>,
+    waiting: SharedSet<(u64, u64)>,
 }
 
 impl Schedules {

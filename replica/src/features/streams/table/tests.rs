@@ -76,9 +76,9 @@ fn what_a_truncation_takes_out_of_the_log_never_was() {
     streams.note(&control(3, &[StreamCommand::Close { id: 1, producer: None }, create("b")])).expect("good");
     streams.note(&control(4, &[StreamCommand::Drop(1)])).expect("good");
     assert_eq!(streams.latest_named("a"), None);
-    streams.truncate(4);
+    streams.undo_from(4);
     assert!(streams.latest(1).is_some_and(|row| row.info.is_closed && row.info.next_offset == 2));
-    streams.truncate(2);
+    streams.undo_from(2);
     assert_eq!((streams.section(), streams.latest(1).map(|row| row.info.next_offset)), (before, Some(0)));
     assert_eq!((streams.latest_named("b"), streams.last_id()), (None, 1));
     streams.note(&entry(2, 0, &[placed])).expect("good");

@@ -1,0 +1,63 @@
+//! The tables thread: does the work that grows with the tables, so that the protocol thread keeps
+//! sending heartbeats. It runs the replica's [jobs](graven_replica::background), and reports.
+
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::thread::JoinHandle;
+
+use graven_replica::background::Job;
+use graven_replica::{Now, TableView};
+use tokio::sync::mpsc::Sender;
+
+use super::Protocol;
+use crate::errors::StartError;
+use crate::input::{Input, Report};
+use crate::threads::spawn;
+
+pub(super) enum Work {
+    Job(Job),
+    Report(Report, Box<TableView>),
+}
+
+/// Starts the tables thread. It ends when the returned queue is dropped.
+pub(super) fn start(inputs: Sender<Input>) -> Result<(SyncSender<Work>, JoinHandle<()>), StartError> {
+    let (queue, waiting) = sync_channel(WORK_MAX);
+    Ok((queue, spawn("graven-tables", move || run(&waiting, &inputs))?))
+}
+
+fn run(waiting: &Receiver<Work>, inputs: &Sender<Input>) {
+    for work in waiting {
+        match work {
+            Work::Report(report, view) => report(&view),
+            // Sending fails only if the node is stopping.
+            Work::Job(job) => drop(inputs.blocking_send(Input::JobDone(job.run()))),
+        }
+    }
+}
+
+impl Protocol {
+    pub(super) fn start_report(&mut self, now: Now, report: Report) {
+        let view = Box::new(self.replica.table_view());
+        self.hand_over(now, Work::Report(report, view));
+    }
+
+    pub(super) fn start_jobs(&mut self, now: Now) {
+        while let Some(job) = self.replica.poll_job() {
+            self.hand_over(now, Work::Job(job));
+        }
+    }
+
+    /// Queues `work` for the tables thread, or does it here if that thread takes no more.
+    fn hand_over(&mut self, now: Now, work: Work) {
+        let Err(TrySendError::Full(work) | TrySendError::Disconnected(work)) = self.background.try_send(work) else {
+            return;
+        };
+        match work {
+            Work::Report(report, view) => report(&view),
+            Work::Job(job) => self.replica.job_done(now, job.run()),
+        }
+    }
+}
+
+/// Capacity of the tables thread's queue. It holds at most two reports and one job of each kind,
+/// and what a few truncations have replaced.
+const WORK_MAX: usize = 64;

@@ -1,0 +1,68 @@
+//! Excludes [outages](crate::idle_time) from the idle time of streams.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use graven_protocol::topics::split_partition;
+
+use super::{Stream, Streams};
+use crate::idle_time::parts::{Outage, OutagePart, Position};
+use crate::topics::commands::expiring_partitions;
+
+impl Streams {
+    /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.
+    pub(super) fn exclude_idle_time(&mut self, index: u64, ms: u64, now_ms: u64) {
+        // An idle leader logs the time as an outage of no length.
+        if ms == 0 {
+            return;
+        }
+
+        let expiring = self.ending_by(u64::MAX).filter(|row| has_ttl(row));
+        for id in Vec::from_iter(expiring.map(|row| row.info.id)) {
+            self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
+        }
+    }
+
+    /// Applies the second entry of an outage, which covers what [`Streams::exclude_idle_time`] does
+    /// not: replays, and the other partitions of topics with a time to live. A topic's expiry
+    /// compares the last use of all its partitions.
+    pub(super) fn extend_replays(&mut self, index: u64, ms: u64, now_ms: u64) {
+        for id in Vec::from_iter(self.summary.replays.iter().map(|(_, id)| *id)) {
+            self.update(index, id, |row| row.extend_replays(ms, now_ms));
+        }
+        for id in Vec::from_iter(expiring_partitions(self)) {
+            self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
+        }
+    }
+
+    /// The streams that `part` covers; none if no outage could affect any stream.
+    pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = &'a Arc<Stream>> {
+        let has_timeouts = !self.summary.ending.is_empty() || !self.summary.replays.is_empty();
+        let first = part.first_stream().filter(|_| has_timeouts);
+        let later = first.into_iter().flat_map(|first| self.latest.by_id.range_from(Bound::Included(&first)));
+        later.take_while(|(id, _)| part.ends_after(&Position::Stream(**id))).map(|(_, row)| row)
+    }
+
+    /// Does the work of both entries of an outage, for the streams that `part` covers.
+    pub(super) fn exclude_part(&mut self, index: u64, part: &OutagePart) {
+        let Outage { ms, until_ms } = part.outage;
+        for row in Vec::from_iter(self.rows_in(part).cloned()) {
+            if row.replay_end_ms().is_some() {
+                self.update(index, row.info.id, |row| row.extend_replays(ms, until_ms));
+            }
+            if self.expires_when_idle(&row) {
+                self.update(index, row.info.id, |row| row.exclude_idle_time(ms, until_ms));
+            }
+        }
+    }
+
+    /// Whether `row` has a time to live, or is a partition of a topic that has one.
+    fn expires_when_idle(&self, row: &Stream) -> bool {
+        let (topic, partition) = split_partition(&row.info.name);
+        has_ttl(row) || self.latest_named(topic).is_some_and(|first| has_ttl(first) && partition < first.partitions())
+    }
+}
+
+fn has_ttl(row: &Stream) -> bool {
+    row.info.attributes.ttl_seconds.is_some()
+}
