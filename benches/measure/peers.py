@@ -1,4 +1,4 @@
-"""Finds or installs NATS, Kafka and a Kafka client, and runs Kafka's brokers."""
+"""Finds or installs NATS, Raft libraries, Kafka and a Kafka client, and runs Kafka's brokers."""
 
 import shutil
 import subprocess
@@ -61,6 +61,10 @@ class Peers:
         """Not from the PATH: Debian's version has no `sync_interval`."""
         build: Command = ["env", f"GOBIN={self.home / 'nats'}", "go", "install", NATS_MODULE]
         return self.nats or self.install("nats", build) / "nats-server"
+
+    def raft_libraries(self) -> Path:
+        build: Command = ["go", "build", "-C", HERE / "raft-libraries", "-o", self.home / "raft-libraries/node", "."]
+        return self.install("raft-libraries", build) / "node"
 
     def jars(self) -> Path:
         if not shutil.which("java"):

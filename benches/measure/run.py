@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the figures of docs/performance.md, and rewrites its tables and the README's figures.
 
-Needs Linux, Python 3.11, and about 40 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
-and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
+Needs Linux, Python 3.11, and about 40 GB of disk. NATS and two Raft libraries are installed with Go, Kafka
+with Maven and Java 17, and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
 benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
 measurement has failed.
 """
@@ -33,6 +33,7 @@ import bucket  # noqa: E402
 import chart  # noqa: E402
 import curve_chart  # noqa: E402
 import disk  # noqa: E402
+import embedding  # noqa: E402
 import growth  # noqa: E402
 import languages  # noqa: E402
 import regions  # noqa: E402
@@ -48,7 +49,7 @@ README, CURVE = "README.md", "docs/zones.svg"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"
-    " --bin graven --bin beside-nats --bin pipeline --bin links"
+    " --bin graven --bin beside-nats --bin embedded --bin pipeline --bin links"
 )
 
 # Each section's measurement, and the peers that it needs.
@@ -63,6 +64,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
+    "embedding": (embedding.measure, [Peers.raft_libraries]),
     "zones": (zones.measure, [Peers.nats_server]),
     "regions": (regions.measure, [Peers.nats_server]),
     "compaction": (archive.measure_compaction, []),
@@ -135,6 +137,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
+        "embedding": embedding.render(figures_of(results, "embedding")),
         "curve": zones.render_curve(figures_of(results, "zones")),
         "zones": zones.render_ratios(figures_of(results, "zones")),
         "regions": regions.render(figures_of(results, "regions")),

@@ -1,13 +1,11 @@
-//! The program of `docs/library.md` that embeds nodes.
+//! The program of `docs/embedding.md` that embeds nodes.
 
 use std::io::{Read, Write};
 use std::path::Path;
-use std::time::Duration;
 
 use graven::config::NodeConfig;
 use graven::init::{NewCluster, NewNode};
-use graven::node::{ApplyError, Node, NodeError, StateMachine, WriteSnapshot};
-use graven::{Consistency, Outcome, Record};
+use graven::{ApplyError, Consistency, Node, Record, StateMachine, WriteSnapshot};
 
 /// The sum of all numbers in the log.
 #[derive(Clone, Default)]
@@ -67,10 +65,11 @@ pub(crate) async fn count_to_100(dir: &Path, port: u16) -> Result<u64, Box<dyn s
         nodes.push(Node::start(config, Counter::default()).await?);
     }
 
-    let mut sum = 0;
-    for number in 1..=100 {
-        sum = add(&nodes, number).await?;
-    }
+    // Any node takes a record. The call waits for a leader, and the record is applied once.
+    nodes[0].submit("1").await?;
+    let sums = nodes[1].submit_batch((2..=100).map(|number| number.to_string())).await?;
+    let sum = sums[98];
+
     for node in &nodes {
         // Sees every record that was acknowledged before, also on a follower.
         assert_eq!(node.query(Consistency::Linearizable, |counter| counter.sum).await?, sum);
@@ -81,16 +80,23 @@ pub(crate) async fn count_to_100(dir: &Path, port: u16) -> Result<u64, Box<dyn s
     Ok(sum)
 }
 
-/// Adds a number and returns the sum. Waits while there is no leader, which alone takes proposals.
-async fn add(nodes: &[Node<Counter>], number: u64) -> Result<u64, NodeError> {
-    loop {
-        if let Some(leader) = nodes.iter().find(|node| node.leads()) {
-            match leader.propose(number.to_string())?.await {
-                // The number is not in the log: another node leads by now.
-                Err(NodeError::Failed(failure)) if failure.outcome == Outcome::Refused => {}
-                other => return other,
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+#[cfg(test)]
+mod tests {
+    use graven::testing::Cluster;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_sum_survives_the_leader() -> Result<(), Box<dyn std::error::Error>> {
+        let cluster = Cluster::start(3, |_name| Counter::default()).await?;
+        let leader = cluster.leader().await?;
+        assert_eq!(leader.submit("5").await?, 5);
+
+        cluster.kill(leader.name()).await?;
+        assert_eq!(cluster.nodes()[0].submit("7").await?, 12);
+
+        let restarted = cluster.restart(leader.name(), Counter::default()).await?;
+        assert_eq!(restarted.query(Consistency::Linearizable, |counter| counter.sum).await?, 12);
+        Ok(())
     }
 }

@@ -35,6 +35,8 @@ pub mod cli;
 pub mod fuzzing;
 #[cfg(feature = "node")]
 pub mod node;
+#[cfg(feature = "node")]
+pub mod testing;
 
 #[cfg(feature = "node")]
 #[doc(hidden)]

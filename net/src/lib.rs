@@ -40,6 +40,8 @@ mod fair_schedule;
 pub mod fuzzing;
 #[cfg(feature = "peer")]
 mod handshake_threads;
+#[doc(hidden)]
+pub mod in_process;
 mod lock;
 #[cfg(feature = "peer")]
 #[doc(hidden)]

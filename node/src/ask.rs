@@ -224,6 +224,19 @@ where
     }
 }
 
+/// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
+/// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
+pub(crate) async fn through_elections<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(log.local.config.raft.election_ms));
+    let timeout = timeout + 16 * log.peer_status.longest_round_trip();
+    until_led(log.leader.clone(), timeout, ask).await
+}
+
+/// During an election, a read of the embedding program waits at least this long for a leader.
+const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Pause before retrying a request that found no leader. A leader change ends the pause early.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 

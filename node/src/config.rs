@@ -59,6 +59,9 @@ pub struct NodeConfig {
     pub archive: ArchiveSection,
     pub bucket: Option<BucketSection>,
     pub snapshot: SnapshotSection,
+    /// `snapshot.keep_bytes`: how much log an embedded node keeps before its newest state. `None`
+    /// stands for 64M, or a quarter of `snapshot.bytes` if that is less.
+    pub snapshot_keep_bytes: Option<u64>,
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
     pub http: HttpSection,
@@ -153,6 +156,9 @@ pub struct Limits {
     pub port_threads: usize,
     /// The longest timeout that a Kafka producer may set for its transactions. The default is 1h.
     pub transaction_timeout: Duration,
+    /// Whether clients may append. If not, only the embedding program's own records reach its state
+    /// machine. The default is `true`.
+    pub direct_appends: bool,
 }
 
 /// `[snapshot]`: when an embedded state machine is saved, and how fast snapshots are transferred. A
@@ -300,6 +306,7 @@ impl NodeConfig {
                 connections: raw.limits.connections,
                 port_threads: raw.limits.port_threads.unwrap_or_else(crate::threads::port::default_threads),
                 transaction_timeout: raw.limits.transaction_timeout.0,
+                direct_appends: raw.limits.direct_appends,
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
             archive: raw.archive.checked(raw.bucket.is_some()).map_err(invalid)?,
@@ -310,6 +317,7 @@ impl NodeConfig {
                 age: raw.snapshot.age.map(|age| age.0),
                 transfer_rate: raw.snapshot.transfer_rate.0,
             },
+            snapshot_keep_bytes: raw.snapshot.keep_bytes.map(|size| size.0),
             log: LogSection {
                 level: raw.log.level,
                 format: raw.log.format,
@@ -413,6 +421,11 @@ impl NodeConfig {
         Ok(())
     }
 
+    /// The value of `snapshot.keep_bytes` that is in force.
+    pub(crate) fn keep_bytes(&self) -> u64 {
+        self.snapshot_keep_bytes.unwrap_or(KEEP_BYTES.min(self.snapshot.bytes / 4))
+    }
+
     /// The file with the process id of the running node, beside the configuration.
     #[must_use]
     pub fn pid_file(&self) -> PathBuf {
@@ -423,6 +436,8 @@ impl NodeConfig {
 /// The only accepted value of the key `version` in `graven.toml`.
 pub const CONFIG_VERSION: u32 = 1;
 
+/// The default of `snapshot.keep_bytes`.
+const KEEP_BYTES: u64 = 64 << 20;
 /// More zones than a cluster can have voters.
 const LEADER_ZONES_MAX: usize = 16;
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
@@ -600,6 +615,7 @@ struct RawLimits {
     connections: usize,
     port_threads: Option<usize>,
     transaction_timeout: Age,
+    direct_appends: bool,
 }
 
 impl Default for RawLimits {
@@ -611,6 +627,7 @@ impl Default for RawLimits {
             port_threads: None,
             // One hour is the default transaction timeout of Apache Flink.
             transaction_timeout: Age(Duration::from_secs(3600)),
+            direct_appends: true,
         }
     }
 }
@@ -649,6 +666,7 @@ struct RawSnapshot {
     entries: Option<u64>,
     age: Option<Age>,
     transfer_rate: Size,
+    keep_bytes: Option<Size>,
 }
 
 impl Default for RawSnapshot {
@@ -656,7 +674,13 @@ impl Default for RawSnapshot {
         // By default, the state machine is saved after 256 MiB of log, which is four segments of
         // the default size. That limits how much a restart replays, without writing a large state
         // too often.
-        RawSnapshot { bytes: Size(256 << 20), entries: None, age: None, transfer_rate: Size(TRANSFER_RATE) }
+        RawSnapshot {
+            bytes: Size(256 << 20),
+            entries: None,
+            age: None,
+            transfer_rate: Size(TRANSFER_RATE),
+            keep_bytes: None,
+        }
     }
 }
 

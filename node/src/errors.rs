@@ -78,6 +78,9 @@ pub enum StartError {
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
+    /// The store of the embedded state machine is ahead of the log in `dir`, or of another history.
+    #[error("{}: {why}", dir.display())]
+    Store { dir: PathBuf, why: String },
     /// The configuration's `[bucket]` cannot be used. An unreachable bucket is no such error.
     #[error("[bucket] in {}: {reason}", file.display())]
     Bucket { file: PathBuf, reason: String },

@@ -23,6 +23,8 @@ pub(crate) enum Input {
     Append(Group, PendingAppend),
     /// Appends that arrived together, and can therefore share one log entry.
     Appends(Vec<(Group, PendingAppend)>),
+    /// The embedding program has proposed records. The closure collects all that wait by then.
+    Proposals(Box<dyn FnOnce() -> Vec<(Group, PendingAppend)> + Send>),
     /// A client's request. The replica answers either immediately, or when the request's log entry
     /// is committed.
     Request(ReplicaRequest),
@@ -71,7 +73,7 @@ impl Input {
     /// What the input is, for the warning about a long turn.
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Input::Append(..) | Input::Appends(_) => "appends",
+            Input::Append(..) | Input::Appends(_) | Input::Proposals(_) => "appends",
             Input::Request(_) => "a request that changes the state",
             Input::Look(_) => "a lookup",
             Input::Report(_) => "taking a view of the tables",
@@ -94,12 +96,11 @@ pub(crate) type Report = Box<dyn FnOnce(&TableView) + Send>;
 /// A closure that the protocol thread runs with read access to the replica.
 pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;
 
-/// An append that has not been answered yet. Its bytes count against the node's memory limit for
-/// appends until this value is dropped.
-#[derive(Debug)]
+/// An append that has not been answered yet.
 pub(crate) struct PendingAppend {
     pub(crate) reply_to: ReplyTo,
-    pub(crate) charge: Charge,
+    /// A client's bytes, which count against the node's memory limit for appends.
+    pub(crate) charge: Option<Charge>,
     /// When the append arrived. Set only for the sample of appends whose latency is measured.
     pub(crate) arrived: Option<Instant>,
 }
@@ -109,22 +110,22 @@ pub(crate) struct PendingAppend {
 const TIMED: u64 = 8;
 
 impl PendingAppend {
-    pub(crate) fn new(reply_to: ReplyTo, charge: Charge) -> PendingAppend {
-        let timed = match &reply_to {
-            ReplyTo::Client(reply) => reply.sequence() % TIMED == 1,
-            ReplyTo::Local(_) => true,
-        };
-        PendingAppend { reply_to, charge, arrived: timed.then(Instant::now) }
+    pub(crate) fn of_client(reply: AppendReply, charge: Charge) -> PendingAppend {
+        let arrived = (reply.sequence() % TIMED == 1).then(Instant::now);
+        PendingAppend { reply_to: ReplyTo::Client(reply), charge: Some(charge), arrived }
+    }
+
+    /// An append of the embedding program, which limits its bytes itself.
+    pub(crate) fn local(reply: LocalReply) -> PendingAppend {
+        PendingAppend { reply_to: ReplyTo::Local(reply), charge: None, arrived: Some(Instant::now()) }
     }
 }
 
-#[derive(Debug)]
 pub(crate) enum ReplyTo {
-    /// The reply goes to a client that is connected over the network.
+    /// The reply goes to a client, through the client listener.
     Client(AppendReply),
-    /// The reply goes to a caller in this process: the program that embeds the node, or the HTTP
-    /// port.
-    Local(Box<dyn LocalReply>),
+    /// The reply goes to the program that embeds the node.
+    Local(LocalReply),
 }
 
 impl ReplyTo {
@@ -138,9 +139,7 @@ impl ReplyTo {
     }
 }
 
-/// Receives the answer to an append that was made by a caller in this process.
-pub(crate) trait LocalReply: Send + std::fmt::Debug {
-    fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
-}
+/// Receives the answer to an append of the embedding program, on the protocol thread.
+pub(crate) type LocalReply = Box<dyn FnOnce(Result<Placed, Rejection>) + Send>;
 
 type Call = dyn FnOnce(&mut Replica, graven_replica::Now) + Send;

@@ -1,8 +1,8 @@
-//! Lists the files with snapshots of the embedded state machine.
+//! The saved states of the embedded state machine: their files, and their places in the log.
 
 use graven_replica::StatesKept;
 use graven_snapshot::body;
-use graven_wal::RealDisk;
+use graven_wal::{LogBase, LogReader, RealDisk};
 use tracing::warn;
 
 /// File name prefix of the state machine's snapshots.
@@ -10,6 +10,7 @@ pub(crate) const PREFIX: &str = "state-";
 /// Number of state machine snapshots that a node keeps: the newest, and the previous one in case
 /// the newest is unreadable.
 pub(crate) const KEPT: usize = 2;
+
 /// Intact snapshots of the node's own state machine, in ascending order of their offsets.
 pub(crate) fn stored(disk: &RealDisk) -> Vec<(u64, String)> {
     let stored = body::stored(disk).unwrap_or_else(|cause| {
@@ -35,4 +36,48 @@ pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     // if the only snapshot turns out to be unreadable.
     let oldest = if own.len() < KEPT { 0 } else { offset(own.first()) };
     StatesKept { newest: offset(own.last()), oldest }
+}
+
+/// Moves `states` back by `keep_bytes` of log. The replica trims and deletes up to the offsets that
+/// it is told, so that much log stays for followers and subscribers.
+pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64) -> StatesKept {
+    let front = reader.base().next_offset;
+    let points = entry_before(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
+    let points = points.unwrap_or_default();
+
+    let end_bytes = points.last().map_or(0, |point| point.bytes);
+    let tail = points.iter().rfind(|point| end_bytes.saturating_sub(point.bytes) >= keep_bytes);
+    // A state that reaches the log's front must be reported as such, however short the log is.
+    let newest = tail.map_or(front, |point| point.next_offset.max(front)).min(states.newest);
+    StatesKept { newest, oldest: states.oldest.min(newest) }
+}
+
+/// How much log a state lacks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LogSpan {
+    pub(crate) bytes: u64,
+    pub(crate) entries: u64,
+}
+
+/// The size of the log between two offsets, as far as it is stored.
+pub(crate) fn span(reader: &LogReader, from: u64, to: u64) -> LogSpan {
+    let before = |offset: u64| {
+        let entry = entry_before(reader, offset.max(reader.base().next_offset))?;
+        Some(LogSpan { bytes: reader.waypoints(&entry).ok()?.last()?.bytes, entries: entry.index })
+    };
+
+    let start = before(from).unwrap_or_default();
+    let end = before(to).unwrap_or_default();
+    LogSpan { bytes: end.bytes.saturating_sub(start.bytes), entries: end.entries.saturating_sub(start.entries) }
+}
+
+/// The entry with the record before `offset`, or the log's base if the log begins at `offset`.
+/// `None` if the log does not have that record, or cannot be read there.
+pub(crate) fn entry_before(reader: &LogReader, offset: u64) -> Option<LogBase> {
+    let base = reader.base();
+    if offset <= base.next_offset {
+        return (offset == base.next_offset).then_some(base);
+    }
+    let index = reader.index_of_offset(offset - 1).ok()??;
+    Some(LogBase::after(&reader.header(index).ok()?))
 }

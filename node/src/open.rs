@@ -145,7 +145,8 @@ pub(crate) fn restore<D: Disk>(
         warn!("a damaged checkpoint or snapshot was renamed to {name}; another one is used, check the disk");
     }
     if state_machine {
-        restored.states = machine_files::kept(&RealDisk::open(&config.data_dir));
+        let states = machine_files::kept(&RealDisk::open(&config.data_dir));
+        restored.states = machine_files::with_tail(states, reader, config.keep_bytes());
     }
 
     let mut raft = graven_raft::Config::new(NodeId(recovered.identity.node), rand::random());

@@ -127,6 +127,12 @@ impl NodeThreads {
         }
     }
 
+    /// Stops the node at once, as a crash would. Does not wait for the threads.
+    pub fn abort(&self) {
+        self.stop_background.send_replace(true);
+        self.context.log.stop();
+    }
+
     /// Ends the threads, then syncs and closes the log. Takes as long as the disk needs.
     pub async fn stop(self) {
         if task::spawn_blocking(move || self.join()).await.is_err() {

@@ -15,6 +15,9 @@ use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 /// an embedded state machine, and the node has no such state. The value 0 means that the cluster's
 /// nodes embed no state machine at all.
 pub const STATE_MACHINES: &str = "state_machines";
+/// Key of a [`Failure`] detail. The node is writing the state of its machine, which the client
+/// gets if it asks again later.
+pub const WRITING_STATE: &str = "writing_state";
 /// Size of the header of each block in a snapshot transfer: tag, padding, length and CRC32.
 pub const BLOCK_BYTES: usize = 12;
 /// Maximum size of the chunks in which a snapshot is transferred. In a download, every chunk but

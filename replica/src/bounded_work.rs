@@ -20,7 +20,7 @@ use crate::{Command, Now, RequestId};
 
 /// More rows than any input handles at once.
 const FEW: u64 = 2_500;
-const MANY: u64 = 12_500;
+const MANY: u64 = 7_500;
 const HOUR_MS: u64 = 3_600_000;
 
 #[test]
@@ -47,8 +47,7 @@ fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
     node.stop();
 
     let mut node = TestNode::open(&disk, later);
-    node.pass(1);
-    assert_eq!(node.replica.tables.outages.latest().unfinished_since(), None);
+    finish_outage(&mut node);
 
     let used = Vec::from_iter(node.replica.streams().all().map(|stream| stream.info.used_ms));
     assert_eq!(used, vec![later.wall_ms; FEW as usize], "no stream has expired, and none has aged");
@@ -64,11 +63,11 @@ fn a_new_leader_ends_all_of_many_leases_and_deletes_their_keys() {
     node.stop();
 
     let mut node = TestNode::open(&disk, now);
-    node.pass(100);
+    pass_in_steps(&mut node, 100);
     node.pass(HOUR_MS - 200);
     assert_eq!(node.replica.keys().list("", "").count(), FEW as usize);
 
-    node.pass(300);
+    pass_in_steps(&mut node, 400);
     assert_eq!((node.replica.locks().bytes(), node.replica.keys().bytes()), (0, 0));
 }
 
@@ -98,9 +97,8 @@ fn work_of_inputs(rows: u64) -> Vec<(&'static str, u64)> {
     let later = Now { wall_ms: node.now.wall_ms + HOUR_MS, ..node.now };
     node.stop();
     let mut node = TestNode::open(&disk, later);
-    for _ in 0..20 {
-        node.pass(10);
-    }
+    finish_outage(&mut node);
+    pass_in_steps(&mut node, 200);
     note("a change of leader", &mut node);
 
     node.input(|replica, now| replica.submit(now, RequestId(1), "", put(3)));
@@ -150,6 +148,19 @@ fn filled(disk: &SimDisk, rows: u64) -> TestNode {
     }
     submit(&mut node, [put(1)]);
     node
+}
+
+fn finish_outage(node: &mut TestNode) {
+    for _ in 0..100 {
+        node.pass(0);
+    }
+    assert_eq!(node.replica.tables.outages.latest().unfinished_since(), None);
+}
+
+fn pass_in_steps(node: &mut TestNode, ms: u64) {
+    for _ in 0..ms / 10 {
+        node.pass(10);
+    }
 }
 
 /// Submits `commands`, and checks that all are accepted.

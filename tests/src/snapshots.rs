@@ -151,7 +151,10 @@ impl Cluster {
         if every == 0 || !self.has_state(node) || offset < self.node(node).states.newest + every {
             return Ok(());
         }
-        let kept = StatesKept { newest: offset, oldest: self.node(node).states.newest };
+        // Every other machine has its own store, and thus no older state to fall back on.
+        let has_store = node.is_multiple_of(2);
+        let kept =
+            StatesKept { newest: offset, oldest: if has_store { offset } else { self.node(node).states.newest } };
         self.node_mut(node).states = kept;
         self.stats.states += 1;
         self.input_of(node, life, |replica, now| replica.states_kept(now, kept))

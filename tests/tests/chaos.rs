@@ -97,6 +97,17 @@ fn a_cluster_that_loses_power_keeps_what_it_acknowledged() {
     }
 }
 
+/// The key-value example stays linearizable, with its stores as the only copy of old records.
+#[test]
+fn a_program_that_embeds_nodes_stays_linearizable() {
+    let (skipped, report) = run(&["--embedded", "--seed", &seed(), "--minutes", if is_long() { "10" } else { "0" }]);
+    let mut promised = vec!["kills", "replaced_members", "restored_states", "puts_ok", "gets"];
+    promised.extend((!skipped).then_some("power_cuts"));
+    for key in promised {
+        assert!(report[key].as_u64().is_some_and(|count| count > 0), "{key} in {report}");
+    }
+}
+
 /// The faults that remain without network namespaces.
 #[test]
 fn without_namespaces_processes_are_killed_and_stopped() {

@@ -244,7 +244,9 @@ async fn complete(
         if has_archive && copy_snapshots(client, node, &mut writer, global).await? {
             if !has_state {
                 let codes = [ErrorCode::Unavailable, ErrorCode::Damaged];
-                retrying(&codes, global, async || copy_newest_state(client, node, &mut writer, global).await).await?;
+                let source = stream.source().map(str::to_owned);
+                let copy = async || copy_newest_state(client, node, source.as_deref(), &mut writer, global).await;
+                retrying(&codes, global, copy).await?;
                 has_state = true;
             }
             // A state machine snapshot that was saved during the copy may be ahead of the copied
@@ -381,13 +383,23 @@ async fn copy_snapshots(client: &Client, node: Option<&str>, writer: &mut Writer
 
 /// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs this
 /// snapshot because the records that the snapshot covers may be trimmed from the log.
-async fn copy_newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
+///
+/// Asks `source`, which has sent the log, first. So only one machine with its own store writes its
+/// state, and that node keeps the log for this backup meanwhile.
+async fn copy_newest_state(
+    client: &Client,
+    node: Option<&str>,
+    source: Option<&str>,
+    writer: &mut Writer,
+    global: &Global,
+) -> CliResult {
     let min_offset = writer.begins_at();
-    let found = match client.own_state(node, min_offset).await? {
-        // The chosen node may have just installed a checkpoint and not have the state machine
-        // snapshot yet. Asks any node instead.
-        None if node.is_some() && min_offset > 0 => client.own_state(None, min_offset).await?,
-        found => found,
+    let found = match client.own_state(node.or(source), min_offset).await {
+        Ok(Some(found)) => Some(found),
+        Ok(None) if node.is_some() && min_offset == 0 => None,
+        Err(failure) if node.is_some() => return Err(failure.into()),
+        // That node may have just installed a checkpoint, and not have the state yet.
+        _ => client.own_state(None, min_offset).await?,
     };
     let Some((info, reader)) = found.filter(|(info, _)| !writer.has_state(info.offset)) else { return Ok(()) };
 

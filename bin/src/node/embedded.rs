@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use graven_http::HttpServer;
-use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, IntoRecord, Start};
+use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, IntoRecord, NewMember, Start};
 use graven_net::server::{Caller, Failure, LeaderView, Server};
 use graven_net::task;
 use graven_node::config::NodeConfig;
-use graven_node::embedded::{Counters, LocalStream, Machine, NodeError, Proposal, StateMachine};
+use graven_node::embedded::{Counters, LocalStream, Machine, NodeError, Offset, Proposal, StateMachine};
 use graven_node::handle::NodeHandle;
 use graven_node::start::NodeThreads;
 use graven_node::{Fatal, StartError, Stat};
@@ -79,6 +79,7 @@ impl<M: StateMachine> Node<M> {
     /// [`StartError`], with the message that `graven start` prints. [`StartError::Unmendable`]: the
     /// log is damaged, every other node has answered, and none has the missing entries; nothing was
     /// deleted. [`StartError::InDoubt`]: a vote may be lost, so replace the node.
+    /// [`StartError::Store`]: the machine's store does not belong to this log.
     ///
     /// # Cancel safety
     /// Dropping the future during a repair keeps what is repaired so far. Call `start` again to
@@ -89,7 +90,14 @@ impl<M: StateMachine> Node<M> {
         }
 
         let Started { mut threads, server, http } = start_when_ports_are_free(config).await?;
-        let (machine, applying) = Machine::start(&threads, machine)?;
+        let (machine, applying) = match Machine::start(&threads, machine) {
+            Ok(started) => started,
+            Err(cause) => {
+                stop(threads, server, http).await;
+                return Err(cause);
+            }
+        };
+
         let fatal = std::mem::replace(&mut threads.fatal, mpsc::channel(1).1);
         Ok(Node(Arc::new(Inner {
             counters: machine.counters(),
@@ -101,12 +109,47 @@ impl<M: StateMachine> Node<M> {
         })))
     }
 
+    /// Appends a record, and returns the response of this node's state machine. Works on any node.
+    ///
+    /// The record is sent again through elections and lost connections, and is applied exactly once.
+    /// Concurrent calls share appends. Once the record is committed, the call waits for this node's
+    /// machine, however far behind that is.
+    ///
+    /// # Errors
+    /// [`NodeError::Failed`] if the leader refuses the record, if the node's session has expired, or
+    /// if no leader confirms anything for 20 seconds. The outcome *refused* means that the record is
+    /// not in the log, and *unknown* that it may be there, at most once. [`NodeError::Skipped`]: it
+    /// is applied, without a response. Also [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and
+    /// [`NodeError::Stopped`].
+    ///
+    /// # Cancel safety
+    /// After the future was polled, dropping it does not cancel the record.
+    pub async fn submit(&self, record: impl IntoRecord) -> Result<M::Response, NodeError> {
+        self.0.machine.submit(record.into_record()).await
+    }
+
+    /// Like [`Node::submit`], for one atomic append of up to 16 MiB. The records reach the machine in
+    /// one call of `apply`. Returns a response for each record; an empty batch appends nothing.
+    ///
+    /// # Errors
+    /// As [`Node::submit`].
+    ///
+    /// # Cancel safety
+    /// After the future was polled, dropping it does not cancel the records.
+    pub async fn submit_batch(
+        &self,
+        records: impl IntoIterator<Item: IntoRecord>,
+    ) -> Result<Vec<M::Response>, NodeError> {
+        let records = records.into_iter().map(IntoRecord::into_record).collect();
+        self.0.machine.submit_batch(records).await
+    }
+
     /// Proposes a record without waiting. Await the returned [`Proposal`] for the state machine's
     /// response.
     ///
     /// Only the leader accepts proposals. On any other node the proposal fails with the code
     /// `unavailable` and the outcome *refused*; the proposal is not forwarded to the leader.
-    /// [`Node::leader`] returns the leader's name, and a [`Node::client`] can append from any node.
+    /// [`Node::leader`] returns the leader's name, and [`Node::submit`] works on any node.
     ///
     /// # Errors
     /// [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`]; all other
@@ -135,6 +178,72 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.query(consistency, look).await
     }
 
+    /// Waits until this node's machine has applied everything that was acknowledged before the call,
+    /// by any node. Returns the first offset that is not applied.
+    ///
+    /// A read of the machine's store after this call is linearizable, on any thread. Unlike
+    /// [`Node::query`], such a read does not delay other records.
+    ///
+    /// # Errors
+    /// As a linearizable [`Node::query`].
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    pub async fn barrier(&self) -> Result<Offset, NodeError> {
+        self.0.machine.barrier().await
+    }
+
+    /// Watches the first offset that this node's machine has not applied yet. The record at `offset`
+    /// is applied once the value exceeds `offset`. The channel closes when the node stops.
+    #[must_use]
+    pub fn applied(&self) -> watch::Receiver<Offset> {
+        self.0.machine.applied()
+    }
+
+    /// Saves this node's state now: writes a snapshot, or syncs the machine's own store. Returns the
+    /// first offset that the saved state does not cover, once that state is durable.
+    ///
+    /// # Errors
+    /// The snapshot cannot be written, or the node has stopped.
+    ///
+    /// # Cancel safety
+    /// After the future is dropped, the state may still be saved.
+    pub async fn snapshot(&self) -> Result<Offset, NodeError> {
+        self.0.machine.snapshot().await
+    }
+
+    /// Returns a client with the role admin, for members, transfers, status and backups. It needs no
+    /// client file: this node serves it in the process, and reaches the others over its connections
+    /// to them. So it works only while this node runs and is a member. Subscriptions, snapshots and
+    /// backups are always read from this node.
+    ///
+    /// # Errors
+    /// The node has stopped, or its certificate files cannot be read.
+    pub async fn admin(&self) -> Result<Client, NodeError> {
+        self.0.machine.admin().await
+    }
+
+    /// Describes this node for [`MemberChange::Add`](crate::MemberChange::Add), with which an
+    /// [`admin`](Node::admin) on a present member adds it to the cluster.
+    #[must_use]
+    pub fn as_member(&self) -> NewMember {
+        let config = self.0.node.config();
+        let identity = self.0.node.identity();
+        NewMember {
+            id: identity.node,
+            name: config.name.clone(),
+            peer_address: config.advertise.peer.clone(),
+            client_address: config.advertise.client.clone(),
+            incarnation: identity.incarnation.to_le_bytes(),
+        }
+    }
+
+    /// The node's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.0.node.config().name
+    }
+
     /// Sets the handler for clients' calls ([`Client::call`]), which runs while this node is the
     /// leader. The handler receives the node, so that it can make proposals and queries. Set a
     /// handler on every node, because any node may become leader. Only the first `on_call` has an
@@ -145,7 +254,7 @@ impl<M: StateMachine> Node<M> {
     /// # fn example<M: StateMachine<Response = u64>>(node: &Node<M>) {
     /// node.on_call(|node, call| async move {
     ///     let record = format!("{} {}", call.caller, String::from_utf8_lossy(&call.request));
-    ///     let response = node.propose(record)?.await?;
+    ///     let response = node.submit(record).await?;
     ///     Ok(response.to_string().into())
     /// });
     /// # }
@@ -264,11 +373,15 @@ impl<M: StateMachine> Node<M> {
         let had_stopped = has_failed || self.0.has_failed.load(Ordering::Relaxed) || self.0.machine.has_stopped();
 
         threads.step_down().await;
-        server.close().await;
-        close(http).await;
-        threads.stop().await;
+        stop(threads, server, http).await;
         let joined = task::spawn_blocking(move || applying.join()).await;
         if had_stopped || !matches!(joined, Ok(Ok(()))) { Err(NodeError::Stopped) } else { Ok(()) }
+    }
+
+    /// Stops the node at once, as a crash would. [`Node::shutdown`] then only releases its files and
+    /// ports.
+    pub(crate) fn crash(&self) {
+        self.0.machine.stop_node();
     }
 }
 
@@ -330,6 +443,12 @@ async fn start_with_ports(config: NodeConfig) -> Result<Started, StartError> {
 
     threads.stop().await;
     Err(cause)
+}
+
+async fn stop(threads: NodeThreads, server: Server, http: Option<HttpServer>) {
+    server.close().await;
+    close(http).await;
+    threads.stop().await;
 }
 
 async fn close(http: Option<HttpServer>) {

@@ -1,9 +1,12 @@
-//! A running node: the [`daemon`], or a [`Node`] embedded in a program.
+//! A running node: the [`daemon`], the same as a [`Server`] in a program, or a [`Node`] with the
+//! program's state machine.
 
 pub mod daemon;
 mod embedded;
+mod server;
 mod service_manager;
 mod signals;
+mod started;
 
 pub use embedded::{Call, ClientError, Node};
 pub use graven_net::server::LeaderView;
@@ -14,3 +17,4 @@ pub use graven_node::{Counter, Fatal, StartError, Stat};
 pub use graven_raft::{NodeId, Role, Term, Tick};
 #[doc(inline)]
 pub use graven_replica::View;
+pub use server::Server;

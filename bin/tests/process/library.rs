@@ -1,8 +1,6 @@
-//! The programs of docs/library.md, which are also the examples `client` and `counter`.
+//! The programs of docs/library.md and docs/embedding.md, which are also the examples `client` and `counter`.
 
-use std::path::Path;
-
-use crate::common::{Dev, free_base_port, wait_for};
+use crate::common::{Dev, free_base_port};
 use crate::start::blocks;
 
 #[path = "../../examples/client.rs"]
@@ -13,6 +11,7 @@ mod client;
 mod counter;
 
 const PAGE: &str = include_str!("../../../docs/library.md");
+const EMBEDDING: &str = include_str!("../../../docs/embedding.md");
 const README: &str = include_str!("../../../README.md");
 const LIBRARY: &str = include_str!("../../src/lib.rs");
 const CLIENT: &str = include_str!("../../examples/client.rs");
@@ -20,12 +19,15 @@ const COUNTER: &str = include_str!("../../examples/counter.rs");
 
 #[test]
 fn the_page_has_the_programs_that_are_tested() {
-    let programs = blocks(PAGE, "rust");
-    // The page omits the module documentation of an example. This test needs access to its main
+    // A page omits the module documentation of an example. This test needs access to its main
     // function.
-    let expected =
-        [CLIENT, COUNTER].map(|example| example.splitn(3, '\n').nth(2).expect("a program").replace("pub(crate) ", ""));
-    assert_eq!(programs, expected);
+    let program = |example: &str| example.splitn(3, '\n').nth(2).expect("a program").replace("pub(crate) ", "");
+    assert_eq!(blocks(PAGE, "rust"), [program(CLIENT)]);
+
+    // The counter's test is in a later section.
+    let programs = blocks(EMBEDDING, "rust");
+    let test = programs.iter().find(|block| block.starts_with("#[cfg(test)]")).expect("a test");
+    assert_eq!(format!("{}\n{test}", programs[0]), program(COUNTER));
 }
 
 /// The README has no complete program. The crate's documentation has the same lines, and is
@@ -60,10 +62,6 @@ fn the_embedded_nodes_go_on_from_their_logs() {
     // The example adds 10 for its first node.
     let port = free_base_port(3) - 10;
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    // On a busy machine the leader may change during a proposal, which then ends with the outcome
-    // unknown.
-    let count = |dir: &Path| wait_for("a sum", || runtime.block_on(counter::count_to_100(dir, port)).ok());
-    let first = count(&dir);
-    assert!(first >= 5050, "{first}");
-    assert!(count(&dir) >= first + 5050);
+    let count = || runtime.block_on(counter::count_to_100(&dir, port)).expect("a sum");
+    assert_eq!([count(), count()], [5050, 10_100]);
 }

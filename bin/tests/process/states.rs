@@ -13,6 +13,8 @@ use serde_json::json;
 use crate::common::{PATIENCE, connect, free_base_port, run};
 
 mod backup;
+mod calls;
+mod stores;
 
 /// Counts and adds up all records, and counts those applied since the last start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -254,8 +254,8 @@ async fn connect_tcp(
     link: &Link,
     progress: &Progress,
 ) -> (TcpWriter, TcpReader) {
-    if link.is_forwarded {
-        // The client reaches the leader only through a follower, so a direct TCP connection is
+    if link.is_forwarded || !pool.route.is_network() {
+        // The client reaches the leader only through another node, so a direct TCP connection is
         // unlikely to work.
         return std::future::pending().await;
     }

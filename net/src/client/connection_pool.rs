@@ -19,10 +19,11 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::ClientConfig;
-use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
+use super::dial::{CONNECTION_WINDOW_BYTES, Link, Route, dial, dial_tcp, tls_failure};
 use super::known_nodes::{CertificateFailures, KnownNodes, Node};
 use super::standby::Standby;
 use crate::append_io::{TcpReader, TcpWriter};
+use crate::in_process::InProcess;
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
 use crate::tls::{Reload, TlsFiles, TlsIdentity};
@@ -30,7 +31,7 @@ use crate::transport::{self, Mtu};
 use crate::{task, wire};
 
 pub(super) struct ConnectionPool {
-    endpoint: quinn::Endpoint,
+    pub(super) route: Route,
     tls: TlsIdentity,
     mtu: Mtu,
     pub(super) timeout: Duration,
@@ -49,7 +50,7 @@ pub(super) struct ConnectionPool {
 hide_connections!(ConnectionPool);
 
 impl ConnectionPool {
-    pub(super) fn new(config: &ClientConfig) -> Result<Arc<ConnectionPool>, Failure> {
+    pub(super) fn new(config: &ClientConfig, in_process: Option<InProcess>) -> Result<Arc<ConnectionPool>, Failure> {
         let files =
             TlsFiles { ca: config.ca.clone(), certificate: config.certificate.clone(), key: config.key.clone() };
         let tls = TlsIdentity::load(files).map_err(tls_failure)?;
@@ -58,7 +59,10 @@ impl ConnectionPool {
         config.endpoints.iter().for_each(|(name, address)| nodes.configure(name, address));
 
         let pool = ConnectionPool {
-            endpoint: open_endpoint()?,
+            route: match in_process {
+                Some(local) => Route::InProcess(local),
+                None => Route::Network(open_endpoint()?),
+            },
             tls,
             mtu: config.mtu,
             timeout: config.timeout,
@@ -176,7 +180,7 @@ impl ConnectionPool {
             // the old certificate stays in use.
             self.reload_certificate();
             let begun = Instant::now();
-            let dialled = dial(&self.endpoint, &self.tls, self.mtu, name, &address, CONNECTION_WINDOW_BYTES).await;
+            let dialled = dial(&self.route, &self.tls, self.mtu, name, &address, CONNECTION_WINDOW_BYTES).await;
 
             let mut nodes = lock(&self.nodes);
             // The mutex was released during the dial, so the node may have been evicted from the
@@ -226,7 +230,7 @@ impl ConnectionPool {
     pub(super) fn dedicated_link<'a>(&'a self, link: &'a Link) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
-            let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, &link.name, &link.address, window).await?;
+            let dedicated_link = dial(&self.route, &self.tls, self.mtu, &link.name, &link.address, window).await?;
             // The new `Link` shares the original link's `view` of the leader, because nobody reads
             // leader announcements on the new connection.
             Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
@@ -646,12 +650,12 @@ impl ConnectionPool {
 
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        self.endpoint.close(graven_protocol::CLOSE_DONE.into(), b"done");
+        self.route.endpoint().close(graven_protocol::CLOSE_DONE.into(), b"done");
     }
 
     /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.
     pub(super) async fn closed(&self) {
-        let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
+        let _ = tokio::time::timeout(CLOSE_DELIVERY, self.route.endpoint().wait_idle()).await;
     }
 }
 

@@ -17,6 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use super::probe;
 use crate::append_io::{self, TcpReader, TcpWriter};
+use crate::in_process::InProcess;
 use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
 use crate::{resolve, wire};
@@ -144,10 +145,45 @@ pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWrite
     tokio::time::timeout(BUSY_DIAL_TIMEOUT, connect).await.unwrap_or_else(|_| Err("no answer".to_owned()))
 }
 
+/// The way by which a client reaches the nodes.
+#[derive(Clone)]
+pub(super) enum Route {
+    Network(quinn::Endpoint),
+    /// Through the node in this process, with neither TCP connections nor liveness probes.
+    InProcess(InProcess),
+}
+
+impl Route {
+    pub(super) fn endpoint(&self) -> &quinn::Endpoint {
+        match self {
+            Route::Network(endpoint) | Route::InProcess(InProcess { endpoint, .. }) => endpoint,
+        }
+    }
+
+    pub(super) fn is_network(&self) -> bool {
+        matches!(self, Route::Network(_))
+    }
+
+    async fn resolve(&self, name: &str, address: &str) -> Result<Vec<SocketAddr>, String> {
+        match self {
+            Route::Network(_) => resolve::lookup(address).await,
+            Route::InProcess(local) => Ok(Vec::from_iter(local.address_of(name))),
+        }
+    }
+
+    /// The node whose certificate answers a dial of the node `name`.
+    fn answering<'a>(&'a self, name: &'a str) -> &'a str {
+        match self {
+            Route::Network(_) => name,
+            Route::InProcess(local) => &local.node,
+        }
+    }
+}
+
 /// Dials all addresses of a node's host name concurrently, and uses the first that answers.
 /// `window_bytes` is the receive window of one stream.
 pub(super) async fn dial(
-    endpoint: &quinn::Endpoint,
+    route: &Route,
     tls: &TlsIdentity,
     mtu: Mtu,
     name: &str,
@@ -159,13 +195,13 @@ pub(super) async fn dial(
         Failure::refused(ErrorCode::Unavailable, message).with("node", name).with("address", address)
     };
     let config = quinn::ClientConfig::new(tls.current().quic_client(ALPN).map_err(tls_failure)?);
-    let addresses = resolve::lookup(address).await.map_err(|cause| unavailable(&cause))?;
+    let addresses = route.resolve(name, address).await.map_err(|cause| unavailable(&cause))?;
 
     let mut attempts = JoinSet::new();
     for socket in addresses.into_iter().take(ADDRESSES_MAX) {
         let mut config = config.clone();
         config.transport_config(transport_config(mtu, window_bytes, socket.ip()));
-        attempts.spawn(greet(endpoint.clone(), config, socket, name.to_owned()));
+        attempts.spawn(greet(route.clone(), config, socket, name.to_owned()));
     }
 
     let mut failure = unavailable("its host name has no address");
@@ -245,14 +281,15 @@ fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::T
 }
 
 async fn greet(
-    endpoint: quinn::Endpoint,
+    route: Route,
     config: quinn::ClientConfig,
     address: SocketAddr,
     name: String,
 ) -> Result<(quinn::Connection, Welcome), DialError> {
     let greet = async {
-        let connecting = endpoint
-            .connect_with(config, address, &server_name(&name))
+        let connecting = route
+            .endpoint()
+            .connect_with(config, address, &server_name(route.answering(&name)))
             .map_err(|cause| DialError::Other(cause.to_string()))?;
         let connection = connecting.await.map_err(|cause| DialError::of(&cause))?;
 
@@ -281,7 +318,7 @@ async fn greet(
 
     tokio::select! {
         greeted = greet => greeted,
-        waited = dial_timeout(address) => {
+        waited = dial_timeout(&route, address) => {
             Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis())))
         }
     }
@@ -289,7 +326,11 @@ async fn greet(
 
 /// Resolves when a dial of `address` should be given up, and returns the timeout that applied. A
 /// node that answers a liveness probe gets more time.
-async fn dial_timeout(address: SocketAddr) -> Duration {
+async fn dial_timeout(route: &Route, address: SocketAddr) -> Duration {
+    if !route.is_network() {
+        tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
+        return BUSY_DIAL_TIMEOUT;
+    }
     tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
 
     let until = tokio::time::Instant::now() + PROBE_TIME;

@@ -94,6 +94,7 @@ pub use self::transactions::Transaction;
 use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
 pub use self::work_cursor::StreamCursor;
+use crate::in_process::InProcess;
 use crate::task;
 pub use crate::tls::Scope;
 pub use crate::transport::Mtu;
@@ -193,13 +194,22 @@ impl Client {
     /// `unauthenticated` when one side refuses the other's certificate; `config` when the
     /// certificate files cannot be used; `unavailable` when no node answers within the timeout.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
-        let client = Client::lazy(config)?;
-        let pool = &client.inner.pool;
+        Client::lazy(config)?.connected().await
+    }
+
+    /// Connects through the node in this process. `config` has that node's certificate.
+    #[doc(hidden)]
+    pub async fn connect_in_process(config: ClientConfig, local: InProcess) -> Result<Client, ConnectError> {
+        Client::start(config, Some(local))?.connected().await
+    }
+
+    async fn connected(self) -> Result<Client, ConnectError> {
+        let pool = &self.inner.pool;
         let deadline = Instant::now() + pool.timeout;
         loop {
             let attempt = tokio::time::timeout_at(deadline, pool.any_link(None)).await;
             if let Ok(Ok(_)) = attempt {
-                return Ok(client);
+                return Ok(self);
             }
             pool.before_retry(deadline, || pool.no_node("was reached", None)).await?;
         }
@@ -210,7 +220,11 @@ impl Client {
     /// # Errors
     /// `config` or `unauthenticated` when the certificate files cannot be used.
     pub fn lazy(config: ClientConfig) -> Result<Client, ConnectError> {
-        let pool = ConnectionPool::new(&config)?;
+        Client::start(config, None)
+    }
+
+    fn start(config: ClientConfig, in_process: Option<InProcess>) -> Result<Client, ConnectError> {
+        let pool = ConnectionPool::new(&config, in_process)?;
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
 

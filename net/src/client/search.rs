@@ -37,10 +37,11 @@ impl ConnectionPool {
                     attempts.spawn(async move { (pool.link_to(&name).await, name) });
                 }
 
+                let is_probing = !names.is_empty() && self.route.is_network();
                 let attempt = tokio::select! {
                     biased;
                     attempt = attempts.join_next() => attempt,
-                    index = self.better_node(&newest, &address, &names), if !names.is_empty() => {
+                    index = self.better_node(&newest, &address, &names), if is_probing => {
                         next = Some(index);
                         continue;
                     }

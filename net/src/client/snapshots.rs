@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes};
 use futures_core::future::BoxFuture;
 use graven_protocol::snapshots::{
     BLOCK_BYTES, BlockHead, BodyDigest, CHUNK_BYTES, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest,
-    STATE_MACHINES, SnapshotEntry, SnapshotInfo, chunk_head, decode_end, end_block, message_block,
+    STATE_MACHINES, SnapshotEntry, SnapshotInfo, WRITING_STATE, chunk_head, decode_end, end_block, message_block,
 };
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, Request, Response, StreamKind};
 use serde::Serialize;
@@ -102,7 +102,8 @@ impl Client {
     /// `None` if no node has a state whose offset is at least `least`. Needs the role admin.
     ///
     /// A backup of a cluster with embedded state machines must include such a state, because the
-    /// nodes trim the records that a saved state covers.
+    /// nodes trim the records that a saved state covers. A machine with its own store writes its
+    /// state on this request, and the call waits for that.
     ///
     /// # Errors
     /// `unavailable`: a node that may have a state was not reached. `forbidden`; `usage` for an
@@ -463,15 +464,10 @@ impl Download {
         let names = node.map_or_else(|| inner.pool.names(), |node| vec![node.to_owned()]);
         let count = names.len();
         let is_known = node.is_none_or(|node| inner.pool.address(node).is_some());
-        let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
 
         let mut asked = JoinSet::new();
         for name in names {
-            let inner = inner.clone();
-            asked.spawn(async move {
-                let request = GetRequest { name: String::new(), id: None, chunk: 0 };
-                connect(&inner, Some(&name), &request, &mut Vec::new(), deadline).await
-            });
+            asked.spawn(ask_for_state(inner.clone(), name, min_offset));
         }
 
         let mut without_state = 0;
@@ -617,6 +613,24 @@ fn may_succeed_elsewhere(failure: &Failure) -> bool {
         ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Damaged | ErrorCode::Unauthenticated
     )
 }
+
+/// Requests the newest state of the machine in `node`, and waits as long as the node is writing it.
+async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Result<(SnapshotInfo, Incoming), Failure> {
+    let request = GetRequest { name: String::new(), id: None, chunk: 0 };
+    // A machine with its own store may first offer a state that it wrote for somebody else.
+    let mut may_be_outdated = true;
+    loop {
+        let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
+        match connect(&inner, Some(&node), &request, &mut Vec::new(), deadline).await {
+            Ok((info, _)) if info.offset < min_offset && may_be_outdated => may_be_outdated = false,
+            Err(failure) if failure.number(WRITING_STATE).is_some() => tokio::time::sleep(STATE_POLL).await,
+            answer => return answer,
+        }
+    }
+}
+
+/// How often a client asks a node that is writing the state of its machine.
+const STATE_POLL: Duration = Duration::from_millis(250);
 
 /// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the
 /// nodes that fail to `avoid`.

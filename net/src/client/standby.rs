@@ -104,7 +104,7 @@ impl ConnectionPool {
     /// standby connection if only another node answers. Returns `true` if the probe does not
     /// explain the wait: the node answers it, or all nodes are silent.
     pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
-        if link.is_forwarded || !self.standby.begin_probe() {
+        if link.is_forwarded || !self.route.is_network() || !self.standby.begin_probe() {
             return false;
         }
         let others: Vec<String> = self.disconnected().iter().map(|name| self.next_address(name)).collect();

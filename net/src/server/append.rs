@@ -241,7 +241,9 @@ async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Gro
         return reply.done(Err(Rejection::Failed(failure)));
     }
 
-    if group.header().fence.is_some_and(is_of_stream) {
+    if let Err(failure) = service.may_append(&context.caller) {
+        (group, reply) = never_stored(&group, reply, failure);
+    } else if group.header().fence.is_some_and(is_of_stream) {
         let checked = async {
             check_quota(service, &context.caller).await.map_err(Rejection::Failed)?;
             service.check(&group).await

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
+use super::in_process::Relay;
 use super::large_meta::ClientVersion;
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
@@ -49,14 +50,16 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     }
 
     let mut draining = context.draining.clone();
-    let Some(version) = greet(&context, &caller, &connection, &mut draining).await else { return };
+    let Some(version) = greet(&context, &caller, &context.welcome.name, &connection, &mut draining).await else {
+        return;
+    };
     tracing::debug!(client = %caller.name, role = %caller.role, address = %connection.remote_address(), "client connected");
 
     let origin =
         Origin::of_certificate(trusted.as_ref().map(|trusted| trusted.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        violation = accept_streams(&context, &caller, origin, version, &connection) => {
+        violation = accept_streams(&context, &caller, origin, version, &connection, None) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let Violation { sentence, is_deliberate } = violation;
@@ -111,15 +114,16 @@ pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller,
 }
 
 /// Exchanges the hello messages within the handshake timeout. If that fails or the node shuts down,
-/// closes the connection and returns `None`.
-async fn greet<S: Service>(
+/// closes the connection and returns `None`. `node` is the name with which the client is welcomed.
+pub(super) async fn greet<S: Service>(
     context: &ServerContext<S>,
     caller: &Caller,
+    node: &str,
     connection: &quinn::Connection,
     draining: &mut watch::Receiver<bool>,
 ) -> Option<ClientVersion> {
     let greeted = tokio::select! {
-        greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(context, connection)) => greeted,
+        greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(context, node, connection)) => greeted,
         // At shutdown, do not wait for the client's hello message, which may never come. A client
         // dials several nodes, and does not send a hello to all of them.
         _ = draining.wait_for(|draining| *draining) => {
@@ -152,6 +156,7 @@ async fn greet<S: Service>(
 /// Receives the client's hello message on the connection's first stream, and sends the reply.
 async fn exchange_hellos<S: Service>(
     context: &ServerContext<S>,
+    node: &str,
     connection: &quinn::Connection,
 ) -> Result<ClientVersion, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|cause| cause.to_string())?;
@@ -174,7 +179,7 @@ async fn exchange_hellos<S: Service>(
     }
 
     let version = hello.newest.min(VERSION);
-    let welcome = HelloReply::Welcome(Welcome { version, ..context.welcome.clone() });
+    let welcome = HelloReply::Welcome(Welcome { version, name: node.to_owned(), ..context.welcome.clone() });
     let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome).map_err(|cause| cause.to_string())?;
     // Does not wait for the client's ACK, which would delay the first leader announcement by a
     // round trip. Errors mean that the client has stopped the stream or closed the connection.
@@ -185,7 +190,7 @@ async fn exchange_hellos<S: Service>(
 }
 
 /// Tells the client who the leader is, once at the start and again after every leader change.
-async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn::Connection) {
+pub(super) async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn::Connection) {
     let push = async {
         let mut send = connection.open_uni().await.ok()?;
         send.write_all(&[StreamKind::Leader as u8]).await.ok()?;
@@ -203,12 +208,13 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
 
 /// Accepts streams until the connection ends or the node shuts down. Returns `Some` if a stream
 /// violated the protocol. The caller must then close the connection.
-async fn accept_streams<S: Service>(
+pub(super) async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
     caller: &Caller,
     origin: Origin,
     version: ClientVersion,
     connection: &quinn::Connection,
+    relay: Option<Relay>,
 ) -> Option<Violation> {
     let limits = &context.client_limits;
     let budget = WindowBudget { limits: limits.clone(), name: caller.name.clone() };
@@ -218,7 +224,8 @@ async fn accept_streams<S: Service>(
     let window = ReceiveWindow::new(connection.clone(), budget.clone(), largest);
     let appends = AppendContext::new(context, caller, window);
     let sending = SendWindow::new(connection.clone(), budget, context.transfer_bytes);
-    let shared = Arc::new(StreamContext { appends, reading: Semaphore::new(REQUESTS_READ_AT_ONCE), sending, version });
+    let reading = Semaphore::new(REQUESTS_READ_AT_ONCE);
+    let shared = Arc::new(StreamContext { appends, reading, sending, version, relay });
 
     let mut draining = context.draining.clone();
     // Dropping the `JoinSet` cancels its tasks. QUIC's stream limit bounds the number of tasks.

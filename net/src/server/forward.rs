@@ -31,10 +31,11 @@ use super::client_limits::ClientLimits;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{
-    Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, keys,
-    local, snapshots, streams,
+    Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call,
+    in_process, keys, local, snapshots, streams,
 };
 use crate::chunk_writer::{ChunkBuffer, finish};
+use crate::in_process::InProcess;
 use crate::peer::{ForwardedStream, PeerStreams};
 use crate::replies::{Received, exchange, read_reply};
 use crate::tls::{Role, Scope};
@@ -113,6 +114,7 @@ impl ForwardedClients {
 /// The client listener as a trait object, which erases the type of its [`Service`].
 pub(super) trait Serve: Send + Sync {
     fn limits(&self) -> &ClientLimits;
+    fn serve_in_process(self: Arc<Self>, caller: Caller) -> Result<InProcess, Failure>;
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()>;
     fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()>;
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response>;
@@ -125,6 +127,10 @@ type Answering<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 impl<S: Service> Serve for ServerContext<S> {
     fn limits(&self) -> &ClientLimits {
         &self.client_limits
+    }
+
+    fn serve_in_process(self: Arc<Self>, caller: Caller) -> Result<InProcess, Failure> {
+        in_process::start(self, caller)
     }
 
     fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()> {
@@ -197,25 +203,45 @@ pub(super) async fn relay<S: Service>(
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let opened = async { open(context.service.forward().await?, caller, RELAY_ROUND_TRIP).await };
-    let mut stream = match opened.await {
+    let opened = async { open_relayed(context.service.forward().await?, caller).await };
+    let stream = match opened.await {
         Ok(stream) => stream,
         Err(cause) => {
             tracing::debug!(client = %caller.name, "a stream was not forwarded: {cause}");
-            let refused = timeout(context.handshake_timeout, refuse(cause, send, recv));
-            return drop(refused.await);
+            let cause = format!("the leader was not reached: {cause}");
+            let refused = async { refuse(cause, streams::read_kind(&mut recv).await, send).await };
+            return drop(timeout(context.handshake_timeout, refused).await);
         }
     };
 
+    let mut kind = None;
     if caller.scope.is_some() {
         // Restricted clients may not open a `NumberedAppend` stream. The leader does not check the
         // session field of such appends, because it expects that a node has derived the field from
         // the caller's name.
-        let kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
-        let Some(kind) = kind.filter(|kind| *kind != StreamKind::NumberedAppend as u8) else { return };
-        if stream.send.write_all(&[kind]).await.is_err() {
+        kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
+        if kind.is_none_or(|kind| kind == StreamKind::NumberedAppend as u8) {
             return;
         }
+    }
+    splice(stream, kind, send, recv).await;
+}
+
+/// Whether another node serves a client's stream of this kind, if it is relayed.
+pub(super) fn is_relayed(kind: u8) -> bool {
+    use StreamKind::{Append, Call, Keys, Operation, PutSnapshot, Unary};
+    matches!(StreamKind::from_u8(kind), Some(Unary | Append | Keys | Call | Operation | PutSnapshot))
+}
+
+/// Prepares `stream` for relaying a stream of `caller`.
+pub(super) async fn open_relayed(stream: ForwardedStream, caller: &Caller) -> Result<ForwardedStream, String> {
+    open(stream, caller, RELAY_ROUND_TRIP).await
+}
+
+/// Copies a client's stream to another node and back. `kind` is its first byte, if that was read.
+pub(super) async fn splice(mut stream: ForwardedStream, kind: Option<u8>, send: SendStream, recv: RecvStream) {
+    if stream.send.write_all(kind.as_slice()).await.is_err() {
+        return;
     }
 
     let requests = async {
@@ -228,11 +254,10 @@ pub(super) async fn relay<S: Service>(
     }
 }
 
-/// Tells the client that its request did not reach the leader, so that the client can retry.
-async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
-    let failure = Failure::refused(ErrorCode::Unavailable, format!("the leader was not reached: {cause}"));
-    let kind = streams::read_kind(&mut recv).await.and_then(StreamKind::from_u8);
-    let reply = match kind {
+/// Tells the client that its request of this `kind` was not relayed, so that the client can retry.
+pub(super) async fn refuse(cause: String, kind: Option<u8>, mut send: SendStream) {
+    let failure = Failure::refused(ErrorCode::Unavailable, cause);
+    let reply = match kind.and_then(StreamKind::from_u8) {
         Some(StreamKind::Unary) => wire::encode::<MAX_MESSAGE_BYTES>(&Response::Failed(failure)),
         Some(StreamKind::Keys) => wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&KeyReply::Failed(failure)),
         Some(StreamKind::Call | StreamKind::Operation) => {

@@ -17,6 +17,7 @@ use super::client_limits::LocalAppends;
 use super::context::{ServerContext, check_role};
 use super::forward::{ForwardedClients, Serve};
 use super::{Ack, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
+use crate::in_process::InProcess;
 
 /// Receives the result of each append of [`ForwardedClients::append_all`], in order.
 pub type AppendsDone = Box<dyn FnOnce(Vec<Result<Ack, Rejection>>) + Send>;
@@ -95,6 +96,15 @@ impl ForwardedClients {
         if caller.scope.is_some() { self.server()?.check_quota(caller.clone()).await } else { Ok(()) }
     }
 
+    /// Makes the endpoint for a client in this process, which has the rights of `caller`.
+    ///
+    /// # Errors
+    /// The node is starting or stopping.
+    #[doc(hidden)]
+    pub fn serve_in_process(&self, caller: Caller) -> Result<InProcess, Failure> {
+        self.server()?.serve_in_process(caller)
+    }
+
     fn server(&self) -> Result<Arc<dyn Serve>, Failure> {
         let gone = || Failure::refused(ErrorCode::Unavailable, "the node is starting or stopping; ask another one");
         self.get().ok_or_else(gone)
@@ -135,7 +145,7 @@ pub(super) async fn append_all<S: Service>(
     let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
     let len = allowed.iter().map(|(_, group)| cost(group)).sum();
     let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
-    let quota = check_quota(&context.service, caller).await;
+    let allowance = context.service.may_append(caller).and(check_quota(&context.service, caller).await);
 
     let limits = Arc::clone(limits);
     let name = Arc::clone(&caller.name);
@@ -153,7 +163,7 @@ pub(super) async fn append_all<S: Service>(
     let mut offers = Vec::with_capacity(allowed.len());
     for (position, group) in allowed {
         let reply = answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(cost(&group))));
-        offers.push(match &quota {
+        offers.push(match &allowance {
             Ok(()) => (group, reply),
             Err(failure) => never_stored(&group, reply, failure.clone()),
         });

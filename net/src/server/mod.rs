@@ -51,6 +51,7 @@ mod connection;
 mod context;
 mod flow_control;
 mod forward;
+mod in_process;
 mod keys;
 mod large_meta;
 mod listener;
@@ -213,6 +214,22 @@ pub trait Service: Send + Sync + 'static {
     /// No leader is known, this node leads, or its peers cannot be reached.
     fn forward(&self) -> impl Future<Output = Result<ForwardedStream, String>> + Send {
         std::future::ready(Err("this node does not forward streams".to_owned()))
+    }
+
+    /// Opens a stream to the member of this name, for a client in this process.
+    ///
+    /// # Errors
+    /// There is no such member, or it is not connected.
+    fn forward_to(&self, _node: &str) -> impl Future<Output = Result<ForwardedStream, String>> + Send {
+        std::future::ready(Err("this node does not forward streams".to_owned()))
+    }
+
+    /// Checks that `caller`, whose role allows appends, may append at all. By default it may.
+    ///
+    /// # Errors
+    /// The refusal of all its appends.
+    fn may_append(&self, _caller: &Caller) -> Result<(), Failure> {
+        Ok(())
     }
 
     /// Whether the listener should record each request's [`Origin`] (address and credential) for

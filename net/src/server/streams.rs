@@ -11,6 +11,7 @@ use super::append::{self, AppendContext};
 use super::client_limits::Reservation;
 use super::context::{ServerContext, Violation, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
+use super::in_process::Relay;
 use super::large_meta::ClientVersion;
 use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
@@ -26,6 +27,8 @@ pub(super) struct StreamContext {
     pub(super) reading: Semaphore,
     pub(super) sending: SendWindow,
     pub(super) version: ClientVersion,
+    /// Set if a client in this process takes the connection for one to another member.
+    pub(super) relay: Option<Relay>,
 }
 
 /// Reads the kind of a stream that the client has opened, and runs the handler for that kind.
@@ -41,6 +44,11 @@ pub(super) async fn serve<S: Service>(
     let Ok(Some(kind)) = tokio::time::timeout(context.handshake_timeout, read_kind(&mut recv)).await else {
         return Ok(());
     };
+
+    if let Some(relay) = shared.relay.as_ref().filter(|_| forward::is_relayed(kind)) {
+        relay.serve(context, &caller, kind, send, recv).await;
+        return Ok(());
+    }
 
     match StreamKind::from_u8(kind) {
         Some(StreamKind::Unary) => return serve_unary(context, caller, reading, send, recv).await,

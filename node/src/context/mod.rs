@@ -20,6 +20,7 @@ mod replicated_log;
 pub(crate) mod snapshot_readers;
 pub(crate) mod space_state;
 pub(crate) mod staged_state;
+pub(crate) mod state_requests;
 mod storage;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
@@ -50,6 +51,7 @@ use self::recent_elections::RecentElections;
 pub(crate) use self::replicated_log::ReplicatedLog;
 use self::snapshot_readers::SnapshotReaders;
 use self::staged_state::StagedState;
+use self::state_requests::StateRequests;
 pub(crate) use self::storage::Storage;
 use self::stream_changes::StreamChanges;
 use self::stream_followers::StreamFollowers;
@@ -154,6 +156,7 @@ pub(crate) struct SnapshotsState {
     /// Named snapshots in the committed log.
     pub(crate) names: watch::Receiver<Arc<SnapshotCatalogue>>,
     pub(crate) readers: SnapshotReaders,
+    pub(crate) state_requests: Arc<StateRequests>,
 }
 
 pub(crate) struct StreamsState {

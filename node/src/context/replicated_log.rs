@@ -41,6 +41,16 @@ impl ReplicatedLog {
     /// and delays the next checkpoint.
     pub(crate) const REPORTS_MAX: usize = 2;
 
+    /// Ends the protocol thread without a graceful shutdown. Does not wait.
+    pub(crate) fn stop(&self) {
+        let inputs = self.inputs.clone();
+        // A closed queue means that the protocol thread has ended already.
+        if let Err(mpsc::error::TrySendError::Full(stop)) = inputs.try_send(Input::Stop) {
+            // The caller may be a destructor on a runtime's thread, which must not block.
+            std::thread::spawn(move || drop(inputs.blocking_send(stop)));
+        }
+    }
+
     /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
     /// name its original caller.
     pub(crate) fn audits(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::context::snapshot_readers::SnapshotReaders;
+use crate::context::state_requests::StateRequests;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 
 pub(crate) struct MachineContext {
@@ -10,6 +11,7 @@ pub(crate) struct MachineContext {
     pub(super) log: Arc<ReplicatedLog>,
     pub(super) storage: Arc<Storage>,
     pub(super) snapshot_readers: SnapshotReaders,
+    pub(super) state_requests: Arc<StateRequests>,
 }
 
 impl MachineContext {
@@ -19,6 +21,7 @@ impl MachineContext {
             log: Arc::clone(&node.log),
             storage: Arc::clone(&node.storage),
             snapshot_readers: node.snapshots.readers.clone(),
+            state_requests: Arc::clone(&node.snapshots.state_requests),
         }
     }
 }

@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::SnapshotWanted;
+use graven_raft::NodeId;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
+use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::machine_context::MachineContext;
@@ -17,8 +19,7 @@ use super::state_machine::{Offset, WriteSnapshot};
 use crate::background_io::{BackgroundPace, LogActivity};
 use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
-use crate::input::Input;
-use crate::machine_files::{KEPT, PREFIX, kept, stored};
+use crate::machine_files::{KEPT, PREFIX, stored};
 use crate::peers_file;
 use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 
@@ -26,16 +27,21 @@ use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 /// bounds the disk space used. A node whose snapshot is removed because of this limit has to
 /// restart its download.
 const IN_USE_MAX: usize = 2;
-/// How often to check whether an outdated snapshot, which was kept for another node's download, can
-/// be removed.
-const IN_USE_LOOK: Duration = Duration::from_secs(30);
+/// How often outdated snapshots are removed, which may have been kept for a download.
+const TIDY_EVERY: Duration = Duration::from_secs(30);
 
-/// Writes snapshots on a thread of its own, one at a time.
-pub(crate) struct Saver<S> {
-    tasks: Option<SyncSender<Save<S>>>,
-    busy: Arc<AtomicBool>,
+/// Writes and removes snapshots on a thread of its own.
+pub(super) struct Saver<S> {
+    /// Holds at most one save, and one removal for each restore.
+    tasks: Option<Sender<Task<S>>>,
+    results: mpsc::Receiver<Result<(), String>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
+}
+
+enum Task<S> {
+    Save(Save<S>),
+    Tidy,
 }
 
 struct Save<S> {
@@ -45,34 +51,37 @@ struct Save<S> {
 }
 
 impl<S: WriteSnapshot> Saver<S> {
-    pub(crate) fn start(context: &Arc<MachineContext>) -> std::io::Result<Saver<S>> {
-        // This channel is never full, because a snapshot is sent only while no other snapshot is
-        // being written.
-        let (tasks, queue) = sync_channel(1);
-        let busy = Arc::new(AtomicBool::new(false));
+    pub(super) fn start(context: &Arc<MachineContext>) -> std::io::Result<Saver<S>> {
+        let (tasks, queue) = channel();
+        let (done, results) = mpsc::channel(1);
         let stop = Arc::new(AtomicBool::new(false));
 
         let for_thread = Arc::clone(context);
-        let is_busy = Arc::clone(&busy);
         let must_stop = Arc::clone(&stop);
         let thread = std::thread::Builder::new()
             .name("graven-state".to_owned())
-            .spawn(move || write_all(&for_thread, &queue, &is_busy, &must_stop))?;
-        Ok(Saver { tasks: Some(tasks), busy, stop, thread: Some(thread) })
+            .spawn(move || run_tasks(&for_thread, &queue, &done, &must_stop))?;
+        Ok(Saver { tasks: Some(tasks), results, stop, thread: Some(thread) })
     }
 
-    pub(crate) fn is_free(&self) -> bool {
-        !self.busy.load(Ordering::Acquire)
+    /// Writes a snapshot of everything below `offset`. Await [`Saver::written`] before the next one.
+    pub(super) fn save(&self, offset: Offset, timestamp_ms: u64, snapshot: S) {
+        self.send(Task::Save(Save { offset, timestamp_ms, snapshot }));
     }
 
-    /// Writes a snapshot of everything below `offset`. Call only if [`Saver::is_free`].
-    pub(crate) fn save(&self, offset: Offset, timestamp_ms: u64, snapshot: S) {
-        self.busy.store(true, Ordering::Release);
-        if let Some(tasks) = &self.tasks {
-            // Sending fails only if the writer thread has panicked. No more snapshots are written
-            // then, so the log is no longer trimmed.
-            let _ = tasks.try_send(Save { offset, timestamp_ms, snapshot });
-        }
+    /// Removes the snapshots that are no longer needed.
+    pub(super) fn tidy(&self) {
+        self.send(Task::Tidy);
+    }
+
+    fn send(&self, task: Task<S>) {
+        // Sending fails only if the thread has panicked, which `written` reports.
+        let _ = self.tasks.as_ref().map(|tasks| tasks.send(task));
+    }
+
+    /// Waits for the result of [`Saver::save`]. Cancel-safe.
+    pub(super) async fn written(&mut self) -> Result<(), String> {
+        self.results.recv().await.unwrap_or_else(|| Err("`WriteSnapshot::write` has panicked".to_owned()))
     }
 }
 
@@ -87,60 +96,44 @@ impl<S> Drop for Saver<S> {
     }
 }
 
-fn write_all<S: WriteSnapshot>(
+fn run_tasks<S: WriteSnapshot>(
     context: &MachineContext,
-    queue: &Receiver<Save<S>>,
-    busy: &AtomicBool,
+    queue: &Receiver<Task<S>>,
+    done: &mpsc::Sender<Result<(), String>>,
     stop: &AtomicBool,
 ) {
     let disk = RealDisk::open(&context.local.config.data_dir);
-    // Starts as true, because an earlier run of the node may have left outdated snapshots to
-    // remove.
-    let mut kept_for_readers = true;
-    while let Some(save) = next(context, &disk, queue, &mut kept_for_readers) {
-        let offset = save.offset;
-        match write(context, &disk, save, stop) {
-            Ok(bytes) => {
-                info!(offset, bytes, "wrote a snapshot of the state machine");
-                // Sending fails only if the node is stopping. The next startup lists the snapshot
-                // files anyway.
-                let _ = context.log.inputs.blocking_send(Input::StatesKept(kept(&disk)));
-                // Removing a large snapshot file takes a while, but this thread has nothing urgent
-                // to do.
-                kept_for_readers = tidy(context, &disk);
-                // Partial downloads of snapshots up to `offset` are useless now that the state
-                // machine is past them.
-                remove_received(&disk, |partial_offset| partial_offset <= offset);
-            }
-            Err(_) if stop.load(Ordering::Relaxed) => {}
-            Err(cause) => warn!("cannot write a snapshot of the state machine, so the log is not trimmed: {cause}"),
+    loop {
+        match queue.recv_timeout(TIDY_EVERY) {
+            Ok(Task::Save(save)) => drop(done.try_send(save_and_log(context, &disk, save, stop))),
+            Ok(Task::Tidy) | Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
         }
-        busy.store(false, Ordering::Release);
+
+        let synced = context.state_requests.synced();
+        if let Err(cause) = remove_older(&context.storage.log_activity, &context.snapshot_readers, &disk, synced) {
+            warn!("cannot remove an older snapshot of the state machine: {cause}");
+        }
     }
 }
 
-/// Waits for the next snapshot to write; `None` when the `Saver` is dropped. While waiting, removes
-/// outdated snapshots once no other node is downloading them.
-fn next<S>(
+fn save_and_log<S: WriteSnapshot>(
     context: &MachineContext,
     disk: &RealDisk,
-    queue: &Receiver<Save<S>>,
-    kept_for_readers: &mut bool,
-) -> Option<Save<S>> {
-    while *kept_for_readers {
-        match queue.recv_timeout(IN_USE_LOOK) {
-            Err(RecvTimeoutError::Timeout) => *kept_for_readers = tidy(context, disk),
-            received => return received.ok(),
-        }
-    }
-    queue.recv().ok()
-}
+    save: Save<S>,
+    stop: &AtomicBool,
+) -> Result<(), String> {
+    let offset = save.offset;
+    let bytes = write(context, disk, save, stop).map_err(|cause| cause.to_string())?;
+    info!(offset, bytes, "wrote a snapshot of the state machine");
 
-fn tidy(context: &MachineContext, disk: &RealDisk) -> bool {
-    remove_older(&context.storage.log_activity, &context.snapshot_readers, disk).unwrap_or_else(|cause| {
-        warn!("cannot remove an older snapshot of the state machine: {cause}");
-        false
-    })
+    if context.state_requests.synced().is_some() {
+        // Keeps the file until whoever asked for it comes back.
+        drop(context.snapshot_readers.register(&body::own_file_at(offset)));
+    }
+    // Partial downloads of snapshots up to `offset` are useless now that the machine is past them.
+    remove_received(disk, |partial_offset| partial_offset <= offset);
+    Ok(())
 }
 
 fn write<S: WriteSnapshot>(
@@ -180,18 +173,29 @@ pub(crate) fn set_damaged_aside(disk: &RealDisk) {
     }
 }
 
-/// Removes all but the newest [`KEPT`] snapshots. Returns whether some older snapshots were kept
-/// because other nodes are downloading them.
-pub(crate) fn remove_older(log: &LogActivity, readers: &SnapshotReaders, disk: &RealDisk) -> Result<bool, BodyError> {
+/// Removes the snapshots that a store covers, which is `synced` up to an offset. Without a store,
+/// removes all but the newest [`KEPT`]. Snapshots that are being downloaded stay.
+pub(crate) fn remove_older(
+    log: &LogActivity,
+    readers: &SnapshotReaders,
+    disk: &RealDisk,
+    synced: Option<Offset>,
+) -> Result<(), BodyError> {
+    let stored = stored(disk);
+    let outdated = match synced {
+        Some(synced) => stored.partition_point(|(offset, _)| *offset <= synced),
+        None => stored.len().saturating_sub(KEPT),
+    };
+
     let mut staying = 0;
-    for (_, file) in stored(disk).iter().rev().skip(KEPT) {
+    for (_, file) in stored[..outdated].iter().rev() {
         if staying < IN_USE_MAX && readers.is_in_use(file, Instant::now()) {
             staying += 1;
         } else {
             log.remove(disk, file)?;
         }
     }
-    Ok(staying > 0)
+    Ok(())
 }
 
 /// Removes partially received snapshots whose offset satisfies `is_over`. No transfer may be in
@@ -218,9 +222,12 @@ pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
 
 /// Downloads a state machine snapshot whose offset is at least `min_offset` from another node.
 /// Resumes a partial download if there is one, and otherwise fetches the newest snapshot. Returns
-/// the snapshot's offset and its local file.
-pub(crate) async fn fetch(context: &MachineContext, min_offset: Offset) -> Result<(Offset, String), FetchError> {
-    let peers = || peers_file::others(&context.log.members.borrow(), context.local.identity.node);
+/// the snapshot's offset and its local file. With `only`, a new download asks only that node.
+pub(super) async fn fetch(
+    context: &MachineContext,
+    min_offset: Offset,
+    only: Option<NodeId>,
+) -> Result<(Offset, String), FetchError> {
     let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= min_offset;
     let wanted = SnapshotWanted::Own { offset: min_offset };
     let fetcher = SnapshotFetcher::of(&context.local, &context.storage);
@@ -228,6 +235,14 @@ pub(crate) async fn fetch(context: &MachineContext, min_offset: Offset) -> Resul
     // Removes partial downloads of snapshots older than `min_offset`. They are useless, because the
     // log no longer has the records that follow them.
     remove_received(&fetcher.disk, |partial_offset| partial_offset < min_offset);
+
+    let partials = body::partials(&fetcher.disk)?;
+    let only = only.filter(|_| !partials.iter().any(|partial| partial.header.name.is_own()));
+    let peers = || {
+        let mut peers = peers_file::others(&context.log.members.borrow(), context.local.identity.node);
+        peers.retain(|peer| only.is_none_or(|only| only.0 == peer.id));
+        peers
+    };
     let found = fetcher.fetch(wanted, &peers, &fits).await?;
     remove_received(&fetcher.disk, |_| true);
     Ok((found.header.offset, found.header.file_name()))

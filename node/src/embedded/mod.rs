@@ -1,89 +1,103 @@
 //! The state machine of an embedded node: its thread, and the proposals, queries and subscriptions
 //! of the program. `graven::Node` adds the ports, and documents the methods.
+//!
+//! Records that the program proposes at the same time are gathered in [`batches`]. A batch goes to
+//! the protocol thread ([`proposals`]), or through a session to any leader ([`submitter`]). It is
+//! then [`waiting`] until the machine's thread has [applied](apply) it. That thread is also
+//! [`saving`] the state: in [files](machine_snapshots), or in the machine's own [`store`].
 
 mod apply;
+mod batches;
 mod counters;
+mod local_stream;
 mod machine_context;
 pub(crate) mod machine_snapshots;
+mod proposals;
+mod saving;
 mod state_machine;
+mod store;
+mod submitter;
+mod waiting;
 
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_frame::{GroupBuilder, GroupHeaderSpec};
-use graven_net::client::{Consistency, Item, Records, Start};
-use graven_net::server::{ErrorCode, Failure, Feed as Source, FeedItem};
-use graven_protocol::record_meta::limited_bytes;
-use graven_replica::Rejection;
-use graven_replica::append::sessions::Placed;
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use graven_net::client::{Client, ClientConfig, Consistency, Start};
+use graven_net::server::{Caller, ErrorCode, Failure, Role};
+use tokio::sync::{mpsc, oneshot, watch};
 
+use self::apply::Channels;
+use self::batches::Limits;
 pub use self::counters::Counters;
+pub use self::local_stream::LocalStream;
 use self::machine_context::MachineContext;
+pub use self::proposals::Proposal;
+use self::proposals::Proposer;
 use self::state_machine::Command;
 pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
-use crate::ask;
-use crate::ask::read_index;
+use self::submitter::Submitter;
+use self::waiting::Waiting;
+use crate::ask::{read_index, through_elections};
 use crate::context::{CallHandler, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
-use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
-use crate::refused::client_error;
-use crate::service::positions::lost_in_log;
-use crate::service::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
+use crate::service::OwnAppends;
 use crate::start::NodeThreads;
 use crate::threads::spawn;
 
-/// Capacity of the state machine thread's queue of proposals and queries. When it is full, queries
-/// wait.
+/// Capacity of the state machine thread's queue of queries. When it is full, queries wait.
 const COMMANDS_MAX: usize = 65_536;
-/// During an election, a read waits at least this long for a leader before it fails.
-const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// A state machine that applies the log of a running node.
-#[derive(Debug)]
 pub struct Machine<M: StateMachine> {
     context: Arc<NodeContext>,
     commands: mpsc::Sender<Command<M>>,
+    proposer: Proposer<M::Response>,
+    submitter: Submitter<M::Response>,
+    applied: watch::Receiver<Offset>,
 }
 
 impl<M: StateMachine> Machine<M> {
     /// Starts the thread that applies the log to `machine`. The thread ends when the node stops.
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
+        // A node that has lost the end of its log checks the store when that end is back.
+        if !context.log.view.borrow().recovering {
+            let dir = || context.local.config.data_dir.clone();
+            let checked = store::check(&machine, &context.local, &context.storage.reader);
+            checked.map_err(|why| StartError::Store { dir: dir(), why })?;
+        }
+
+        let first = machine.applied().unwrap_or(0);
+        let waiting = Arc::new(Waiting::new(first));
         let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
+        let (applied_end, applied) = watch::channel(first);
+        let channels = Channels { commands: commands_end, applied: applied_end, waiting: Arc::clone(&waiting) };
+
         let for_thread = Arc::new(MachineContext::new(&context));
         let fatal = threads.fatal_sender.clone();
-        let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, commands_end, &fatal))?;
-        Ok((Machine { context, commands }, thread))
+        let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, channels, &fatal))?;
+
+        let limits = Limits::new(&context.local.config.limits);
+        let proposer = Proposer::new(context.log.inputs.clone(), limits.clone(), Arc::clone(&waiting));
+        let submitter = Submitter::start(Box::new(OwnAppends::new(threads.handle())), limits, waiting);
+        Ok((Machine { context, commands, proposer, submitter, applied }, thread))
     }
 
     /// Proposes a record, without waiting for its commit.
     pub fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
-        let limit = self.context.local.config.limits.max_record_bytes;
-        let size = limited_bytes(meta.len(), payload.len());
-        if size > limit {
-            return Err(NodeError::RecordTooLarge { size, limit });
-        }
+        self.proposer.propose(meta, payload)
+    }
 
-        let mut builder = GroupBuilder::new();
-        builder.push(meta, payload).map_err(|_| NodeError::RecordTooLarge { size, limit })?;
-        let group = builder.finish(GroupHeaderSpec::default());
-        let charge = self.context.clients.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+    /// Appends a record through any leader, and returns this machine's response.
+    pub async fn submit(&self, record: (Bytes, Bytes)) -> Result<M::Response, NodeError> {
+        self.submitter.submit(record).await
+    }
 
-        let offset = Arc::new(OnceLock::new());
-        let (response, responded) = oneshot::channel();
-        let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
-        let input = Input::Append(group, PendingAppend::new(ReplyTo::Local(Box::new(waiting)), charge));
-        self.context.log.inputs.try_send(input).map_err(|error| match error {
-            TrySendError::Full(_) => NodeError::Busy,
-            TrySendError::Closed(_) => NodeError::Stopped,
-        })?;
-        Ok(Proposal { offset, responded })
+    /// Like [`Machine::submit`], for one atomic append of several records.
+    pub async fn submit_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<Vec<M::Response>, NodeError> {
+        self.submitter.submit_batch(records).await
     }
 
     /// Runs the query closure `look` on the state machine's thread.
@@ -104,6 +118,55 @@ impl<M: StateMachine> Machine<M> {
         });
         self.commands.send(Command::Query(from, run)).await.map_err(|_| NodeError::Stopped)?;
         answered.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Waits until the machine has applied everything that was acknowledged before the call.
+    pub async fn barrier(&self) -> Result<Offset, NodeError> {
+        if self.has_stopped() {
+            return Err(NodeError::Stopped);
+        }
+
+        let confirmed = confirmed_offset(&self.context.log).await?;
+        let mut applied = self.applied.clone();
+        let reached = applied.wait_for(|applied| *applied >= confirmed).await;
+        reached.map(|applied| *applied).map_err(|_| NodeError::Stopped)
+    }
+
+    /// Watches the first offset that the machine has not applied yet.
+    pub fn applied(&self) -> watch::Receiver<Offset> {
+        let mut applied = self.applied.clone();
+        applied.mark_unchanged();
+        applied
+    }
+
+    /// Saves the state now, and returns the first offset that it does not cover.
+    pub async fn snapshot(&self) -> Result<Offset, NodeError> {
+        let (reply, saved) = oneshot::channel();
+        self.commands.send(Command::Save(reply)).await.map_err(|_| NodeError::Stopped)?;
+        saved.await.unwrap_or(Err(NodeError::Stopped))
+    }
+
+    /// Connects a client with the role admin, which this node serves without its client port.
+    pub fn admin(&self) -> BoxFuture<'_, Result<Client, NodeError>> {
+        Box::pin(async move {
+            let config = &self.context.local.config;
+            let caller = Caller::new(format!("({})", config.name), Role::Admin);
+            let endpoint = self
+                .context
+                .clients
+                .forwarded
+                .serve_in_process(caller)
+                .map_err(|failure| if self.has_stopped() { NodeError::Stopped } else { failure.into() })?;
+
+            let members = self.context.log.members.borrow().clone();
+            let others = members.present().map(|member| (member.name.clone(), member.client_address.clone()));
+            let nodes = others.chain([(config.name.clone(), config.advertise.client.clone())]).collect();
+            let files = config.tls.clone();
+            let config = ClientConfig::new(nodes, files.ca, files.certificate, files.key);
+
+            let connected = Client::connect_in_process(config, endpoint).await;
+            connected.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause.to_string()).into())
+        })
     }
 
     /// Streams the committed records from `start` on.
@@ -128,165 +191,17 @@ impl<M: StateMachine> Machine<M> {
 
     /// Stops the node at once, as a crash would.
     pub fn stop_node(&self) {
-        let inputs = self.context.log.inputs.clone();
-        // A closed queue means that the protocol thread has ended already.
-        if let Err(TrySendError::Full(stop)) = inputs.try_send(Input::Stop) {
-            // The caller may be a destructor on a runtime's thread, which must not block.
-            std::thread::spawn(move || drop(inputs.blocking_send(stop)));
-        }
+        self.context.log.stop();
+    }
+}
+
+impl<M: StateMachine> std::fmt::Debug for Machine<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Machine").field("context", &self.context).finish_non_exhaustive()
     }
 }
 
 /// Returns a log offset that is beyond all acknowledged records, using a read index.
 fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
-    Box::pin(with_leader(log, || read_index(log)))
-}
-
-/// A proposed record. Awaiting this value returns the state machine's response.
-///
-/// Dropping the proposal does not cancel it.
-#[derive(Debug)]
-pub struct Proposal<R> {
-    offset: Arc<OnceLock<Offset>>,
-    responded: oneshot::Receiver<Result<R, NodeError>>,
-}
-
-impl<R> Proposal<R> {
-    /// The record's offset, once committed.
-    #[must_use]
-    pub fn offset(&self) -> Option<Offset> {
-        self.offset.get().copied()
-    }
-}
-
-impl<R> Future for Proposal<R> {
-    type Output = Result<R, NodeError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.responded).poll(cx).map(|received| received.unwrap_or(Err(NodeError::Stopped)))
-    }
-}
-
-/// Receives the commit result of a proposal. On success, asks the state machine's thread to send
-/// the record's response to the proposer.
-struct Proposed<M: StateMachine> {
-    commands: mpsc::Sender<Command<M>>,
-    offset: Arc<OnceLock<Offset>>,
-    response: oneshot::Sender<Result<M::Response, NodeError>>,
-}
-
-impl<M: StateMachine> std::fmt::Debug for Proposed<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Proposed")
-    }
-}
-
-impl<M: StateMachine> LocalReply for Proposed<M> {
-    /// Registers the proposer with the state machine's thread. Runs on the protocol thread, before
-    /// the state machine's thread can see the committed entry. The proposer is therefore always
-    /// registered before its record is applied.
-    fn done(self: Box<Self>, answer: Result<Placed, Rejection>) {
-        match answer {
-            Ok(placed) => {
-                let _ = self.offset.set(placed.first);
-                if let Err(error) = self.commands.try_send(Command::Expect(placed.first, self.response))
-                    && let Command::Expect(_, response) = error.into_inner()
-                {
-                    // The record is committed, but the state machine's queue did not accept the
-                    // proposer's registration, so no response will come.
-                    let message = "the record is committed, but this node cannot return its response";
-                    let _ = response.send(Err(Failure::unknown(ErrorCode::Unavailable, message).into()));
-                }
-            }
-            Err(rejection) => {
-                let _ = self.response.send(Err(client_error(rejection).into()));
-            }
-        }
-    }
-}
-
-/// A stream of committed records from a node in this process; see `Node::subscribe`.
-#[derive(Debug)]
-pub struct LocalStream {
-    /// A notice that the requested records before the log's first offset were trimmed. The stream
-    /// returns this notice as its first item.
-    trimmed: Option<Item>,
-    feed: NodeFeed,
-    from: Offset,
-    frames: std::vec::IntoIter<graven_frame::Frame>,
-}
-
-/// Approximate number of bytes per read of a [`LocalStream`].
-const LOCAL_READ_BYTES: usize = 256 << 10;
-
-impl LocalStream {
-    async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
-        let resolve = || async {
-            let from = start_offset(context, start_in_log(&start)?, Expired::AreTrimmed).await?;
-            let lost = if matches!(start, Start::Offset(_)) { lost_in_log(context, from) } else { None };
-            lost.map_or(Ok(from), Err)
-        };
-        let from = with_leader(&context.log, resolve).await?;
-
-        let is_beginning = matches!(start, Start::Beginning);
-        let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
-        Ok(LocalStream {
-            trimmed,
-            feed: NodeFeed::new(&context.log, &context.storage, from, None),
-            from,
-            frames: Vec::new().into_iter(),
-        })
-    }
-
-    /// Waits for the next item. `None` when the node has stopped.
-    ///
-    /// # Errors
-    /// This node cannot read its log at this position.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe: no item is lost.
-    pub async fn next(&mut self) -> Option<Result<Item, NodeError>> {
-        if let Some(trimmed) = self.trimmed.take() {
-            return Some(Ok(trimmed));
-        }
-        loop {
-            if let Some(frame) = self.frames.next() {
-                match Records::of_frame(frame, self.from) {
-                    Ok(Some(records)) => return Some(Ok(Item::Records(records))),
-                    Ok(None) => continue,
-                    Err(cause) => return Some(Err(damaged(&cause).into())),
-                }
-            }
-
-            return match self.feed.next(LOCAL_READ_BYTES).await {
-                FeedItem::Frames(frames) => {
-                    self.frames = frames.into_iter();
-                    continue;
-                }
-                FeedItem::Trimmed { from, to } => Some(Ok(Item::Trimmed { from, to })),
-                FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
-                FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
-                FeedItem::Done => None,
-                // This node lacks the record only because it is still catching up.
-                FeedItem::End(failure) if failure.number(MISSING_OFFSET).is_some() => continue,
-                FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => None,
-                FeedItem::End(failure) => Some(Err(failure.into())),
-            };
-        }
-    }
-}
-
-/// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
-/// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
-async fn with_leader<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
-where
-    F: Future<Output = Result<T, Failure>>,
-{
-    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(log.local.config.raft.election_ms));
-    let timeout = timeout + 16 * log.peer_status.longest_round_trip();
-    ask::until_led(log.leader.clone(), timeout, ask).await
-}
-
-fn damaged(cause: &graven_frame::FrameError) -> Failure {
-    Failure::refused(ErrorCode::Damaged, cause.to_string())
+    Box::pin(through_elections(log, || read_index(log)))
 }

@@ -35,6 +35,27 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// For a machine with its own store: makes everything that is applied durable, together with
+    /// `mark`. The node calls this about once a second, and then trims the log by it.
+    ///
+    /// The mark has less than 100 bytes, and says which log the store belongs to. Leave it out of
+    /// snapshots. A crash must leave the records, [`StateMachine::applied`] and the mark consistent
+    /// with each other.
+    ///
+    /// # Errors
+    /// An [`ApplyError`] stops the node.
+    fn sync(&mut self, _mark: &[u8]) -> Result<(), ApplyError> {
+        Err(ApplyError("the machine implements `synced`, but not `sync`".to_owned()))
+    }
+
+    /// The mark of the last [`StateMachine::sync`]; empty if the store is new or was just restored.
+    ///
+    /// A machine that returns `Some` here and from [`StateMachine::applied`] gets no periodic
+    /// snapshots. It is asked for one only when another node or a backup needs the state.
+    fn synced(&self) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Takes a snapshot of the state after the last applied record. This runs on the machine's
     /// thread between two batches, so it should be cheap, such as a copy-on-write clone or a
     /// handle. Another thread writes the snapshot. The `[snapshot]` section of the configuration
@@ -59,6 +80,9 @@ pub trait StateMachine: Send + 'static {
     /// Like [`StateMachine::restore`], but for a machine that holds more than its state, such as a
     /// handle to a store. `self` is the current machine, whose state is outdated. Calls
     /// [`StateMachine::restore`] by default.
+    ///
+    /// A store must be replaced atomically: after a crash or an error, it has the old state or the
+    /// new one. [`StateMachine::applied`] must then be what it was when the snapshot was taken.
     ///
     /// # Errors
     /// As [`StateMachine::restore`].
@@ -129,9 +153,12 @@ impl From<NodeError> for Failure {
 /// A closure that runs on the state machine's thread. It sends its result to the caller itself.
 pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
+/// Receives the offset of a state once it is durable.
+pub(crate) type Saved = oneshot::Sender<Result<Offset, NodeError>>;
+
 pub(crate) enum Command<M: StateMachine> {
-    /// Send the response of the record at this offset to its proposer.
-    Expect(Offset, oneshot::Sender<Result<M::Response, NodeError>>),
+    /// Save the state now.
+    Save(Saved),
     /// Run the query once all records below this offset are applied.
     Query(Offset, Query<M>),
 }
@@ -139,7 +166,7 @@ pub(crate) enum Command<M: StateMachine> {
 impl<M: StateMachine> std::fmt::Debug for Command<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Command::Expect(offset, _) => write!(f, "Expect({offset})"),
+            Command::Save(_) => f.write_str("Save"),
             Command::Query(offset, _) => write!(f, "Query({offset})"),
         }
     }

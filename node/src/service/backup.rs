@@ -143,7 +143,10 @@ fn send_frames(
     while next <= last {
         let batch = read(context, next, last);
         let ends = batch.is_err();
-        next = batch.as_ref().ok().and_then(|frames| frames.last()).map_or(next, |frame| frame.header().index + 1);
+        if let Some(frame) = batch.as_ref().ok().and_then(|frames| frames.last()) {
+            next = frame.header().index + 1;
+            context.snapshots.state_requests.on_backup_read(frame.next_offset());
+        }
         if sender.blocking_send(batch).is_err() || ends {
             return;
         }

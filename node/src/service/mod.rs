@@ -30,6 +30,7 @@ mod leader;
 pub(crate) mod locks;
 mod members;
 mod operations;
+mod own_appends;
 pub(crate) mod positions;
 mod receipts;
 mod requests;
@@ -65,9 +66,12 @@ use graven_net::server::{
     LeaderView, Opened, OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server,
     ServerConfig, Service, SnapshotSink, SubscribeRequest,
 };
-use graven_raft::Role;
+use graven_raft::{NodeId, Role};
 pub use leader::{Again, LEADER_WAIT};
 pub(crate) use members::change_members;
+#[cfg(test)]
+pub(crate) use own_appends::Confirmation;
+pub(crate) use own_appends::{LeaderLink, OwnAppends};
 pub(crate) use rights::DiskShares;
 pub use status::process_usage;
 pub(crate) use status::stalled_ms;
@@ -139,7 +143,7 @@ impl Service for NodeService {
         let Some(charge) = self.context.clients.budget.try_charge(group.body().len()) else {
             return Err(Busy(Box::new((group, reply))));
         };
-        let pending = PendingAppend::new(ReplyTo::Client(reply), charge);
+        let pending = PendingAppend::of_client(reply, charge);
         match self.context.log.inputs.try_send(Input::Append(group, pending)) {
             Err(mpsc::error::TrySendError::Full(Input::Append(
                 group,
@@ -164,10 +168,18 @@ impl Service for NodeService {
         let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
         let Some(mut charge) = self.context.clients.budget.try_charge(bytes) else { return };
         let pending = |(group, reply): (Group, AppendReply)| {
-            let pending = PendingAppend::new(ReplyTo::Client(reply), charge.split(group.body().len()));
+            let pending = PendingAppend::of_client(reply, charge.split(group.body().len()));
             (group, pending)
         };
         place.send(Input::Appends(appends.drain(..).map(pending).collect()));
+    }
+
+    fn may_append(&self, caller: &Caller) -> Result<(), Failure> {
+        if self.context.local.config.limits.direct_appends || *caller.name == *own_appends::PROGRAM {
+            return Ok(());
+        }
+        let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
+        Err(Failure::refused(ErrorCode::Forbidden, message))
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {
@@ -252,6 +264,12 @@ impl Service for NodeService {
         let leader = self.context.log.view.borrow().leader.ok_or("no leader is known")?;
         let streams = self.context.log.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
         streams.open(leader).await
+    }
+
+    async fn forward_to(&self, node: &str) -> Result<ForwardedStream, String> {
+        let id = self.context.log.members.borrow().by_name(node).map(|member| NodeId(member.id));
+        let streams = self.context.log.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
+        streams.open(id.ok_or("it is not a member")?).await
     }
 
     fn audits(&self) -> bool {

@@ -12,7 +12,7 @@ use graven_net::server::{
     SnapshotEntry, SnapshotInfo, SnapshotSink, SnapshotState,
 };
 use graven_net::task;
-use graven_protocol::snapshots::STATE_MACHINES;
+use graven_protocol::snapshots::{STATE_MACHINES, WRITING_STATE};
 use graven_raft::Role;
 use graven_replica::snapshots::files::UPLOADS_MAX;
 use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
@@ -24,6 +24,8 @@ use tracing::{info, warn};
 use super::space::free_after_snapshot;
 use crate::ask::{ask, look, read_index};
 use crate::background_io::BackgroundPace;
+use crate::context::snapshot_readers::SnapshotReaderGuard;
+use crate::context::state_requests::Requested;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::with_permit;
 use crate::refused::{Refused, client_error};
@@ -309,7 +311,12 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
 
         let own = stored.into_iter().filter_map(|stored| stored.info.ok());
         let own = own.filter(|info| info.header.name.is_own() && id.is_none_or(|id| id == info.header.id));
-        let Some(Info { header, bytes, digest }) = own.max_by_key(|info| info.header.offset) else {
+        let newest = own.max_by_key(|info| info.header.offset);
+        if id.is_none() {
+            request_state_if_outdated(&context, newest.as_ref())?;
+        }
+
+        let Some(Info { header, bytes, digest }) = newest else {
             return Err(match id {
                 None => Failure::refused(
                     ErrorCode::OutOfRange,
@@ -333,13 +340,39 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
     blocking(find).await
 }
 
+/// Asks a machine with its own store for a snapshot, unless `newest` is recent enough for a backup.
+/// Fails until the snapshot is written.
+fn request_state_if_outdated(context: &NodeContext, newest: Option<&Info>) -> Result<(), Failure> {
+    let requests = &context.snapshots.state_requests;
+    requests.on_backup_active();
+
+    let first_offset = context.log.view.borrow().first_offset;
+    if newest.is_some_and(|info| requests.take_written() || info.header.offset >= first_offset) {
+        return Ok(());
+    }
+
+    let node = &context.local.config.name;
+    match requests.request(0) {
+        Requested::NoStore => Ok(()),
+        Requested::Writing => {
+            let message = format!("node {node} is writing the state of its machine; try again when it is done");
+            Err(Failure::refused(ErrorCode::Conflict, message).with(WRITING_STATE, 1))
+        }
+        Requested::Failed(cause) => {
+            let message = format!("node {node} cannot write the state of its machine: {cause}");
+            Err(Failure::refused(ErrorCode::Internal, message))
+        }
+    }
+}
+
 /// Opens a snapshot's file for a client's download. Does blocking I/O.
 fn open(context: &Arc<NodeContext>, file: String, info: SnapshotInfo) -> Result<OpenedSnapshot, Failure> {
     let id = info.id;
+    let state_guard = info.name.is_empty().then(|| context.snapshots.readers.register(&file));
     match BodyReader::open(&RealDisk::open(&context.local.config.data_dir), &file) {
         Ok(reader) => {
             let chunks = reader.info().chunks();
-            let body = Stored { context: Arc::clone(context), reader, file, id };
+            let body = Stored { context: Arc::clone(context), reader, file, id, state_guard };
             Ok(OpenedSnapshot { info, chunks, body: Box::new(body) })
         }
         Err(error) => Err(unreadable(&context.log, &file, id, &error)),
@@ -362,10 +395,15 @@ struct Stored {
     reader: BodyReader<RealDisk>,
     file: String,
     id: u64,
+    /// Keeps the file of a machine's state; `None` for a named snapshot.
+    state_guard: Option<SnapshotReaderGuard>,
 }
 
 impl SnapshotBody for Stored {
     fn chunk(&mut self, number: u64) -> Result<Bytes, Failure> {
+        if self.state_guard.is_some() {
+            self.context.snapshots.state_requests.on_backup_active();
+        }
         self.reader.read_chunk(number).map_err(|error| unreadable(&self.context.log, &self.file, self.id, &error))
     }
 }

@@ -120,7 +120,11 @@ impl OpenedNode {
             keys: KeysState { revision: published.keys_revision, last_changes: LastAnswer::default() },
             lock_changes: published.lock_changes,
             pending_events: Arc::default(),
-            snapshots: SnapshotsState { names: published.snapshot_names, readers: SnapshotReaders::default() },
+            snapshots: SnapshotsState {
+                names: published.snapshot_names,
+                readers: SnapshotReaders::default(),
+                state_requests: Arc::default(),
+            },
             staged: Arc::default(),
             streams: Arc::new(streams),
             work: Arc::default(),

@@ -299,11 +299,8 @@ impl Protocol {
     fn on_input(&mut self, now: Now, input: Input) -> Go {
         match input {
             Input::Append(group, pending) => self.append(group, pending),
-            Input::Appends(appends) => {
-                for (group, pending) in appends {
-                    self.append(group, pending);
-                }
-            }
+            Input::Appends(appends) => self.append_all(appends),
+            Input::Proposals(collect) => self.append_all(collect()),
             Input::Request(request) => self.start_request(now, request),
             Input::Look(look) => look(&self.replica),
             Input::Report(report) => self.start_report(now, report),

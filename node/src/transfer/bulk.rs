@@ -41,7 +41,8 @@ impl NodeBulk {
         // fails only if the node is stopping.
         let lost = move |id| drop(inputs.blocking_send(Input::SnapshotLost(id)));
         let disk = RealDisk::open(&context.local.config.data_dir);
-        let snapshots = SnapshotSource::new(disk, context.snapshots.readers.clone(), Box::new(lost));
+        let requests = Arc::clone(&context.snapshots.state_requests);
+        let snapshots = SnapshotSource::new(disk, context.snapshots.readers.clone(), requests, Box::new(lost));
         NodeBulk {
             log: Arc::clone(&context.log),
             storage: Arc::clone(&context.storage),

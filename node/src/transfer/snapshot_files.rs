@@ -18,7 +18,7 @@ use super::fetch_snapshot::SnapshotFetcher;
 use crate::ask::look;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::input::Input;
-use crate::{machine_files, peers_file};
+use crate::peers_file;
 
 /// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
 /// at a time, and dropping a snapshot name removes at most two files.
@@ -282,7 +282,7 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
     match body::set_aside(&disk, file) {
         Ok(aside) if body::id_of(file).is_none() => {
             error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
-            let _ = log.inputs.blocking_send(Input::StatesKept(machine_files::kept(&disk)));
+            // The machine's thread lists its snapshots periodically, and tells the replica.
             return;
         }
         Ok(aside) => {

@@ -10,6 +10,7 @@ use graven_wal::RealDisk;
 use tracing::{error, warn};
 
 use crate::context::snapshot_readers::{SnapshotReaderGuard, SnapshotReaders};
+use crate::context::state_requests::{Requested, StateRequests};
 
 /// Called with the id of a snapshot whose file turned out to be damaged. May block.
 pub(crate) type Lost = Box<dyn Fn(u64) + Send + Sync>;
@@ -19,12 +20,18 @@ pub(crate) type Lost = Box<dyn Fn(u64) + Send + Sync>;
 pub(crate) struct SnapshotSource {
     disk: RealDisk,
     readers: SnapshotReaders,
+    requests: Arc<StateRequests>,
     lost: Arc<Lost>,
 }
 
 impl SnapshotSource {
-    pub(crate) fn new(disk: RealDisk, readers: SnapshotReaders, lost: Lost) -> SnapshotSource {
-        SnapshotSource { disk, readers, lost: Arc::new(lost) }
+    pub(crate) fn new(
+        disk: RealDisk,
+        readers: SnapshotReaders,
+        requests: Arc<StateRequests>,
+        lost: Lost,
+    ) -> SnapshotSource {
+        SnapshotSource { disk, readers, requests, lost: Arc::new(lost) }
     }
 
     /// The encoded headers of all snapshots.
@@ -59,13 +66,16 @@ impl SnapshotSource {
 
     /// Chooses which state machine snapshot to send; its offset must be at least `offset`. Prefers
     /// the snapshot that the peer has partly downloaded (`begun`), and falls back to the newest if
-    /// that snapshot no longer exists.
+    /// that snapshot no longer exists. If there is none, a machine with its own store writes one.
     fn choose_own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());
         let own = infos.filter(|info| info.header.name.is_own() && info.header.offset >= offset);
         let best = own.max_by_key(|info| (info.encode() == begun, info.header.offset));
-        best.map(|info| info.header.file_name()).ok_or(Refusal::NoSnapshot)
+        best.map(|info| info.header.file_name()).ok_or_else(|| match self.requests.request(offset) {
+            Requested::Writing => Refusal::Busy,
+            Requested::NoStore | Requested::Failed(_) => Refusal::NoSnapshot,
+        })
     }
 
     /// Converts a failure to read a snapshot to the refusal that the peer gets. If the file is

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use graven_tests::chaos::{Ended, Links, Settings, nodes, run_on, skip, wires};
+use graven_tests::chaos::{Ended, Links, Settings, embedded, nodes, run_on, skip, wires};
 
 /// Exit code after SIGINT, as shells report it: 128 + 2.
 const INTERRUPTED: u8 = 130;
@@ -50,6 +50,9 @@ struct Arguments {
     /// Inject only power cuts
     #[arg(long, conflicts_with = "loopback")]
     only_power_cuts: bool,
+    /// Run the key-value example, which embeds nodes, with kills, power cuts and replaced members
+    #[arg(long, conflicts_with_all = ["nodes", "distant", "trims", "power_cuts", "only_power_cuts"])]
+    embedded: bool,
     /// This process already runs in its own namespaces
     #[arg(long, hide = true)]
     inside: bool,
@@ -61,6 +64,14 @@ enum Part {
     /// Run a node
     #[command(hide = true)]
     Node {
+        #[arg(long)]
+        config: PathBuf,
+        #[arg(long)]
+        parent: u32,
+    },
+    /// Run a node of the key-value example
+    #[command(hide = true)]
+    Kv {
         #[arg(long)]
         config: PathBuf,
         #[arg(long)]
@@ -96,6 +107,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let done = match &arguments.part {
         Some(Part::Node { config, parent }) => nodes::serve(config, *parent),
+        Some(Part::Kv { config, parent }) => embedded::serve(config, *parent),
         Some(Part::Hold { parent }) => wires::hold(*parent),
         Some(Part::Probe) => wires::probe(),
         Some(Part::Links) => graven_links::serve(),
@@ -142,16 +154,31 @@ fn storm(arguments: &Arguments) -> ExitCode {
         eprintln!("cannot handle signals: {cause}");
         return ExitCode::FAILURE;
     }
+    if arguments.embedded {
+        let ended = embedded::run(&settings, &ASKED);
+        return conclude(ended.map(|report| report.map(|report| print(&report, &report.violations))));
+    }
+
     let links = if arguments.distant { Links::Distant } else { Links::Near };
-    match run_on(links, &settings, &ASKED) {
-        Ok(Ended::Done(report)) => {
-            match serde_json::to_string(&report) {
-                Ok(line) => println!("{line}"),
-                Err(cause) => eprintln!("cannot encode the report: {cause}"),
-            }
-            if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-        }
-        Ok(Ended::Asked) => {
+    conclude(run_on(links, &settings, &ASKED).map(|ended| match ended {
+        Ended::Done(report) => Some(print(&report, &report.violations)),
+        Ended::Asked => None,
+    }))
+}
+
+fn print(report: &impl serde::Serialize, violations: &[String]) -> ExitCode {
+    match serde_json::to_string(report) {
+        Ok(line) => println!("{line}"),
+        Err(cause) => eprintln!("cannot encode the report: {cause}"),
+    }
+    if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// The exit code of a run. `Ok(None)` means that a signal ended it.
+fn conclude(ended: Result<Option<ExitCode>, String>) -> ExitCode {
+    match ended {
+        Ok(Some(code)) => code,
+        Ok(None) => {
             eprintln!("ended by a signal; nothing was checked");
             ExitCode::from(INTERRUPTED)
         }

@@ -10,9 +10,12 @@
 //! Meanwhile clients append, read and subscribe (`clients`), and in the second part hold locks
 //! (`locks`). Afterwards the log is read from every node and from every node's files, and compared
 //! with the history (`history`, `files`).
+//!
+//! A program that embeds nodes has a run of its own (`embedded`).
 
 pub mod clients;
 mod distance;
+pub mod embedded;
 pub mod events;
 pub mod files;
 pub mod history;

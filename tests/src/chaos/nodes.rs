@@ -1,4 +1,4 @@
-//! Nodes as child processes, each of which runs graven's daemon.
+//! Nodes as child processes, each of which runs graven's daemon or a program that embeds a node.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use graven::config::NodeConfig;
+use graven::init::join::JoiningNode;
 use graven::init::{Created, NewCluster, NewNode, Setting};
 use graven::node::daemon;
 use rustix::process::{Pid, Signal, kill_process};
@@ -29,6 +30,8 @@ pub struct Nodes {
     /// The configuration for clients.
     pub client_file: PathBuf,
     lives: Vec<Life>,
+    /// The subcommand of this program that runs a node.
+    pub(super) subcommand: &'static str,
 }
 
 #[derive(Debug)]
@@ -60,11 +63,29 @@ impl Nodes {
         mut settings: Vec<Setting>,
     ) -> Result<Nodes, String> {
         let nodes = (1..=count).map(|node| NewNode::at(&name(node), &wires.address(node))).collect::<Result<_, _>>()?;
-        settings.push(Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?);
+        if !settings.iter().any(|setting| setting.key == "wal.segment_bytes") {
+            settings.push(Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?);
+        }
         let cluster = NewCluster { dir: home.to_owned(), nodes, settings };
         let Created { client_file, node_files, .. } = cluster.create().map_err(|cause| cause.to_string())?;
         let lives = (0..count).map(|_| Life::Down).collect();
-        Ok(Nodes { wires, home: home.to_owned(), files: node_files, client_file, lives })
+        Ok(Nodes { wires, home: home.to_owned(), files: node_files, client_file, lives, subcommand: "node" })
+    }
+
+    /// Creates the files of one more node, which is not a member yet.
+    pub(super) fn add_spare(&mut self) -> Result<(), String> {
+        let number = self.count() + 1;
+        let node = NewNode::at(&name(number), &self.wires.address(number))?;
+        let joining = JoiningNode { dir: self.home.clone(), node, settings: Vec::new() };
+        self.files.push(joining.create().map_err(|cause| cause.to_string())?.node_file);
+        self.lives.push(Life::Down);
+        Ok(())
+    }
+
+    /// How often `words` occur in the logs of all nodes.
+    pub(super) fn count_logged(&self, words: &str) -> u64 {
+        let logs = (1..=self.count()).filter_map(|node| std::fs::read_to_string(self.log_file(node)).ok());
+        logs.map(|log| log.matches(words).count() as u64).sum()
     }
 
     /// Number of nodes.
@@ -101,7 +122,7 @@ impl Nodes {
         let failed = |cause: std::io::Error| format!("cannot start n{node}: {cause}");
         let log = OpenOptions::new().create(true).append(true).open(self.log_file(node)).map_err(failed)?;
         let mut command = self.wires.program_at(node)?;
-        command.args(["node", "--parent", &std::process::id().to_string(), "--config"]).arg(&self.files[at]);
+        command.args([self.subcommand, "--parent", &std::process::id().to_string(), "--config"]).arg(&self.files[at]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.lives[at] = Life::Up(command.spawn().map_err(failed)?);
         Ok(())
@@ -268,12 +289,17 @@ fn wait(child: &mut Child, within: Duration) -> Option<ExitStatus> {
 /// # Errors
 /// The node did not start, or had to stop; why, in a sentence.
 pub fn serve(config: &Path, parent: u32) -> Result<(), String> {
+    daemon::run(prepare_process(config, parent)?, daemon::Options::default()).map_err(|cause| cause.to_string())
+}
+
+/// Ties a node's process to `parent`, loads its configuration, and logs to stderr.
+pub(super) fn prepare_process(config: &Path, parent: u32) -> Result<NodeConfig, String> {
     end_with(parent)?;
     let config = NodeConfig::load(config).map_err(|cause| cause.to_string())?;
     let level = config.log.level.parse().unwrap_or(tracing_subscriber::filter::LevelFilter::INFO);
     let log = tracing_subscriber::fmt().with_max_level(level).with_ansi(false).with_writer(std::io::stderr);
     log.try_init().map_err(|cause| cause.to_string())?;
-    daemon::run(config, daemon::Options::default()).map_err(|cause| cause.to_string())
+    Ok(config)
 }
 
 /// Makes the kernel kill this process when `parent` ends, even while this process is stopped.

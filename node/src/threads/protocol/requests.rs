@@ -26,6 +26,12 @@ impl Protocol {
         self.replica.append_of(client, request, group);
     }
 
+    pub(super) fn append_all(&mut self, appends: Vec<(Group, PendingAppend)>) {
+        for (group, pending) in appends {
+            self.append(group, pending);
+        }
+    }
+
     pub(super) fn start_request(&mut self, now: Now, request: ReplicaRequest) {
         let ReplicaRequest { start, reply } = request;
         let request = self.register(Pending::Other(reply));
@@ -76,7 +82,7 @@ impl Protocol {
         };
 
         match reply_to {
-            ReplyTo::Local(reply) => reply.done(answer),
+            ReplyTo::Local(reply) => reply(answer),
             ReplyTo::Client(reply) => {
                 let answer = match answer {
                     Ok(placed) => Ok(Ack {

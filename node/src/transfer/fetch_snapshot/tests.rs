@@ -166,7 +166,7 @@ impl House {
         let config = ServerConfig::new(address.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap()));
         let lost = self.lost.clone();
         let lost = Box::new(move |id| lost.store(id, Ordering::SeqCst));
-        let source = SnapshotSource::new(self.disk(node), self.readers.clone(), lost);
+        let source = SnapshotSource::new(self.disk(node), self.readers.clone(), Arc::default(), lost);
         let giver = Giver { node, source, given: given.clone() };
         let (giver, until) = (Arc::new(giver), std::time::Instant::now() + Duration::from_secs(30));
         let server = loop {
@@ -206,7 +206,7 @@ impl House {
         let disk = self.disk(node);
         let header = Header { cluster: CLUSTER, id: offset, name: Name::OWN, offset, timestamp_ms: 4 };
         let saved = BodyWriter::create(&disk, header, Options::default()).unwrap().finish().unwrap();
-        machine_snapshots::remove_older(&LogActivity::default(), &self.readers, &disk).unwrap();
+        machine_snapshots::remove_older(&LogActivity::default(), &self.readers, &disk, None).unwrap();
         saved
     }
 

@@ -1,0 +1,129 @@
+"""Embedded nodes beside dragonboat and hashicorp/raft: three processes, loaded from inside one of them."""
+
+import os
+import select
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench import PATIENCE_S, Bench, Command, free_ports, output
+from figures import Failed, Figures, Row, show, table
+from peers import Peers
+
+PEERS = ["dragonboat-8M", "dragonboat-128M", "hashicorp"]
+# The number of callers, and the bytes of a record.
+LOADS = [(1, 256), (64, 256), (1024, 256), (1024, 16)]
+BATCH_CALLERS = 16
+ROUNDS = 5
+# The setting with which Go's libraries are fastest here.
+GO_ENVIRONMENT = {"GOGC": "400"}
+
+
+@dataclass(frozen=True)
+class Run:
+    """One call under one load, at the leader unless it says otherwise."""
+
+    call: str
+    callers: int
+    size: int
+    is_at_follower: bool = False
+
+    def name(self, library: str = "graven") -> str:
+        return f"{library} {self.call} {self.callers} {self.size}" + (" at a follower" if self.is_at_follower else "")
+
+
+PROPOSALS = [Run("propose", callers, size) for callers, size in LOADS]
+SUBMISSIONS = [Run("submit", callers, size, follower) for follower in (False, True) for callers, size in LOADS]
+BATCHES = [Run("submit_batch", BATCH_CALLERS, size) for size in (256, 16)]
+
+
+class Node:
+    """A process that answers each line with one line."""
+
+    def __init__(self, command: Command, running: ExitStack) -> None:
+        pipe = subprocess.PIPE
+        process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | GO_ENVIRONMENT)
+        self.process = running.enter_context(process)
+        running.callback(process.kill)
+
+    def ask(self, line: str) -> str:
+        assert self.process.stdin and self.process.stdout
+        print(line, file=self.process.stdin, flush=True)
+        is_ready = select.select([self.process.stdout], [], [], PATIENCE_S)[0]
+        if not is_ready or not (answer := self.process.stdout.readline()):
+            raise Failed(f"{self.process.args!r} did not answer {line!r}")
+        return answer.strip()
+
+
+@contextmanager
+def cluster(bench: Bench, program: Path, library: str) -> Iterator[list[Node]]:
+    """Yields the nodes, with the leader first."""
+    bench.settle()
+    port = free_ports(30)
+    with bench.directory() as home, ExitStack() as running:
+        addresses = [f"--node=n{node}=127.0.0.1:{port + 10 * (node - 1)}" for node in (1, 2, 3)]
+        segments = f"--set=wal.segment_bytes={bench.segment_mib()}M"
+        output([bench.program("graven"), "init", "--dir", home / "nodes", segments, *addresses])
+        nodes = [Node([program, library, home / "nodes", str(node), str(port)], running) for node in (1, 2, 3)]
+
+        deadline = time.monotonic() + PATIENCE_S
+        while not (leaders := [node for node in nodes if node.ask("leads") == "true"]):
+            if time.monotonic() > deadline:
+                raise Failed(f"{library} elects no leader")
+            time.sleep(0.1)
+        yield sorted(nodes, key=lambda node: node is not leaders[0])
+
+
+def measure_library(bench: Bench, peers: Peers, figures: Figures, library: str) -> None:
+    runs = PROPOSALS if library in PEERS else PROPOSALS + SUBMISSIONS + BATCHES
+    # Calls with the same load follow each other, because their figures are compared.
+    runs = sorted(runs, key=lambda run: (run.callers, run.size))
+
+    with figures.attempt(*(run.name(library) for run in runs)):
+        program = peers.raft_libraries() if library in PEERS else bench.program("embedded")
+        with cluster(bench, program, library) as nodes:
+            # Lets every library create its first files before it is measured.
+            nodes[0].ask(f"propose 1024 256 {bench.size(3000, 100)}")
+            for run in runs:
+                node = nodes[1] if run.is_at_follower else nodes[0]
+                rate = node.ask(f"{run.call} {run.callers} {run.size} {bench.size(1500, 200)}")
+                figures.add(run.name(library), float(rate))
+
+
+def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
+    for _ in range(bench.size(ROUNDS)):
+        for library in ["graven", *PEERS]:
+            measure_library(bench, peers, figures, library)
+
+
+def best(figures: Figures, names: list[str]) -> str:
+    """The name of the highest figure, or of one that is missing."""
+
+    def rank(name: str) -> float:
+        median = figures.median(name)
+        return float("inf") if isinstance(median, str) else median
+
+    return max(names, key=rank)
+
+
+def render(figures: Figures) -> str:
+    def ratio(figure: str, reference: str) -> str:
+        return show(Row("", "records/s", figure, reference).ratio(figures) or "", 2)
+
+    rows = []
+    for run in PROPOSALS:
+        own = run.name()
+        dragonboat = best(figures, [run.name(library) for library in PEERS if library.startswith("dragonboat")])
+        hashicorp = run.name("hashicorp")
+        rates = [show(figures.median(name)) for name in (own, dragonboat, hashicorp)]
+        submits = [ratio(Run("submit", run.callers, run.size, follower).name(), own) for follower in (False, True)]
+        lead = ratio(own, best(figures, [dragonboat, hashicorp]))
+        rows.append([f"{run.callers:,}, {run.size}", *rates, lead, *submits])
+
+    head = ["callers, bytes", "`propose`, records/s", "dragonboat", "hashicorp/raft", "ratio to the better"]
+    batches = [f"{show(figures.median(run.name()))} records/s of {run.size} bytes" for run in BATCHES]
+    sentence = f"\n{BATCH_CALLERS} callers of `submit_batch`, with 100 records a call: {', and '.join(batches)}.\n"
+    return table([*head, "`submit` to `propose`", "the same at a follower"], rows) + sentence

@@ -1,0 +1,248 @@
+//! Machines with their own store, which is the only copy of the trimmed records.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use graven::MemberChange;
+use graven::init::join::JoiningNode;
+use graven::node::{NodeError, StartError};
+use graven::testing::{Cluster, ClusterError};
+
+use super::calls::eventually;
+use super::*;
+
+const KEEP_BYTES: u64 = 256 << 10;
+const SETTINGS: [&str; 3] = ["wal.segment_bytes=64K", "snapshot.bytes=64K", "snapshot.keep_bytes=256K"];
+
+/// A store that outlives its machine, and keeps only what was synced.
+#[derive(Debug, Default)]
+struct Disk {
+    synced: Mutex<(Ledger, Vec<u8>)>,
+    snapshots: AtomicU64,
+    /// Whether snapshots can be neither written nor restored.
+    is_broken: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Stored {
+    ledger: Ledger,
+    disk: Arc<Disk>,
+}
+
+impl Stored {
+    fn open(disk: &Arc<Disk>) -> Stored {
+        let ledger = Ledger { applied_here: 0, ..disk.synced.lock().expect("no panic").0 };
+        Stored { ledger, disk: Arc::clone(disk) }
+    }
+
+    fn check_disk(&self) -> io::Result<()> {
+        if self.disk.is_broken.load(Ordering::Relaxed) { Err(io::Error::other("the store is broken")) } else { Ok(()) }
+    }
+}
+
+impl WriteSnapshot for Stored {
+    fn write(self, out: &mut dyn Write) -> io::Result<()> {
+        self.check_disk()?;
+        self.ledger.write(out)
+    }
+}
+
+impl StateMachine for Stored {
+    type Response = u64;
+    type Snapshot = Stored;
+
+    fn apply(&mut self, batch: &[Record], out: &mut Vec<u64>) -> Result<(), ApplyError> {
+        self.ledger.apply(batch, out)
+    }
+
+    fn applied(&self) -> Option<u64> {
+        Some(self.ledger.records)
+    }
+
+    fn sync(&mut self, mark: &[u8]) -> Result<(), ApplyError> {
+        *self.disk.synced.lock().expect("no panic") = (self.ledger, mark.to_vec());
+        Ok(())
+    }
+
+    fn synced(&self) -> Option<Vec<u8>> {
+        Some(self.disk.synced.lock().expect("no panic").1.clone())
+    }
+
+    fn snapshot(&mut self) -> Stored {
+        self.disk.snapshots.fetch_add(1, Ordering::Relaxed);
+        Stored { ledger: self.ledger, disk: Arc::clone(&self.disk) }
+    }
+
+    fn restored(&self, reader: &mut dyn Read) -> io::Result<Stored> {
+        self.check_disk()?;
+        *self.disk.synced.lock().expect("no panic") = (Ledger::restore(reader)?, Vec::new());
+        Ok(Stored::open(&self.disk))
+    }
+}
+
+async fn start_stores(count: usize) -> (Cluster<Stored>, Vec<Arc<Disk>>) {
+    let disks = Vec::from_iter(std::iter::repeat_with(Arc::<Disk>::default).take(count));
+    let machine = |name: &str| Stored::open(&disks[name[1..].parse::<usize>().expect("a number") - 1]);
+    (Cluster::start_with(count, &SETTINGS, machine).await.expect("starts"), disks)
+}
+
+/// Submits `count` records of 10 kB, each with the byte `fill`.
+async fn fill(node: &Node<Stored>, count: usize, fill: u8) {
+    for _ in 0..count / 4 {
+        node.submit_batch(vec![vec![fill; 10_000]; 4]).await.expect("applied");
+    }
+}
+
+async fn state(node: &Node<Stored>) -> Ledger {
+    eventually(async || node.query(Consistency::Linearizable, |stored| stored.ledger).await).await
+}
+
+/// Waits until no node stores more than three tails of log.
+async fn until_short(cluster: &Cluster<Stored>) {
+    for node in cluster.nodes() {
+        let admin = node.admin().await.expect("connects");
+        let check = async || match admin.node_report(node.name()).await.map(|report| report.status.bytes) {
+            Ok(Some(bytes)) if bytes <= 3 * KEEP_BYTES => Ok(()),
+            other => Err(other),
+        };
+        eventually(check).await;
+    }
+}
+
+async fn start_joining(cluster: &Cluster<Stored>, disk: &Arc<Disk>) -> Node<Stored> {
+    let node = NewNode::parse(&format!("new=127.0.0.1:{}", free_base_port(1))).expect("good");
+    let files = JoiningNode { dir: cluster.dir().to_owned(), node, settings: Vec::new() }.create().expect("made");
+    let node = Node::start(NodeConfig::load(files.node_file).expect("made"), Stored::open(disk)).await.expect("starts");
+
+    let admin = cluster.nodes()[0].admin().await.expect("connects");
+    admin.change_members(&MemberChange::Add(node.as_member())).await.expect("added");
+    node
+}
+
+#[test]
+fn the_log_stays_short_without_snapshots_and_a_restart_applies_only_what_the_store_lacks() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(3).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 400, 1).await;
+        until_short(&cluster).await;
+        let before = state(n1).await;
+
+        cluster.kill("n1").await.expect("a member");
+        let synced = disks[0].synced.lock().expect("no panic").0.records;
+        let after = state(&cluster.restart("n1", Stored::open(&disks[0])).await.expect("starts")).await;
+        assert_eq!(after, Ledger { applied_here: 400 - synced, ..before });
+
+        // A node that fell behind the tail on a busy machine may have asked for a state.
+        let snapshots: u64 = disks.iter().map(|disk| disk.snapshots.load(Ordering::Relaxed)).sum();
+        assert!(snapshots <= 4, "{snapshots} snapshots; periodic ones would be more than a hundred");
+    });
+}
+
+#[test]
+fn a_new_member_and_a_backup_get_the_state_on_demand() {
+    runtime().block_on(async {
+        let (cluster, _disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 200, 1).await;
+        until_short(&cluster).await;
+
+        let new = start_joining(&cluster, &Arc::default()).await;
+        let admin = n1.admin().await.expect("connects");
+        let promote = MemberChange::Promote { name: "new".to_owned() };
+        tokio::join!(fill(n1, 100, 2), eventually(async || admin.change_members(&promote).await));
+        assert_eq!(state(&new).await.sum, state(n1).await.sum);
+
+        // The state that was written for the new member is too old for this backup.
+        fill(n1, 200, 3).await;
+        until_short(&cluster).await;
+        let expected = state(n1).await;
+        let path = |name: &str| cluster.dir().join(name).to_str().expect("UTF-8").to_owned();
+        run(["backup", "--client", &path("client.toml"), &path("backup")]).expect(0);
+
+        let node = format!("n1=127.0.0.1:{}", free_base_port(1));
+        run(["restore", &path("backup"), "--dir", &path("restored"), "--node", &node]).expect(0);
+        let config = NodeConfig::load(path("restored/n1/graven.toml")).expect("restored");
+        let restored = state(&Node::start(config, Stored::open(&Arc::default())).await.expect("starts")).await;
+        assert_eq!((restored.records, restored.sum), (expected.records, expected.sum));
+    });
+}
+
+#[test]
+fn a_state_that_cannot_be_written_or_restored_gives_its_cause_and_no_vote() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 200, 1).await;
+        until_short(&cluster).await;
+
+        let broken = Arc::new(Disk { is_broken: true.into(), ..Disk::default() });
+        let new = start_joining(&cluster, &broken).await;
+        let fatal = tokio::time::timeout(PATIENCE, new.failed()).await.expect("it stops").to_string();
+        assert!(fatal.contains("cannot restore") && fatal.contains("the store is broken"), "{fatal}");
+        assert_eq!(new.submit("x").await, Err(NodeError::Stopped));
+
+        fill(n1, 200, 2).await;
+        until("the state for the new member is outdated", || n1.status().first_offset > 200).await;
+        disks[0].is_broken.store(true, Ordering::Relaxed);
+        let admin = n1.admin().await.expect("connects");
+        admin.change_members(&MemberChange::Promote { name: "new".to_owned() }).await.expect_err("it has no state");
+        let error = admin.own_state(Some("n1"), 300).await.expect_err("not written").to_string();
+        assert!(error.contains("cannot write the state") && error.contains("the store is broken"), "{error}");
+    });
+}
+
+#[test]
+fn a_store_that_is_ahead_of_the_log_or_of_another_history_stops_the_node() {
+    runtime().block_on(async {
+        let (other, other_disks) = start_stores(1).await;
+        fill(&other.nodes()[0], 8, 1).await;
+        assert_eq!(other.nodes()[0].snapshot().await, Ok(8));
+
+        let (cluster, disks) = start_stores(1).await;
+        for expected in ["has applied 8 records, but the log ends after 4", "was made from another log"] {
+            fill(&cluster.nodes()[0], 4, 2).await;
+            match cluster.restart("n1", Stored::open(&other_disks[0])).await {
+                Err(ClusterError::Start(StartError::Store { why, .. })) => assert!(why.contains(expected), "{why}"),
+                other => panic!("{other:?}"),
+            }
+            cluster.restart("n1", Stored::open(&disks[0])).await.expect("its own store fits");
+        }
+    });
+}
+
+/// Such a machine has only `applied`, and so depends on periodic snapshots.
+#[test]
+fn a_machine_that_resumes_gets_a_snapshot_although_no_run_is_long_enough() {
+    runtime().block_on(async {
+        let resumable = Ledger { has_store: true, ..Ledger::default() };
+        let cluster = Cluster::start_with(1, &SETTINGS, |_| resumable).await.expect("starts");
+        for _ in 0..3 {
+            let node = cluster.nodes().remove(0);
+            node.submit(vec![0; 25_000]).await.expect("applied");
+            if ledger(&node).await.records < 3 {
+                cluster.restart("n1", ledger(&node).await).await.expect("starts");
+            }
+        }
+        until("a snapshot is written", || !states_in(&cluster.dir().join("n1/graven.toml")).is_empty()).await;
+    });
+}
+
+#[test]
+fn a_deleted_snapshot_is_written_again() {
+    runtime().block_on(async {
+        let cluster = Cluster::start_with(1, &SETTINGS[..2], |_| Ledger::default()).await.expect("starts");
+        let config = cluster.dir().join("n1/graven.toml");
+        let node = cluster.nodes().remove(0);
+        while config.with_file_name("data").join("0000000000000001.seg").exists() {
+            node.submit(vec![0; 25_000]).await.expect("applied");
+        }
+
+        let records = node.snapshot().await.expect("written");
+        // The node may be removing an outdated one just now.
+        states_in(&config).into_iter().for_each(|file| drop(std::fs::remove_file(file)));
+        until("there is a snapshot again", || !states_in(&config).is_empty()).await;
+        assert_eq!(node.snapshot().await, Ok(records));
+        assert_eq!(ledger(&cluster.restart("n1", Ledger::default()).await.expect("starts")).await.records, records);
+    });
+}

@@ -1,0 +1,121 @@
+//! Serves a client in the node's own process: see [`crate::in_process`].
+//!
+//! A connection that stands for another member has its requests relayed to that member, as a
+//! follower [forwards](super::forward) them. Streams that cannot be forwarded are served here.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use graven_protocol::{ALPN, CLOSE_SHUTDOWN};
+use quinn::{RecvStream, SendStream};
+use tokio::task::JoinSet;
+
+use super::connection::{accept_streams, greet, push_leader};
+use super::context::ServerContext;
+use super::{Caller, ErrorCode, Failure, Origin, Service, forward};
+use crate::in_process::InProcess;
+use crate::task;
+use crate::tls::TlsError;
+use crate::transport::Profile;
+
+/// Makes an endpoint whose client is `caller`, and serves it until it is closed or the node stops.
+pub(super) fn start<S: Service>(context: Arc<ServerContext<S>>, caller: Caller) -> Result<InProcess, Failure> {
+    let failed = |cause: String| Failure::refused(ErrorCode::Internal, format!("cannot set up a client: {cause}"));
+    let config = quic_config(&context).map_err(|cause| failed(cause.to_string()))?;
+    let local = InProcess::new(&context.welcome.name, config).map_err(|cause| failed(cause.to_string()))?;
+
+    task::spawn(accept(context, caller, local.clone()));
+    Ok(local)
+}
+
+fn quic_config<S>(context: &ServerContext<S>) -> Result<quinn::ServerConfig, TlsError> {
+    let mut config = quinn::ServerConfig::with_crypto(context.tls.current().quic_server(ALPN)?);
+    let mut profile = Profile::client(context.transfer_bytes);
+    profile.streams.bidirectional = STREAMS_MAX;
+    config.transport_config(profile.build_bulk(Ipv4Addr::LOCALHOST.into()));
+    Ok(config)
+}
+
+async fn accept<S: Service>(context: Arc<ServerContext<S>>, caller: Caller, local: InProcess) {
+    let mut draining = context.draining.clone();
+    let mut connections = JoinSet::new();
+    loop {
+        let incoming = tokio::select! {
+            incoming = local.endpoint.accept() => incoming,
+            Some(_) = connections.join_next() => continue,
+            _ = draining.wait_for(|draining| *draining) => None,
+        };
+        let Some(incoming) = incoming else { break };
+
+        // The settings are made anew, because the certificate may have been renewed.
+        let member = local.member_at(incoming.remote_address());
+        if let (Some(member), Ok(config)) = (member, quic_config(&context))
+            && let Ok(connecting) = incoming.accept_with(Arc::new(config))
+        {
+            connections.spawn(task::boxed(serve(context.clone(), caller.clone(), member, connecting)));
+        }
+    }
+
+    local.endpoint.set_server_config(None);
+    while connections.join_next().await.is_some() {}
+}
+
+async fn serve<S: Service>(
+    context: Arc<ServerContext<S>>,
+    caller: Caller,
+    member: String,
+    connecting: quinn::Connecting,
+) {
+    let Ok(connection) = connecting.await else { return };
+    let relay =
+        (member != context.welcome.name).then(|| Relay { member: member.clone(), connection: connection.clone() });
+    if let Some(relay) = &relay
+        && let Err(cause) = context.service.forward_to(&relay.member).await
+    {
+        return connection.close(CLOSE_SHUTDOWN.into(), cause.as_bytes());
+    }
+
+    let mut draining = context.draining.clone();
+    let Some(version) = greet(&context, &caller, &member, &connection, &mut draining).await else { return };
+
+    let trusted = context.tls.trust_peer(&connection);
+    let origin = Origin::of_certificate(trusted.as_ref().map(|own| own.certificate()), connection.remote_address());
+    tokio::select! {
+        () = push_leader(context.service.leader(), &connection) => {}
+        _ = accept_streams(&context, &caller, origin, version, &connection, relay) => {}
+    }
+    connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
+}
+
+/// The other member that a connection stands for.
+pub(super) struct Relay {
+    member: String,
+    connection: quinn::Connection,
+}
+
+impl Relay {
+    /// Relays a stream whose `kind` has been read. If the member is not reached, closes the
+    /// connection, so that the client turns to another one.
+    pub(super) async fn serve<S: Service>(
+        &self,
+        context: &ServerContext<S>,
+        caller: &Caller,
+        kind: u8,
+        send: SendStream,
+        recv: RecvStream,
+    ) {
+        let opened = async { forward::open_relayed(context.service.forward_to(&self.member).await?, caller).await };
+        match opened.await {
+            Ok(stream) => forward::splice(stream, Some(kind), send, recv).await,
+            Err(cause) => {
+                let cause = format!("node {} was not reached: {cause}", self.member);
+                let refused = forward::refuse(cause.clone(), Some(kind), send);
+                let _ = tokio::time::timeout(context.handshake_timeout, refused).await;
+                self.connection.close(CLOSE_SHUTDOWN.into(), cause.as_bytes());
+            }
+        }
+    }
+}
+
+/// Maximum number of concurrent streams on a connection, as for other clients.
+const STREAMS_MAX: u32 = 256;

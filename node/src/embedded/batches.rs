@@ -1,0 +1,251 @@
+//! Gathers the records that a program proposes at the same time into batches.
+//!
+//! A batch becomes one append, with one header, one checksum and one answer. So the protocol
+//! thread's work grows with the batches, and not with the records.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use graven_frame::{GROUP_HEADER_BYTES, GroupBuilder, MAX_GROUP_BYTES, MAX_META_BYTES, RECORD_HEADER_BYTES};
+use graven_net::server::{ErrorCode, Failure};
+use graven_protocol::record_meta::limited_bytes;
+use tokio::sync::oneshot;
+
+use super::state_machine::{NodeError, Offset};
+use crate::config;
+
+/// Records join a batch only up to this size, so that the leader can still schedule clients fairly.
+const BATCH_BYTES: usize = 64 << 10;
+/// The memory that a waiting record takes beside its bytes: its channel and its response.
+const RECORD_OVERHEAD_BYTES: usize = 128;
+
+/// The metadata and the payload of a record.
+pub(super) type RecordParts<'a> = (&'a [u8], &'a [u8]);
+
+/// The limits on a program's records. Clones share the count of waiting bytes.
+#[derive(Debug, Clone)]
+pub(super) struct Limits {
+    max_record_bytes: usize,
+    queue_bytes: usize,
+    /// The bytes of all records that are proposed and not answered yet.
+    waiting_bytes: Arc<AtomicUsize>,
+}
+
+impl Limits {
+    pub(super) fn new(config: &config::Limits) -> Limits {
+        Limits {
+            max_record_bytes: config.max_record_bytes,
+            queue_bytes: config.queue_bytes,
+            waiting_bytes: Arc::default(),
+        }
+    }
+
+    /// Checks the sizes of the records of one call, and returns their encoded size.
+    fn measure(&self, records: &[RecordParts<'_>]) -> Result<usize, NodeError> {
+        let mut bytes = 0;
+        for (meta, payload) in records {
+            let size = limited_bytes(meta.len(), payload.len());
+            if size > self.max_record_bytes {
+                return Err(NodeError::RecordTooLarge { size, limit: self.max_record_bytes });
+            }
+            bytes += RECORD_HEADER_BYTES + meta.len() + payload.len();
+        }
+
+        let limit = MAX_GROUP_BYTES - GROUP_HEADER_BYTES;
+        if bytes > limit {
+            let message = format!("the batch has {bytes} bytes, the limit is {limit}; split it");
+            return Err(Failure::refused(ErrorCode::TooLarge, message).into());
+        }
+        Ok(bytes)
+    }
+
+    /// Counts `bytes` as waiting. Any amount fits while nothing else waits.
+    fn charge(&self, bytes: usize) -> Result<(), NodeError> {
+        let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before > 0 && before + bytes > self.queue_bytes {
+            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            return Err(NodeError::Busy);
+        }
+        Ok(())
+    }
+}
+
+/// Where the result of one call goes.
+#[derive(Debug)]
+pub(super) enum Reply<R> {
+    One(oneshot::Sender<Result<R, NodeError>>),
+    /// The call has this many records.
+    Many(usize, oneshot::Sender<Result<Vec<R>, NodeError>>),
+}
+
+/// The calls whose records are in one batch, in order. Dropping this value tells them that the node
+/// has stopped.
+#[derive(Debug)]
+pub(super) struct Callers<R> {
+    replies: Vec<Reply<R>>,
+    records: usize,
+    /// The offset of the batch's first record, once it is committed.
+    pub(super) first: Arc<OnceLock<Offset>>,
+    charge: Charge,
+}
+
+/// A part of [`Limits::waiting_bytes`], which is given back on drop.
+#[derive(Debug)]
+struct Charge {
+    bytes: usize,
+    of: Arc<AtomicUsize>,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.of.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl<R> Callers<R> {
+    pub(super) fn records(&self) -> usize {
+        self.records
+    }
+
+    /// Takes a response for each record from `responses`. A caller may have stopped waiting.
+    pub(super) fn answer(self, responses: &mut impl Iterator<Item = R>) {
+        drop(self.charge);
+        for reply in self.replies {
+            match reply {
+                Reply::One(to) => drop(responses.next().map(|response| to.send(Ok(response)))),
+                Reply::Many(count, to) => drop(to.send(Ok(responses.take(count).collect()))),
+            }
+        }
+    }
+
+    pub(super) fn fail(self, error: &NodeError) {
+        drop(self.charge);
+        for reply in self.replies {
+            match reply {
+                Reply::One(to) => drop(to.send(Err(error.clone()))),
+                Reply::Many(_, to) => drop(to.send(Err(error.clone()))),
+            }
+        }
+    }
+}
+
+/// Encoded records, and the calls that wait for their responses.
+#[derive(Debug)]
+pub(super) struct Batch<R> {
+    pub(super) builder: GroupBuilder,
+    pub(super) callers: Callers<R>,
+    /// Whether later calls may join. A leader may refuse large metadata, which must not fail others.
+    is_shared: bool,
+}
+
+/// The place of a call's first record in its batch.
+#[derive(Debug)]
+pub(super) struct Place {
+    first: Arc<OnceLock<Offset>>,
+    position: u64,
+}
+
+impl Place {
+    /// The record's offset, once it is committed.
+    pub(super) fn offset(&self) -> Option<Offset> {
+        self.first.get().map(|first| first + self.position)
+    }
+}
+
+/// The batches that have not been sent yet, oldest first. The newest one takes further records.
+#[derive(Debug)]
+pub(super) struct Batches<R> {
+    queue: VecDeque<Batch<R>>,
+    limits: Limits,
+}
+
+impl<R> Batches<R> {
+    pub(super) fn new(limits: Limits) -> Batches<R> {
+        Batches { queue: VecDeque::new(), limits }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Adds the records of one call, all to the same batch. After an error nothing was added.
+    pub(super) fn push(&mut self, records: &[RecordParts<'_>], reply: Reply<R>) -> Result<Place, NodeError> {
+        let bytes = self.limits.measure(records)?;
+        let charged = bytes + records.len() * RECORD_OVERHEAD_BYTES;
+        self.limits.charge(charged)?;
+
+        let is_shared = records.iter().all(|(meta, _)| meta.len() <= MAX_META_BYTES);
+        let has_room = |batch: &Batch<R>| batch.is_shared && batch.builder.len_bytes() + bytes <= BATCH_BYTES;
+        if !is_shared || !self.queue.back().is_some_and(has_room) {
+            self.begin_batch(bytes, is_shared);
+        }
+
+        let newest = self.queue.len() - 1;
+        let Batch { builder, callers, .. } = &mut self.queue[newest];
+        callers.charge.bytes += charged;
+        for (meta, payload) in records {
+            if let Err(cause) = builder.push(meta, payload) {
+                // Only metadata can still be too large, and then the batch is this call's alone.
+                self.queue.pop_back();
+                return Err(Failure::refused(ErrorCode::TooLarge, cause.to_string()).into());
+            }
+        }
+
+        let place = Place { first: Arc::clone(&callers.first), position: callers.records as u64 };
+        callers.replies.push(reply);
+        callers.records += records.len();
+        Ok(place)
+    }
+
+    fn begin_batch(&mut self, bytes: usize, is_shared: bool) {
+        let charge = Charge { bytes: 0, of: Arc::clone(&self.limits.waiting_bytes) };
+        let callers = Callers { replies: Vec::new(), records: 0, first: Arc::default(), charge };
+        let builder = GroupBuilder::with_capacity(GROUP_HEADER_BYTES + bytes);
+        self.queue.push_back(Batch { builder, callers, is_shared });
+    }
+
+    /// Removes the oldest batches, at most `max` of them.
+    pub(super) fn take(&mut self, max: usize) -> Vec<Batch<R>> {
+        self.queue.drain(..max.min(self.queue.len())).collect()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    type Answered = oneshot::Receiver<Result<u8, NodeError>>;
+
+    pub(in crate::embedded) fn limits(queue_bytes: usize) -> Limits {
+        Limits { max_record_bytes: 1 << 20, queue_bytes, waiting_bytes: Arc::default() }
+    }
+
+    fn push(batches: &mut Batches<u8>, meta_bytes: usize, payload_bytes: usize) -> Result<Answered, NodeError> {
+        let (reply, answered) = oneshot::channel();
+        batches.push(&[(&vec![0; meta_bytes], &vec![0; payload_bytes])], Reply::One(reply)).map(|_| answered)
+    }
+
+    #[test]
+    fn bytes_count_until_their_callers_are_answered() {
+        let mut batches = Batches::new(limits(100_000));
+        let mut large = push(&mut batches, 0, 200_000).expect("anything fits while nothing waits");
+        let taken = batches.take(1).remove(0);
+        assert_eq!(push(&mut batches, 0, 1).err(), Some(NodeError::Busy));
+
+        taken.callers.answer(&mut [7].into_iter());
+        assert_eq!(large.try_recv(), Ok(Ok(7)));
+        let empty_records = std::iter::from_fn(|| push(&mut batches, 0, 0).ok()).take(10_000).count();
+        assert_eq!(empty_records, 100_000 / (RECORD_OVERHEAD_BYTES + RECORD_HEADER_BYTES));
+    }
+
+    #[test]
+    fn a_record_with_large_metadata_has_a_batch_of_its_own() {
+        let mut batches = Batches::new(limits(1 << 20));
+        for meta_bytes in [0, 0, MAX_META_BYTES + 1, 0, 0, 0] {
+            push(&mut batches, meta_bytes, 10).expect("there is room");
+        }
+        let counts: Vec<u32> = batches.take(usize::MAX).iter().map(|batch| batch.builder.count()).collect();
+        assert_eq!(counts, [2, 1, 3]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Subscriptions of the program that embeds a node.
+
+use std::sync::Arc;
+
+use graven_net::client::{Item, Records, Start};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+
+use super::state_machine::{NodeError, Offset};
+use crate::ask::through_elections;
+use crate::context::NodeContext;
+use crate::service::positions::lost_in_log;
+use crate::service::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
+
+/// A stream of committed records from a node in this process; see `Node::subscribe`.
+#[derive(Debug)]
+pub struct LocalStream {
+    /// A notice that the requested records before the log's first offset were trimmed. The stream
+    /// returns this notice as its first item.
+    trimmed: Option<Item>,
+    feed: NodeFeed,
+    from: Offset,
+    frames: std::vec::IntoIter<graven_frame::Frame>,
+}
+
+/// Approximate number of bytes per read of a [`LocalStream`].
+const LOCAL_READ_BYTES: usize = 256 << 10;
+
+impl LocalStream {
+    pub(super) async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
+        let resolve = || async {
+            let from = start_offset(context, start_in_log(&start)?, Expired::AreTrimmed).await?;
+            let lost = if matches!(start, Start::Offset(_)) { lost_in_log(context, from) } else { None };
+            lost.map_or(Ok(from), Err)
+        };
+        let from = through_elections(&context.log, resolve).await?;
+
+        let is_beginning = matches!(start, Start::Beginning);
+        let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
+        Ok(LocalStream {
+            trimmed,
+            feed: NodeFeed::new(&context.log, &context.storage, from, None),
+            from,
+            frames: Vec::new().into_iter(),
+        })
+    }
+
+    /// Waits for the next item. `None` when the node has stopped.
+    ///
+    /// # Errors
+    /// This node cannot read its log at this position.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: no item is lost.
+    pub async fn next(&mut self) -> Option<Result<Item, NodeError>> {
+        if let Some(trimmed) = self.trimmed.take() {
+            return Some(Ok(trimmed));
+        }
+        loop {
+            if let Some(frame) = self.frames.next() {
+                match Records::of_frame(frame, self.from) {
+                    Ok(Some(records)) => return Some(Ok(Item::Records(records))),
+                    Ok(None) => continue,
+                    Err(cause) => return Some(Err(damaged(&cause).into())),
+                }
+            }
+
+            return match self.feed.next(LOCAL_READ_BYTES).await {
+                FeedItem::Frames(frames) => {
+                    self.frames = frames.into_iter();
+                    continue;
+                }
+                FeedItem::Trimmed { from, to } => Some(Ok(Item::Trimmed { from, to })),
+                FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
+                FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
+                FeedItem::Done => None,
+                // This node lacks the record only because it is still catching up.
+                FeedItem::End(failure) if failure.number(MISSING_OFFSET).is_some() => continue,
+                FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => None,
+                FeedItem::End(failure) => Some(Err(failure.into())),
+            };
+        }
+    }
+}
+
+fn damaged(cause: &graven_frame::FrameError) -> Failure {
+    Failure::refused(ErrorCode::Damaged, cause.to_string())
+}

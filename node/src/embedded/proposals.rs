@@ -1,0 +1,117 @@
+//! Proposals, which only the leader takes: they go straight to its protocol thread.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+
+use graven_frame::{Group, GroupHeaderSpec};
+use graven_replica::Rejection;
+use graven_replica::append::sessions::Placed;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+
+use super::batches::{Batch, Batches, Limits, Place, Reply};
+use super::state_machine::{NodeError, Offset};
+use super::waiting::Waiting;
+use crate::input::{Input, PendingAppend};
+use crate::refused::client_error;
+
+/// A proposed record. Awaiting this value returns the state machine's response.
+///
+/// Dropping the proposal does not cancel it.
+#[derive(Debug)]
+pub struct Proposal<R> {
+    place: Place,
+    responded: oneshot::Receiver<Result<R, NodeError>>,
+}
+
+impl<R> Proposal<R> {
+    /// The record's offset, once committed.
+    #[must_use]
+    pub fn offset(&self) -> Option<Offset> {
+        self.place.offset()
+    }
+}
+
+impl<R> Future for Proposal<R> {
+    type Output = Result<R, NodeError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.responded).poll(cx).map(|received| received.unwrap_or(Err(NodeError::Stopped)))
+    }
+}
+
+/// Gathers proposals until the protocol thread collects them.
+pub(super) struct Proposer<R> {
+    inputs: mpsc::Sender<Input>,
+    shared: Arc<Shared<R>>,
+}
+
+struct Shared<R> {
+    /// While there are batches, exactly one [`Collector`] is on its way to the protocol thread.
+    batches: Mutex<Batches<R>>,
+    waiting: Arc<Waiting<R>>,
+}
+
+impl<R> Shared<R> {
+    fn batches(&self) -> MutexGuard<'_, Batches<R>> {
+        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<R: Send + 'static> Proposer<R> {
+    pub(super) fn new(inputs: mpsc::Sender<Input>, limits: Limits, waiting: Arc<Waiting<R>>) -> Proposer<R> {
+        Proposer { inputs, shared: Arc::new(Shared { batches: Mutex::new(Batches::new(limits)), waiting }) }
+    }
+
+    pub(super) fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<R>, NodeError> {
+        let (reply, responded) = oneshot::channel();
+        let mut batches = self.shared.batches();
+        let room = batches.is_empty().then(|| self.inputs.try_reserve()).transpose();
+        let room = room.map_err(|error| match error {
+            TrySendError::Full(()) => NodeError::Busy,
+            TrySendError::Closed(()) => NodeError::Stopped,
+        })?;
+
+        let place = batches.push(&[(meta, payload)], Reply::One(reply))?;
+        drop(batches);
+
+        if let Some(room) = room {
+            let collector = Collector(Some(Arc::clone(&self.shared)));
+            room.send(Input::Proposals(Box::new(move || collector.collect())));
+        }
+        Ok(Proposal { place, responded })
+    }
+}
+
+/// Takes the batches on the protocol thread. If that thread ends first, their callers learn that
+/// the node has stopped.
+struct Collector<R>(Option<Arc<Shared<R>>>);
+
+impl<R: Send + 'static> Collector<R> {
+    fn collect(mut self) -> Vec<(Group, PendingAppend)> {
+        let Some(shared) = self.0.take() else { return Vec::new() };
+        let batches = shared.batches().take(usize::MAX);
+        batches.into_iter().map(|batch| append_of(batch, Arc::clone(&shared.waiting))).collect()
+    }
+}
+
+impl<R> Drop for Collector<R> {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0.take() {
+            let batches = shared.batches().take(usize::MAX);
+            drop(batches);
+        }
+    }
+}
+
+fn append_of<R: Send + 'static>(batch: Batch<R>, waiting: Arc<Waiting<R>>) -> (Group, PendingAppend) {
+    let Batch { mut builder, callers, .. } = batch;
+    // The protocol thread answers before it publishes the commit, so the callers are registered
+    // before the machine's thread sees their records.
+    let on_answer = move |answer: Result<Placed, Rejection>| match answer {
+        Ok(placed) => waiting.insert_committed(placed.first, callers),
+        Err(rejection) => callers.fail(&client_error(rejection).into()),
+    };
+    (builder.finish(GroupHeaderSpec::default()), PendingAppend::local(Box::new(on_answer)))
+}

@@ -1,0 +1,289 @@
+//! Decides when the machine's state is saved, and tells the replica how far it is durable.
+//!
+//! A machine in memory is saved by periodic snapshots. A machine with its own store is synced
+//! instead, and a snapshot of it is written only for a peer or a backup.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use graven_frame::Frame;
+use graven_net::server::{ErrorCode, Failure};
+use graven_replica::StatesKept;
+use graven_wal::RealDisk;
+use tokio::time::{Interval, MissedTickBehavior};
+use tracing::warn;
+
+use super::machine_context::MachineContext;
+use super::machine_snapshots::Saver;
+use super::state_machine::{Offset, Saved, StateMachine};
+use super::store::{Mark, has_store};
+use crate::config::SnapshotSection;
+use crate::input::Input;
+use crate::machine_files::{self, LogSpan};
+
+/// The feature level from which a store replaces snapshots. An older node could not ask for one.
+const STORES_LEVEL: u32 = 14;
+/// How often a changed store is synced, at the least.
+const TICK: Duration = Duration::from_secs(1);
+/// How often the files of snapshots are listed, to notice one that was deleted or set aside.
+const LIST_EVERY: Duration = Duration::from_secs(5);
+/// A store is also synced after this fraction of `snapshot.keep_bytes`, so that the log stays short.
+const SYNCS_PER_TAIL: u64 = 8;
+const SYNC_BYTES_MIN: u64 = 64 << 10;
+
+pub(super) struct Saving<M: StateMachine> {
+    context: Arc<MachineContext>,
+    saver: Saver<M::Snapshot>,
+    ticks: Interval,
+    since: Since,
+    /// Timestamp of the last applied record.
+    timestamp_ms: u64,
+    store: Option<Store>,
+    /// The snapshots on disk, as of `listed_at`.
+    files: StatesKept,
+    listed_at: Instant,
+    writing: Option<Writing>,
+    /// Calls of `Node::snapshot` that wait for the next save.
+    requests: Vec<Saved>,
+    /// Whether the newest snapshot was lost, so that none reaches the log's front.
+    lacks_snapshot: bool,
+    /// Whether the replica must be told of a change.
+    has_news: bool,
+}
+
+/// The progress of a machine's own store.
+#[derive(Default)]
+struct Store {
+    /// The offset of the last sync by this process.
+    synced: Offset,
+    unsynced_bytes: u64,
+    is_due: bool,
+}
+
+struct Writing {
+    offset: Offset,
+    requests: Vec<Saved>,
+}
+
+/// How much the state machine has applied since its last snapshot. These amounts decide when the
+/// next snapshot is due.
+struct Since {
+    bytes: u64,
+    entries: u64,
+    at: Instant,
+}
+
+impl Since {
+    fn nothing() -> Since {
+        Since { bytes: 0, entries: 0, at: Instant::now() }
+    }
+
+    fn is_due(&self, when: &SnapshotSection, now: Instant) -> bool {
+        self.bytes >= when.bytes
+            || when.entries.is_some_and(|entries| self.entries >= entries)
+            || when.age.is_some_and(|age| self.entries > 0 && now.saturating_duration_since(self.at) >= age)
+    }
+}
+
+impl<M: StateMachine> Saving<M> {
+    /// Must be called on a runtime.
+    pub(super) fn start(context: &Arc<MachineContext>, machine: &M) -> std::io::Result<Saving<M>> {
+        let files = machine_files::kept(&RealDisk::open(&context.local.config.data_dir));
+        // A machine that resumes does not apply again what it has applied since its last snapshot.
+        let resumed = machine.applied().map(|next| machine_files::span(&context.storage.reader, files.newest, next));
+        let LogSpan { bytes, entries } = resumed.unwrap_or_default();
+
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Saving {
+            context: Arc::clone(context),
+            saver: Saver::start(context)?,
+            ticks,
+            since: Since { bytes, entries, ..Since::nothing() },
+            timestamp_ms: 0,
+            store: has_store(machine).then(Store::default),
+            files,
+            listed_at: Instant::now(),
+            writing: None,
+            requests: Vec::new(),
+            lacks_snapshot: false,
+            has_news: true,
+        })
+    }
+
+    pub(super) fn has_store(&self) -> bool {
+        self.store.is_some()
+    }
+
+    pub(super) fn request(&mut self, reply: Saved) {
+        self.requests.retain(|earlier| !earlier.is_closed());
+        self.requests.push(reply);
+    }
+
+    pub(super) fn on_applied(&mut self, frame: &Frame) {
+        self.since.bytes += frame.encoded_len() as u64;
+        self.since.entries += 1;
+        self.timestamp_ms = frame.header().timestamp_ms;
+
+        if let Some(store) = &mut self.store {
+            store.unsynced_bytes += frame.encoded_len() as u64;
+            let limit = self.context.local.config.keep_bytes() / SYNCS_PER_TAIL;
+            store.is_due |= store.unsynced_bytes >= limit.max(SYNC_BYTES_MIN);
+        }
+    }
+
+    pub(super) fn on_restored(&mut self, timestamp_ms: u64) {
+        self.since = Since::nothing();
+        self.timestamp_ms = timestamp_ms;
+        if let Some(store) = &mut self.store {
+            store.is_due = true;
+        }
+        self.list_files();
+    }
+
+    /// Resolves when [`Saving::maybe_save`] may have work, other than for new records. Cancel-safe.
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            result = self.saver.written(), if self.writing.is_some() => self.on_written(result),
+            () = self.context.state_requests.wanted.notified() => {}
+            _ = self.ticks.tick() => self.on_tick(),
+        }
+    }
+
+    fn on_tick(&mut self) {
+        if self.listed_at.elapsed() >= LIST_EVERY {
+            self.list_files();
+            self.lacks_snapshot = self.files.newest < self.context.storage.reader.base().next_offset;
+        }
+        if let Some(store) = &mut self.store {
+            store.is_due = true;
+        }
+    }
+
+    fn on_written(&mut self, result: Result<(), String>) {
+        let Some(Writing { offset, requests }) = self.writing.take() else { return };
+        self.list_files();
+        self.context.state_requests.on_written(result.clone());
+
+        let result = result.map(|()| offset).map_err(|cause| {
+            let message = format!("cannot write a snapshot of the state machine: {cause}");
+            warn!("{message}; no record is trimmed for it");
+            Failure::refused(ErrorCode::Internal, message).into()
+        });
+        for reply in requests {
+            let _ = reply.send(result.clone());
+        }
+    }
+
+    /// Lists the snapshots on disk again, after a change.
+    pub(super) fn list_files(&mut self) {
+        self.files = machine_files::kept(&RealDisk::open(&self.context.local.config.data_dir));
+        self.listed_at = Instant::now();
+        self.has_news = true;
+    }
+
+    /// Syncs the store and begins a snapshot, as far as they are due. `next` is the first offset
+    /// that `machine` has not applied.
+    ///
+    /// # Errors
+    /// The store cannot be synced.
+    pub(super) fn maybe_save(&mut self, machine: &mut M, next: Offset) -> Result<(), String> {
+        let is_wanted = self.has_store() && self.writing.is_none() && self.context.state_requests.is_wanted();
+        self.maybe_sync(machine, next, is_wanted || !self.requests.is_empty())?;
+
+        let durable = self.synced().unwrap_or(self.files.newest);
+        if durable == next {
+            for reply in self.requests.drain(..) {
+                let _ = reply.send(Ok(next));
+            }
+        }
+
+        let is_due = if self.synced().is_some() { is_wanted } else { durable < next && self.is_snapshot_due() };
+        if is_due && self.writing.is_none() {
+            self.saver.save(next, self.timestamp_ms, machine.snapshot());
+            self.writing = Some(Writing { offset: next, requests: std::mem::take(&mut self.requests) });
+            self.since = Since::nothing();
+            self.lacks_snapshot = false;
+        }
+        self.maybe_report();
+        Ok(())
+    }
+
+    fn is_snapshot_due(&self) -> bool {
+        let is_periodic = || self.since.is_due(&self.context.local.config.snapshot, Instant::now());
+        self.lacks_snapshot || !self.requests.is_empty() || is_periodic()
+    }
+
+    fn maybe_sync(&mut self, machine: &mut M, next: Offset, is_urgent: bool) -> Result<(), String> {
+        let Some(store) = self.store.as_mut().filter(|store| store.is_due || is_urgent) else { return Ok(()) };
+        store.is_due = false;
+        if store.synced == next {
+            return Ok(());
+        }
+        // Without a mark, the store is behind the log's front and is about to be replaced.
+        let Some(mark) = Mark::at(&self.context.local, &self.context.storage.reader, next) else { return Ok(()) };
+
+        machine.sync(&mark.encode()).map_err(|cause| format!("it cannot sync its store: {cause}"))?;
+        *store = Store { synced: next, ..Store::default() };
+        self.has_news = true;
+        Ok(())
+    }
+
+    /// The offset up to which the store is durable, if the store replaces snapshots.
+    fn synced(&self) -> Option<Offset> {
+        let store = self.store.as_ref()?;
+        (self.context.log.members.borrow().feature_level >= STORES_LEVEL).then_some(store.synced)
+    }
+
+    /// Tells the replica how far it may trim the log, if that has changed.
+    pub(super) fn maybe_report(&mut self) {
+        if !self.has_news {
+            return;
+        }
+        let MachineContext { local, log, storage, state_requests, .. } = &*self.context;
+
+        let synced = self.synced();
+        let before = state_requests.synced().unwrap_or(0);
+        state_requests.set_synced(synced);
+        if synced.is_some_and(|synced| (before + 1..=synced).contains(&self.files.newest)) {
+            self.saver.tidy();
+        }
+
+        let states = match synced {
+            Some(synced) => StatesKept { newest: synced, oldest: state_requests.needed_by_backup().unwrap_or(synced) },
+            None => self.files,
+        };
+        let states = machine_files::with_tail(states, &storage.reader, local.config.keep_bytes());
+        self.has_news = log.inputs.try_send(Input::StatesKept(states)).is_err();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BYTES_ONLY: SnapshotSection = SnapshotSection { bytes: 1000, entries: None, age: None, transfer_rate: 0 };
+
+    #[test]
+    fn a_snapshot_is_due_after_so_many_entries() {
+        let when = SnapshotSection { entries: Some(10), ..BYTES_ONLY };
+        let applied = |entries, bytes| Since { entries, bytes, ..Since::nothing() };
+        let is_due = |since: Since, when: &SnapshotSection| since.is_due(when, since.at);
+        assert!(!is_due(applied(9, 999), &when));
+        assert!(is_due(applied(10, 10), &when));
+        assert!(is_due(applied(1, 1000), &when), "the bytes count all the same");
+        assert!(!is_due(applied(10, 10), &BYTES_ONLY));
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_so_long_if_there_was_an_entry() {
+        let age = Duration::from_secs(60);
+        let when = SnapshotSection { age: Some(age), ..BYTES_ONLY };
+        let idle = Since::nothing();
+        let used = Since { entries: 1, bytes: 1, ..Since::nothing() };
+        assert!(!used.is_due(&when, used.at + age - Duration::from_nanos(1)));
+        assert!(used.is_due(&when, used.at + age));
+        assert!(!idle.is_due(&when, idle.at + age), "nothing has changed since the last one");
+        assert!(!used.is_due(&BYTES_ONLY, used.at + age));
+    }
+}

@@ -1,0 +1,87 @@
+//! Machines with their own store: the mark that ties a store to a log.
+//!
+//! The store and the data directory can be copied, restored and deleted separately. A store that is
+//! ahead of the log, or that was made from another log, would silently differ from the other nodes.
+
+use graven_frame::Chain;
+use graven_wal::LogReader;
+
+use super::state_machine::{Offset, StateMachine};
+use crate::context::LocalNode;
+use crate::machine_files::entry_before;
+
+const MARK_VERSION: u8 = 1;
+
+/// Identifies the log entry with the last record that a store has synced. The encoding is the
+/// version, and then the fields in little-endian order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Mark {
+    cluster: u128,
+    index: u64,
+    chain: Chain,
+}
+
+impl Mark {
+    /// The mark for a store with all records before `offset`; `None` unless the log reaches there.
+    pub(super) fn at(local: &LocalNode, reader: &LogReader, offset: Offset) -> Option<Mark> {
+        let entry = entry_before(reader, offset)?;
+        Some(Mark { cluster: local.identity.cluster, index: entry.index, chain: entry.chain })
+    }
+
+    pub(super) fn encode(self) -> Vec<u8> {
+        let Mark { cluster, index, chain } = self;
+        [&[MARK_VERSION][..], &cluster.to_le_bytes(), &index.to_le_bytes(), &chain.0.to_le_bytes()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Mark> {
+        let (cluster, rest) = bytes.strip_prefix(&[MARK_VERSION])?.split_first_chunk()?;
+        let (index, chain) = rest.split_first_chunk()?;
+        Some(Mark {
+            cluster: u128::from_le_bytes(*cluster),
+            index: u64::from_le_bytes(*index),
+            chain: Chain(u64::from_le_bytes(chain.try_into().ok()?)),
+        })
+    }
+}
+
+/// Whether `machine` keeps its state in a store that it syncs on request.
+pub(super) fn has_store(machine: &impl StateMachine) -> bool {
+    machine.applied().is_some() && machine.synced().is_some()
+}
+
+/// Checks that the log can continue the machine's store. The error says why not.
+pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &LogReader) -> Result<(), String> {
+    let (Some(applied), Some(mark)) = (machine.applied(), machine.synced()) else { return Ok(()) };
+    check_store(applied, &mark, local.identity.cluster, reader).map_err(|why| {
+        format!(
+            "{why}; put back the store that was copied together with this directory, or move the store away, and the \
+            node builds a new one"
+        )
+    })
+}
+
+fn check_store(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader) -> Result<(), String> {
+    let base = reader.base();
+    let last_index = reader.last_index();
+    let unreadable = |cause: graven_wal::ReadError| format!("the log cannot be compared with the store: {cause}");
+
+    let is_empty = last_index == base.index;
+    let end = if is_empty { base.next_offset } else { reader.header(last_index).map_err(unreadable)?.next_offset() };
+    if applied > end {
+        return Err(format!("the machine's store has applied {applied} records, but the log ends after {end}"));
+    }
+    if mark.is_empty() {
+        return Ok(());
+    }
+
+    let mark = Mark::decode(mark).ok_or("the machine's store returns a mark that `sync` did not give it")?;
+    // The hash decides where the log still has the entry. A recovery gives the same log a new
+    // cluster id, and a store before the log's front is replaced anyway.
+    let is_same = match mark.index {
+        index if index > last_index => false,
+        index if index > base.index => reader.header(index).map_err(unreadable)?.chain == mark.chain,
+        index if index == base.index => base.chain == mark.chain,
+        _ => mark.cluster == cluster || applied < base.next_offset,
+    };
+    if is_same { Ok(()) } else { Err("the machine's store was made from another log, or another history of it".into()) }
+}

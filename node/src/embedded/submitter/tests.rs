@@ -1,0 +1,218 @@
+//! Submits records to a model of a cluster that loses appends and answers, and expires sessions.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use graven_frame::{Chain, Frame, GroupHeader, HeaderSpec, Kind};
+use graven_replica::Rejection;
+use graven_replica::append::sessions::{Placed, Sessions, Verdict};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::embedded::batches::tests::limits;
+use crate::refused::client_error;
+use crate::service::Confirmation;
+
+/// A leader with the real session table, and this node's machine. The response to a record is its
+/// own payload.
+struct Cluster {
+    rng: StdRng,
+    sessions: Sessions,
+    index: u64,
+    log: Vec<Frame>,
+    next_offset: u64,
+    /// The number of entries that this node has applied or skipped.
+    applied: usize,
+    /// The offsets that restored snapshots have covered.
+    skipped: Vec<std::ops::Range<u64>>,
+    waiting: Arc<Waiting<Bytes>>,
+    faults: Faults,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Faults {
+    /// Only what a session survives.
+    Temporary,
+    All,
+    /// No append is ever answered.
+    Silence,
+}
+
+impl Cluster {
+    fn append(&mut self, group: &Group) -> Result<u64, Failure> {
+        let lost = || Failure::unknown(ErrorCode::Unavailable, "the connection is lost");
+        match self.rng.random_range(0..100) {
+            0..3 => return Err(Failure::leader_changed()),
+            3..6 => return Err(lost()),
+            6 if self.faults == Faults::All => return Err(client_error(Rejection::DiskFull)),
+            7 if self.faults == Faults::All => self.sessions.void(self.index),
+            _ => {}
+        }
+
+        let first = match self.sessions.validate(group.header(), self.next_offset) {
+            Verdict::Accept => self.store(group),
+            Verdict::Duplicate(placed) => placed.first,
+            Verdict::Gap { expected } => return Err(client_error(Rejection::Gap { expected })),
+            _ => return Err(client_error(Rejection::SessionExpired)),
+        };
+        if self.rng.random_ratio(1, 20) { Err(lost()) } else { Ok(first) }
+    }
+
+    fn store(&mut self, group: &Group) -> u64 {
+        let GroupHeader { count, sequence, .. } = *group.header();
+        let first = self.next_offset;
+        self.index += 1;
+        self.next_offset += u64::from(count);
+
+        let index = self.index;
+        let placed = Placed { sequence: sequence.unwrap(), index, first, count, term: 1, timestamp_ms: 0 };
+        self.sessions.append(group.header(), placed);
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset: first, count, timestamp_ms: 0 };
+        self.log.push(Frame::seal(spec, Chain::default(), group.body().clone(), group.crc()));
+        first
+    }
+
+    /// Applies the next entry, or now and then restores a snapshot of the whole log.
+    fn step_machine(&mut self) {
+        let Some(frame) = self.log.get(self.applied) else { return };
+        if self.faults == Faults::All && self.rng.random_ratio(1, 30) {
+            self.skipped.push(frame.header().base_offset..self.next_offset);
+            self.applied = self.log.len();
+            return self.waiting.on_restored(self.next_offset);
+        }
+
+        let responses: Vec<Bytes> = frame.records().map(|record| record.unwrap().1.payload()).collect();
+        self.waiting.on_applied(frame, responses.into_iter());
+        self.applied += 1;
+    }
+
+    fn offsets_of(&self, payload: &Bytes) -> Vec<u64> {
+        let records = self.log.iter().flat_map(Frame::records).map(Result::unwrap);
+        records.filter(|(_, record)| *record.borrowed_payload() == **payload).map(|(offset, _)| offset).collect()
+    }
+}
+
+struct Link(Arc<Mutex<Cluster>>);
+
+impl LeaderLink for Link {
+    fn open_session(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+        let mut cluster = self.0.lock().unwrap();
+        cluster.index += 1;
+        let index = cluster.index;
+        cluster.sessions.open(index);
+        std::future::ready(Ok(index)).boxed()
+    }
+
+    fn send(&self, group: Group) -> BoxFuture<'_, Confirmation> {
+        let mut cluster = self.0.lock().unwrap();
+        if cluster.faults == Faults::Silence {
+            return std::future::ready(std::future::pending().boxed()).boxed();
+        }
+
+        let answer = cluster.append(&group);
+        let delay = Duration::from_millis(cluster.rng.random_range(0..10));
+        std::future::ready(tokio::time::sleep(delay).map(|()| answer).boxed()).boxed()
+    }
+
+    fn pause(&self) -> BoxFuture<'_, ()> {
+        tokio::time::sleep(Duration::from_millis(5)).boxed()
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        std::future::pending().boxed()
+    }
+}
+
+fn start(seed: u64, faults: Faults) -> (Arc<Mutex<Cluster>>, Submitter<Bytes>) {
+    let waiting = Arc::new(Waiting::new(0));
+    let cluster = Arc::new(Mutex::new(Cluster {
+        rng: StdRng::seed_from_u64(seed),
+        sessions: Sessions::default(),
+        index: 0,
+        log: Vec::new(),
+        next_offset: 0,
+        applied: 0,
+        skipped: Vec::new(),
+        waiting: Arc::clone(&waiting),
+        faults,
+    }));
+    let submitter = Submitter::start(Box::new(Link(Arc::clone(&cluster))), limits(1 << 20), waiting);
+    (cluster, submitter)
+}
+
+/// Returns the payload and the result of every record of several concurrent callers.
+async fn submit_all(cluster: &Mutex<Cluster>, submitter: &Submitter<Bytes>) -> Vec<(Bytes, Result<Bytes, NodeError>)> {
+    let caller = async |caller: u32| {
+        let mut results = Vec::new();
+        for call in 0..10 {
+            let payloads = Vec::from_iter((0..=caller % 3).map(|at| Bytes::from(format!("{caller} {call} {at}"))));
+            let records = payloads.iter().map(|payload| (Bytes::new(), payload.clone())).collect();
+            let responses = submitter.submit_batch(records).await;
+            let response_at = |at: usize| responses.clone().map(|responses| responses[at].clone());
+            results.extend(payloads.into_iter().enumerate().map(|(at, payload)| (payload, response_at(at))));
+            tokio::time::sleep(Duration::from_millis(caller.into())).await;
+        }
+        results
+    };
+    let machine = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(3)).await;
+            cluster.lock().unwrap().step_machine();
+        }
+    };
+
+    tokio::select! {
+        results = futures_util::future::join_all((0..6).map(caller)) => results.concat(),
+        () = machine => unreachable!(),
+        () = tokio::time::sleep(3 * TIMEOUT) => panic!("a caller is never answered"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_result_tells_the_truth_about_the_log() {
+    let mut seen = std::collections::BTreeSet::new();
+    for seed in 0..100 {
+        let faults = if seed % 2 == 0 { Faults::Temporary } else { Faults::All };
+        let (cluster, submitter) = start(seed, faults);
+        let results = submit_all(&cluster, &submitter).await;
+
+        let cluster = cluster.lock().unwrap();
+        for (payload, result) in results {
+            let offsets = cluster.offsets_of(&payload);
+            let is_skipped = offsets.iter().any(|offset| cluster.skipped.iter().any(|range| range.contains(offset)));
+            let (kind, is_true) = match &result {
+                Ok(response) => ("applied", offsets.len() == 1 && *response == payload),
+                Err(NodeError::Skipped) => ("skipped", offsets.len() == 1 && is_skipped),
+                Err(NodeError::Failed(Failure { outcome: Outcome::Refused, .. })) => ("refused", offsets.is_empty()),
+                Err(NodeError::Failed(_)) => ("unknown", offsets.len() <= 1),
+                Err(_) => ("other", false),
+            };
+            let is_allowed = result.is_ok() || faults == Faults::All;
+            assert!(is_true && is_allowed, "seed {seed}: {payload:?} is at {offsets:?}, and got {result:?}");
+            seen.insert(kind);
+        }
+    }
+    assert_eq!(Vec::from_iter(seen), ["applied", "refused", "skipped", "unknown"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_of_an_expired_session_is_unknown_and_is_not_sent_again() {
+    let (cluster, submitter) = start(1, Faults::Temporary);
+    submit_all(&cluster, &submitter).await;
+    // Lets the last answers arrive.
+    tokio::time::sleep(TIMEOUT).await;
+    cluster.lock().unwrap().sessions.void(0);
+
+    let payload = Bytes::from("late");
+    let Err(NodeError::Failed(failure)) = submitter.submit((Bytes::new(), payload.clone())).await else { panic!() };
+    assert_eq!((failure.code, failure.outcome), (ErrorCode::SessionExpired, Outcome::Unknown));
+    assert!(submit_all(&cluster, &submitter).await.iter().all(|(_, result)| result.is_ok()));
+    assert_eq!(cluster.lock().unwrap().offsets_of(&payload), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_leader_ends_in_a_timeout() {
+    let (_, submitter) = start(1, Faults::Silence);
+    let began = Instant::now();
+    let result = submitter.submit((Bytes::new(), Bytes::new())).await;
+    assert_eq!((result, began.elapsed().as_secs()), (Err(timed_out().into()), TIMEOUT.as_secs()));
+}

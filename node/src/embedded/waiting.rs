@@ -1,0 +1,128 @@
+//! The batches whose callers wait for the state machine's responses.
+//!
+//! A batch is found by its offset once the leader has answered. A follower may apply a batch
+//! earlier than that, so a batch that is sent through a session is also found by its sequence
+//! number.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use graven_frame::Frame;
+
+use super::batches::Callers;
+use super::state_machine::{NodeError, Offset};
+
+/// Identifies an append that is sent through a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AppendId {
+    pub(super) session: u64,
+    pub(super) sequence: u64,
+}
+
+/// The waiting batches of one node. Each is answered once, by whoever removes it.
+#[derive(Debug)]
+pub(super) struct Waiting<R>(Mutex<Table<R>>);
+
+#[derive(Debug)]
+struct Table<R> {
+    /// The first offset that the machine has not applied; `None` once the machine has stopped.
+    next: Option<Offset>,
+    by_offset: BTreeMap<Offset, Callers<R>>,
+    by_id: BTreeMap<AppendId, Callers<R>>,
+}
+
+impl<R> Waiting<R> {
+    pub(super) fn new(next: Offset) -> Waiting<R> {
+        Waiting(Mutex::new(Table { next: Some(next), by_offset: BTreeMap::new(), by_id: BTreeMap::new() }))
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table<R>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a batch that is committed at `first`, and that the machine cannot have applied yet.
+    pub(super) fn insert_committed(&self, first: Offset, callers: Callers<R>) {
+        self.table().insert_committed(first, callers);
+    }
+
+    /// Adds a batch before it is sent as `id`.
+    pub(super) fn insert_sent(&self, id: AppendId, callers: Callers<R>) {
+        let mut table = self.table();
+        if table.next.is_some() {
+            table.by_id.insert(id, callers);
+        }
+    }
+
+    /// Records the leader's answer that the append `id` is committed at `first`.
+    pub(super) fn on_committed(&self, id: AppendId, first: Offset) {
+        let mut table = self.table();
+        if let Some(callers) = table.by_id.remove(&id) {
+            table.insert_committed(first, callers);
+        }
+    }
+
+    /// Fails the append `id`, unless the machine has applied it.
+    pub(super) fn fail(&self, id: AppendId, error: &NodeError) {
+        let callers = self.table().by_id.remove(&id);
+        if let Some(callers) = callers {
+            callers.fail(error);
+        }
+    }
+
+    /// Answers the batches in `frame`. `responses` belong to the last records of the frame.
+    pub(super) fn on_applied(&self, frame: &Frame, mut responses: impl ExactSizeIterator<Item = R>) {
+        let applied = self.table().remove_applied(frame);
+
+        let mut offset = frame.next_offset() - responses.len() as u64;
+        for (first, callers) in applied {
+            responses.by_ref().take((first - offset) as usize).for_each(drop);
+            offset = first + callers.records() as u64;
+            callers.answer(&mut responses);
+        }
+    }
+
+    /// Fails the batches before `next`, which a restored snapshot covers.
+    pub(super) fn on_restored(&self, next: Offset) {
+        let skipped = self.table().advance(next);
+        for callers in skipped.into_values() {
+            callers.fail(&NodeError::Skipped);
+        }
+    }
+
+    /// Tells all present and later callers that the node has stopped.
+    pub(super) fn close(&self) {
+        *self.table() = Table { next: None, by_offset: BTreeMap::new(), by_id: BTreeMap::new() };
+    }
+}
+
+impl<R> Table<R> {
+    fn insert_committed(&mut self, first: Offset, callers: Callers<R>) {
+        let _ = callers.first.set(first);
+        match self.next {
+            Some(next) if first < next => callers.fail(&NodeError::Skipped),
+            Some(_) => drop(self.by_offset.insert(first, callers)),
+            None => {}
+        }
+    }
+
+    fn remove_applied(&mut self, frame: &Frame) -> BTreeMap<Offset, Callers<R>> {
+        if !self.by_id.is_empty() {
+            let mut first = frame.header().base_offset;
+            for (header, _) in frame.group_starts().flatten() {
+                let id = header.session.zip(header.sequence).map(|(session, sequence)| AppendId { session, sequence });
+                if let Some(callers) = id.and_then(|id| self.by_id.remove(&id)) {
+                    self.insert_committed(first, callers);
+                }
+                first += u64::from(header.count);
+            }
+        }
+        self.advance(frame.next_offset())
+    }
+
+    /// Moves on to `next`, and removes the batches before it.
+    fn advance(&mut self, next: Offset) -> BTreeMap<Offset, Callers<R>> {
+        self.next = self.next.map(|before| before.max(next));
+        let later = self.by_offset.split_off(&next);
+        std::mem::replace(&mut self.by_offset, later)
+    }
+}

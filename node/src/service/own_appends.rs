@@ -1,0 +1,102 @@
+//! The appends of the program that embeds this node, on their way to any leader.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use graven_frame::Group;
+use graven_net::server::{Caller, ErrorCode, Failure, Request, Response, Role};
+use graven_replica::Rejection;
+use graven_replica::append::sessions::Placed;
+use tokio::sync::oneshot;
+
+use super::Admitted;
+use super::appends::UnitReply;
+use super::leader::{Leader, leader_of};
+use crate::handle::NodeHandle;
+use crate::input::{Input, PendingAppend};
+use crate::refused::client_error;
+
+/// The caller's name for these appends. No certificate or token can have this name.
+pub(super) const PROGRAM: &str = "(program)";
+/// Pause before appends are sent again. A change of leader ends it early.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+
+/// Resolves to the offset of an append's first record.
+pub(crate) type Confirmation = BoxFuture<'static, Result<u64, Failure>>;
+
+/// The way to the current leader. Tests put a faulty cluster in its place.
+pub(crate) trait LeaderLink: Send + Sync {
+    fn open_session(&self) -> BoxFuture<'_, Result<u64, Failure>>;
+
+    /// Makes one attempt at an append. Resolves when later appends can no longer overtake it.
+    fn send(&self, group: Group) -> BoxFuture<'_, Confirmation>;
+
+    /// Resolves when another attempt is worthwhile.
+    fn pause(&self) -> BoxFuture<'_, ()>;
+
+    /// Resolves when the node has stopped.
+    fn stopped(&self) -> BoxFuture<'_, ()>;
+}
+
+pub(crate) struct OwnAppends(Admitted);
+
+impl OwnAppends {
+    pub(crate) fn new(node: NodeHandle) -> OwnAppends {
+        OwnAppends(node.admit(Caller::new(PROGRAM, Role::Append)))
+    }
+
+    async fn send_here(&self, group: Group) -> Confirmation {
+        let (reply, answered) = oneshot::channel();
+        let on_answer = move |answer: Result<Placed, Rejection>| {
+            let _ = reply.send(answer.map(|placed| placed.first).map_err(client_error));
+        };
+
+        // If the node is stopping, the dropped channel reports that.
+        let append = Input::Append(group, PendingAppend::local(Box::new(on_answer)));
+        let _ = self.0.node.context.log.inputs.send(append).await;
+        Box::pin(answered.map(|answer| answer.unwrap_or_else(|_| Err(unanswered()))))
+    }
+}
+
+impl LeaderLink for OwnAppends {
+    fn open_session(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+        Box::pin(async {
+            match self.0.request(&Request::OpenSession).await? {
+                Response::SessionOpened { session } => Ok(session),
+                other => Err(Failure::unexpected(&other)),
+            }
+        })
+    }
+
+    #[allow(clippy::async_yields_async, reason = "sending and confirming are awaited separately")]
+    fn send(&self, group: Group) -> BoxFuture<'_, Confirmation> {
+        Box::pin(async {
+            let Admitted { node, caller } = &self.0;
+            let leader = match leader_of(&node.context.log) {
+                Ok(Leader::Here) => return self.send_here(group).await,
+                Ok(Leader::There(_, leader)) => leader,
+                Err(failure) => return std::future::ready(Err(failure)).boxed(),
+            };
+
+            let (reply, appending) = UnitReply::new(1, None);
+            node.forwarded.queue(&node.context, leader, caller, vec![group], reply).await;
+            let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered())));
+            result.map(|result| result.map(|ack| ack.first)).boxed()
+        })
+    }
+
+    fn pause(&self) -> BoxFuture<'_, ()> {
+        let mut leader = self.0.node.leader().clone();
+        leader.mark_unchanged();
+        Box::pin(async move { drop(tokio::time::timeout(RETRY_PAUSE, leader.changed()).await) })
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.node.context.log.inputs.closed())
+    }
+}
+
+fn unanswered() -> Failure {
+    Failure::unknown(ErrorCode::Unavailable, "the leader did not answer; the records may or may not be in the log")
+}
