@@ -28,6 +28,7 @@ class Rule(enum.Enum):
     GROUP = "a group keeps its members and offsets, whatever other applications do"
     SPACE = "the space of dropped and trimmed records comes back, also on a full disk"
     REMEDY = "drops and trims work on a full disk"
+    ADVICE = "the first hold is the largest, and its remedy is accepted and brings room back"
     LOCAL_READ = "a node without a leader serves its committed records"
     LIVE = "a majority of the nodes answers, and no node ends by itself"
 

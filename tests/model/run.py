@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+import advice
 import features
 import full_tables
 import log_retention
@@ -36,7 +37,7 @@ ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
 # The parts that have a roomy cluster and episodes of their own.
-EPISODES = {"replays": replays.play, "tables": full_tables.play, "retention": log_retention.play}
+EPISODES = {"replays": replays.play, "tables": full_tables.play, "retention": log_retention.play, "advice": advice.play}
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
