@@ -1,9 +1,10 @@
 //! Distribution: the packages of the crates, the commit in the version, and the systemd service.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::bare::{Bare, skipped, works};
+use crate::bare::{Bare, SMALL_SEGMENTS, can_trace, lines, skipped, works};
 use crate::common::skip::skipped_as_long;
 use crate::common::watchdog::watch;
 use crate::common::{Done, finish, isolated, run};
@@ -115,6 +116,41 @@ fn the_package_raises_socket_limits_and_never_lowers_one() {
     // sysctl sets the values of such a file unconditionally, even if that lowers a limit.
     let build = std::fs::read_to_string(root().join("dist/build")).expect("the script");
     assert!(!build.contains("sysctl.d"));
+}
+
+/// The unit answers all other system calls with `EPERM`, which a node may not even log.
+#[test]
+fn the_unit_allows_every_system_call_that_a_node_makes() {
+    if !can_trace() || !works("systemd-analyze", &["syscall-filter", "@system-service"]) {
+        return skipped("it needs strace and systemd-analyze");
+    }
+    let unit = std::fs::read_to_string(root().join("dist/graven@.service")).expect("the unit");
+    let filters = unit.lines().filter_map(|line| line.strip_prefix("SystemCallFilter="));
+    let allowed = Vec::from_iter(filters.flat_map(str::split_whitespace).flat_map(system_calls));
+
+    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    let trace = bare.dir.join("calls").display().to_string();
+    bare.start(1, &["strace", "-D", "-f", "-qq", "-e", "signal=none", "-o", &trace]);
+    bare.run(&["append", "--batch", "100"], &lines(0, 5000)).expect(0);
+    bare.run(&["read", "--format", "none"], b"").expect(0);
+    bare.run(&["snapshot", "put", "state", "--offset", "1"], b"state").expect(0);
+
+    let trace = std::fs::read_to_string(trace).expect("the trace");
+    let calls = trace.lines().filter_map(|line| Some(line.split_whitespace().nth(1)?.split_once('(')?.0));
+    let mut calls = BTreeSet::from_iter(calls);
+    assert!(calls.contains("mincore") && calls.contains("fdatasync"), "{calls:?}");
+    calls.retain(|call| !allowed.iter().any(|name| name == call));
+    assert!(calls.is_empty(), "{calls:?}");
+}
+
+/// The system calls that `name` stands for in a unit: itself, or all members of a set.
+fn system_calls(name: &str) -> Vec<String> {
+    if !name.starts_with('@') {
+        return vec![name.to_owned()];
+    }
+    let listed = finish(isolated("systemd-analyze").args(["syscall-filter", name]), b"").expect(0).text();
+    let members = listed.lines().skip(1).map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    members.flat_map(system_calls).collect()
 }
 
 /// Read-only directories, as in the sandbox of the service.
