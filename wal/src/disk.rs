@@ -9,6 +9,7 @@ use std::io::{self, IoSlice, Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 #[cfg(target_os = "linux")]
@@ -121,6 +122,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// # Errors
     /// A disk error.
     fn free_bytes(&self) -> io::Result<u64>;
+
+    /// Limits the results of [`Disk::free_bytes`] on this handle and its clones, because a quota
+    /// allows less than the file system reports. `u64::MAX` removes the limit.
+    fn cap_free_bytes(&self, _bytes: u64) {}
 
     /// An unpredictable random number. Part of this trait so that simulated disks can derive it
     /// from their seed.
@@ -278,7 +283,8 @@ pub enum WriteMode {
 }
 
 /// The block size of direct I/O. This size suffices for common devices; smaller writes would force
-/// some devices into a read-modify-write.
+/// some devices into a read-modify-write. A file that needs larger blocks counts as one without
+/// direct I/O.
 pub const DIRECT_BYTES: u64 = 4096;
 
 /// Why [`Disk::lock`] failed: contention, or an I/O error.
@@ -299,6 +305,8 @@ pub enum LockError {
 #[derive(Debug, Clone)]
 pub struct RealDisk {
     path: Arc<PathBuf>,
+    /// See [`Disk::cap_free_bytes`].
+    free_bytes_max: Arc<AtomicU64>,
 }
 
 impl RealDisk {
@@ -306,7 +314,7 @@ impl RealDisk {
     /// file system.
     #[must_use]
     pub fn open(path: impl Into<PathBuf>) -> RealDisk {
-        RealDisk { path: Arc::new(path.into()) }
+        RealDisk { path: Arc::new(path.into()), free_bytes_max: Arc::new(u64::MAX.into()) }
     }
 
     /// The path as it was passed to [`RealDisk::open`], not canonicalised.
@@ -389,6 +397,9 @@ impl Disk for RealDisk {
                 self.check_direct(mode)?;
                 match Self::options(mode).open(path) {
                     Err(error) if mode == WriteMode::Direct && is_refusal(&error) => return Err(no_direct()),
+                    Ok(file) if mode == WriteMode::Direct && direct_alignment(&file) > DIRECT_BYTES => {
+                        return Err(no_direct());
+                    }
                     opened => opened?,
                 }
             }
@@ -467,7 +478,11 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(&*self.path)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize).min(self.free_bytes_max.load(Ordering::Relaxed)))
+    }
+
+    fn cap_free_bytes(&self, bytes: u64) {
+        self.free_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     fn random(&self) -> io::Result<u64> {
@@ -517,7 +532,10 @@ fn is_refusal(error: &io::Error) -> bool {
 }
 
 fn no_direct() -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, "this file system does not support direct I/O (O_DIRECT)")
+    io::Error::new(
+        io::ErrorKind::Unsupported,
+        "this file system does not support direct I/O (O_DIRECT) in blocks of 4 KiB",
+    )
 }
 
 /// Whether a file system supports direct I/O. Some in-memory file systems accept `O_DIRECT` without
@@ -534,6 +552,22 @@ fn knows_direct(dir: &Path) -> io::Result<bool> {
 #[cfg(not(target_os = "linux"))]
 fn knows_direct(_: &Path) -> io::Result<bool> {
     Ok(false)
+}
+
+/// The alignment that direct I/O on `file` needs; 0 if the kernel does not tell. Kernels that old
+/// have no sectors that are larger than a page.
+#[cfg(target_os = "linux")]
+fn direct_alignment(file: &File) -> u64 {
+    use rustix::fs::{AtFlags, StatxFlags, statx};
+
+    let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok();
+    let found = found.filter(|found| found.stx_mask & StatxFlags::DIOALIGN.bits() != 0);
+    found.map_or(0, |found| found.stx_dio_offset_align.max(found.stx_dio_mem_align).into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn direct_alignment(_: &File) -> u64 {
+    0
 }
 
 /// A file opened by [`RealDisk`], accessed with `pread` and `pwritev`.

@@ -18,6 +18,7 @@ mod log;
 mod map;
 mod open;
 mod pool;
+mod quota;
 #[doc(hidden)]
 pub mod raw;
 mod reader;
@@ -44,6 +45,7 @@ pub use disk::{
 pub use error::{AppendError, CreateError, Damage, Location, OpenError, ReadError, SegmentId};
 pub use free_space::FreeSpace;
 pub use log::Wal;
+pub use quota::Quota;
 pub use reader::{Age, LogReader};
 pub use scrub::{ScrubError, ScrubPosition, ScrubStep};
 pub use types::{

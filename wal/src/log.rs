@@ -14,6 +14,7 @@ use crate::format::{
 use crate::free_space::FreeSpace;
 use crate::map::Mirror;
 use crate::pool::{Failure, Pool, zero_fill};
+use crate::quota::QuotaWatch;
 use crate::reader::{LogReader, Shared};
 use crate::segment_fill::{Fill, MIN_SEGMENT_BYTES, Rotation};
 use crate::types::{Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, SyncMethod, WalStats};
@@ -30,6 +31,7 @@ pub struct Wal<D: Disk> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) active: Active<D::File>,
     pub(crate) pool: Pool<D>,
+    pub(crate) quota: QuotaWatch,
     /// The last entry written, durable or not.
     pub(crate) tail: LogBase,
     pub(crate) hard_state: HardState,
@@ -378,7 +380,8 @@ impl<D: Disk> Wal<D> {
 
     /// Measures how many bytes the log and the files beside it can still grow, while all spare
     /// segments stay ready. Unlike the file system's free space, the result falls evenly with the
-    /// appends. `None` if the file system does not report its free space.
+    /// appends. `None` if the file system does not report its free space. After a failed
+    /// allocation, the result respects the [quota](Wal::quota) that the failure has shown.
     ///
     /// If space is scarce, surplus spare segments are deleted, because other files cannot use them.
     ///
@@ -387,7 +390,7 @@ impl<D: Disk> Wal<D> {
     pub fn measure_free_bytes(&mut self) -> Result<Option<u64>, AppendError> {
         self.check_open()?;
         self.shared.sweep_held(&self.counters);
-        let Ok(free) = self.disk.free_bytes() else { return Ok(None) };
+        let Some(free) = self.free_bytes_within_quota()? else { return Ok(None) };
 
         let segment_bytes = self.options.segment_bytes;
         let allocated = self.fill().left().min(segment_bytes) + self.pool.len() as u64 * segment_bytes;
@@ -409,7 +412,8 @@ impl<D: Disk> Wal<D> {
 
     fn allocated_space(&self) -> FreeSpace {
         let spare = self.pool.len().saturating_sub(1);
-        FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, FULL_MARGIN_BYTES)
+        let margin = FULL_MARGIN_BYTES - self.surrendered_bytes();
+        FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, margin)
     }
 
     /// Whether a spare segment is left as the reserve for a full disk. Used by the simulator.

@@ -16,6 +16,7 @@ use crate::joint_release;
 use crate::log::{Active, InvalidOption, Wal, settled_options};
 use crate::map::Mirror;
 use crate::pool::{FoundPrepared, Pool};
+use crate::quota::QuotaWatch;
 use crate::reader::Shared;
 use crate::recovery::{FoundSegment, OpeningIs, Position, RecordsIn, SegmentVerdict, segment_verdict};
 use crate::repair::at_start::REQUEST;
@@ -157,8 +158,8 @@ pub(crate) fn knows_direct<D: Disk>(disk: &D, name: &str) -> io::Result<bool> {
 }
 
 /// The error message for `sync = direct` on a file system without `O_DIRECT`.
-pub(crate) const NO_DIRECT: &str =
-    "direct needs a file system that supports direct I/O (O_DIRECT), and this one does not; use fdatasync";
+pub(crate) const NO_DIRECT: &str = "direct needs a file system that supports direct I/O (O_DIRECT) in blocks of \
+    4 KiB, and this one does not; use fdatasync";
 
 /// The ids of all segment files, ascending. Fails during a change of the log's identity.
 pub(crate) fn list_segments<D: Disk>(disk: &D) -> Result<Vec<u64>, OpenError> {
@@ -423,6 +424,7 @@ fn settle<D: Disk>(
         staging: Vec::new(),
         retired: None,
         release_to: 0,
+        quota: QuotaWatch::default(),
         repairing: std::sync::Weak::new(),
         _lock: lock,
     };

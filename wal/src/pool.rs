@@ -272,6 +272,12 @@ impl<D: Disk> Pool<D> {
         self.target
     }
 
+    /// Changes the number of spare files that the pool keeps ready.
+    pub(crate) fn set_target(&mut self, target: usize) {
+        self.target = target;
+        self.no_space &= self.waiting.len() < target;
+    }
+
     /// Deletes the recycled files beyond the target.
     pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
         let surplus = self.waiting.len().saturating_sub(self.target) as u64;

@@ -88,6 +88,7 @@ struct State {
     changes: u64,
     power_off_after: Option<u64>,
     no_direct: bool,
+    hides_capacity: bool,
     evicted: bool,
 }
 
@@ -265,6 +266,11 @@ impl SimDisk {
     /// Limits the total size of all files, to simulate a full disk; `None` removes the limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
+    }
+
+    /// Makes the limit of [`SimDisk::full`] a quota, which [`Disk::free_bytes`] does not show.
+    pub fn hide_capacity(&self) {
+        self.state().hides_capacity = true;
     }
 
     /// Total length of all files: the amount that counts against the limit of [`SimDisk::full`].
@@ -665,7 +671,10 @@ impl Disk for SimDisk {
 
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state();
-        Ok(state.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(state.used())))
+        Ok(state
+            .capacity
+            .filter(|_| !state.hides_capacity)
+            .map_or(u64::MAX, |capacity| capacity.saturating_sub(state.used())))
     }
 
     fn random(&self) -> io::Result<u64> {

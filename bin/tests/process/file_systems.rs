@@ -123,3 +123,26 @@ fn few_segments_are_mapped_at_a_time() {
         (maps.lines().filter(|line| line.ends_with(".seg")).count() <= MAPPED_MAX).then_some(())
     });
 }
+
+#[test]
+fn direct_io_is_refused_on_large_sectors_and_snapshots_do_without_it() {
+    let mut bare = Bare::made(1, &["wal.segment_bytes=1M"]);
+    let commands = [
+        "truncate -s 400M image && device=$(losetup -f --show -b 16384 image) && mv n1 made && mkdir n1",
+        "{ mkfs.xfs -q -b size=16384 -s size=16384 $device && mount $device n1; status=$?; losetup -d $device; }",
+        "[ $status = 0 ] && cp -a made/. n1/",
+    ];
+    if let Err(why) = bare.mount_by(&commands.map(str::to_owned)) {
+        return skipped(&format!("sectors of 16 KiB need XFS and Linux 6.15: {why}"));
+    }
+    bare.start_all();
+
+    let state = vec![7; 3 << 20];
+    bare.run(&["snapshot", "put", "state", "--offset", "0"], &state).expect(0);
+    assert!(bare.run(&["snapshot", "get", "state"], b"").expect(0).stdout == state);
+
+    let init = ["init", "--node", "n1=127.0.0.1:5470", "--set", "wal.sync=direct", "--dir"];
+    let dir = bare.path(1, "other").display().to_string();
+    let said = bare.run(&[&init[..], &[&dir]].concat(), b"").expect(2).stderr;
+    assert!(said.contains("in blocks of 4 KiB"), "{said}");
+}
