@@ -10,9 +10,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::backoff::Backoff;
 use super::findings::Problem;
+use super::inherited::{InheritedFile, InheritedFiles};
 use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
-use super::store::{BucketError, Store, put_verified};
+use super::store::{BucketError, Store};
 use super::sweep::Sweeps;
 use super::table::BucketCommand;
 use super::task::BucketTask;
@@ -26,8 +27,6 @@ use crate::snapshots::table::SnapshotMeta;
 const PART_BYTES: u64 = 64 << 20;
 /// Maximum number of files in one [`BucketCommand::Uploaded`].
 const UPLOADED_MAX: usize = 64;
-/// A failing job pauses for at most three intervals of uploads, and at most this long.
-const PAUSE_MS_MAX: u64 = 30_000;
 
 /// A unit of work that fails and is retried independently of all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +70,7 @@ pub struct FileUploads {
     /// The inherited files that the newest base of their source cluster refers to; reset to `None`
     /// by each listing. They are copied last, because that cluster deletes the other files first.
     pub(super) lasting: Option<BTreeSet<FileId>>,
+    pub(super) inherited: InheritedFiles,
     /// Whether the last round has done something, so that the next should follow soon.
     pub is_busy: bool,
 }
@@ -103,7 +103,7 @@ impl FileUploads {
         for job in std::mem::take(&mut self.just_failed) {
             // A lost source seldom comes back, and each attempt may transfer a whole file.
             let is_lost = matches!(job, Job::Upload(_)) && self.failed.get(&job).is_some_and(BucketError::is_loss);
-            let max_ms = if is_lost { settings.sweep_ms } else { PAUSE_MS_MAX.min(3 * settings.every_ms) };
+            let max_ms = if is_lost { settings.sweep_ms } else { settings.pause_ms_max() };
             self.backoff.postpone(job, time.steady_ms, settings, max_ms);
         }
         self.backoff.retain(|job| self.failed.contains_key(job));
@@ -119,6 +119,7 @@ struct PlannedBase {
 
 enum Work<'a> {
     File(&'a ArchiveFile),
+    Unlisted(InheritedFile),
     Snapshot(&'a SnapshotMeta),
     Base,
     Nothing,
@@ -205,12 +206,17 @@ impl<D: Disk> BucketUploader<D> {
 
         let list = task.archive.list();
         let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
-        shared.progress.inherited_files = elsewhere().filter(|file| list.home_of(file).is_some()).count() as u64;
         let objects = shared.inventory.as_ref().map(|inventory| &inventory.objects);
+        let unlisted = objects.map(|objects| uploads.inherited.unlisted(list, objects)).unwrap_or_default();
         let snapshots =
             task.snapshots.iter().filter(|meta| objects.is_some_and(|objects| objects.parts_of(meta).is_none()));
-        shared.progress.waiting_file_bytes =
-            elsewhere().map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
+        // A lost file that only older bases need is a finding, and no upload waits for it.
+        let findings = shared.inventory.as_ref().map(|inventory| &inventory.findings);
+        let is_lost = |file: &ArchiveFile| findings.is_some_and(|found| found.contains_key(&Name::Archive(file.id)));
+        let files = elsewhere().chain(unlisted.iter().map(|inherited| &inherited.file).filter(|file| !is_lost(file)));
+        shared.progress.waiting_file_bytes = files.map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
+        let inherited = elsewhere().filter(|file| list.home_of(file).is_some());
+        shared.progress.inherited_files = (inherited.count() + unlisted.len()) as u64;
 
         let inventory = shared.inventory.as_ref()?;
         let objects = &inventory.objects;
@@ -266,6 +272,9 @@ impl<D: Disk> BucketUploader<D> {
                 }
                 (Job::Upload(Name::Archive(file.id)), done)
             }
+            Work::Unlisted(InheritedFile { home, file }) => {
+                (Job::Upload(Name::Archive(file.id)), self.copy_file(store, task, home, &file).await)
+            }
             Work::Snapshot(meta) => (Job::Upload(first_part(meta)), self.upload_snapshot(store, task, meta).await),
             Work::Base => (Job::Base, self.plan_base(uploads, store, task).await),
             Work::Nothing => return has_deleted,
@@ -308,6 +317,8 @@ impl<D: Disk> BucketUploader<D> {
 
         let mut open = BTreeSet::from([Job::Listing, Job::Deletion]);
         open.extend(files.iter().map(|file| job_of(file)));
+        let unlisted = uploads.inherited.unlisted(list, &inventory.objects);
+        open.extend(unlisted.iter().map(|inherited| job_of(&inherited.file)));
         open.extend(snapshots.clone().map(|meta| Job::Upload(first_part(meta))));
         if wants_base || uploads.planned.is_some() {
             open.insert(Job::Base);
@@ -322,32 +333,46 @@ impl<D: Disk> BucketUploader<D> {
             let lasts = |file: &ArchiveFile| uploads.lasting.as_ref().is_some_and(|lasting| lasting.contains(&file.id));
             let rank = |file: &&ArchiveFile| (uploads.backoff.due_ms(&job_of(file)), is_inherited(file), lasts(file));
             let due = files.into_iter().filter(|file| uploads.is_due(job_of(file), time));
-            due.min_by_key(rank).map_or(Work::Nothing, Work::File)
+            if let Some(file) = due.min_by_key(rank) {
+                return Work::File(file);
+            }
+            let due = unlisted.into_iter().find(|inherited| uploads.is_due(job_of(&inherited.file), time));
+            due.cloned().map_or(Work::Nothing, Work::Unlisted)
         }
     }
 
     /// Uploads the local copy, or else copies an inherited object.
     async fn upload_file(&self, store: &dyn Store, task: &BucketTask, file: &ArchiveFile) -> Result<(), BucketError> {
         let name = Name::Archive(file.id);
-        let key = name.key(task.cluster);
         match (assemble(&self.disk, file, |_, _| None), task.archive.list().home_of(file)) {
-            (Ok(bytes), _) => put_verified(store, key, bytes.into()).await?,
+            (Ok(bytes), _) => self.writes.put_verified(store, task.cluster, name, bytes.into()).await?,
             (Err(_), None) => return Err(BucketError::Local(file.id.name())),
             (Err(_), Some(home)) if home == task.cluster => _ = read_file(store, home, file).await?,
-            (Err(_), Some(home)) => {
-                let copied = copy_inherited(store, home, task.cluster, file).await;
-                if let Err(cause) = &copied
-                    && cause.is_loss()
-                    && let Some(mut inventory) = self.inventory(task)
-                {
-                    inventory.report(name, Problem::of(cause));
-                    inventory.review(task);
-                }
-                copied?;
-            }
+            (Err(_), Some(home)) => return self.copy_file(store, task, home, file).await,
         }
         self.note(task, name, file.bytes);
         Ok(())
+    }
+
+    /// Copies an inherited object from the folder of `home`.
+    async fn copy_file(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        home: u128,
+        file: &ArchiveFile,
+    ) -> Result<(), BucketError> {
+        let name = Name::Archive(file.id);
+        let copied = copy_inherited(store, home, task.cluster, file).await;
+        match (&copied, self.inventory(task)) {
+            (Ok(()), Some(mut inventory)) => inventory.add(name, file.bytes),
+            (Err(cause), Some(mut inventory)) if cause.is_loss() => {
+                inventory.report(name, Problem::of(cause));
+                inventory.review(task);
+            }
+            _ => {}
+        }
+        copied
     }
 
     async fn upload_snapshot(
@@ -369,7 +394,7 @@ impl<D: Disk> BucketUploader<D> {
                 return Err(unreadable());
             }
             if self.inventory(task).is_some_and(|inventory| inventory.objects.0.get(&name) != Some(&size)) {
-                put_verified(store, name.key(task.cluster), bytes.into()).await?;
+                self.writes.put_verified(store, task.cluster, name, bytes.into()).await?;
                 self.note(task, name, size);
             }
         }
@@ -457,6 +482,7 @@ impl<D: Disk> BucketUploader<D> {
             list: if needs_files { FileList::clone(task.archive.list()) } else { FileList::default() },
         };
         let bytes = base.seal();
+        uploads.inherited.add(&base, task.cluster);
         uploads.planned = Some(PlannedBase { base, bytes });
         Ok(())
     }
@@ -471,7 +497,7 @@ impl<D: Disk> BucketUploader<D> {
         let found = found.map_err(|_| BucketError::Local(graven_snapshot::name_of(index)))?;
         let bytes = Bytes::from(found.encode());
         let checkpoint = BaseCheckpoint { index, next_offset: found.base.next_offset, digest: xxh3_64(&bytes) };
-        put_verified(store, checkpoint.name().key(task.cluster), bytes.clone()).await?;
+        self.writes.put_verified(store, task.cluster, checkpoint.name(), bytes.clone()).await?;
         self.note(task, checkpoint.name(), bytes.len() as u64);
         Ok(checkpoint)
     }
@@ -508,7 +534,7 @@ impl<D: Disk> BucketUploader<D> {
             return Ok(false);
         }
 
-        put_verified(store, Name::Base(base.name).key(task.cluster), bytes.clone()).await?;
+        self.writes.put_verified(store, task.cluster, Name::Base(base.name), bytes.clone()).await?;
         let written = uploads.planned.take();
         if let Some(mut inventory) = self.inventory(task)
             && let Some(PlannedBase { base, bytes }) = written

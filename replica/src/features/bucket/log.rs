@@ -1,8 +1,8 @@
 //! The task that uploads committed entries, and so advances the recovery point.
 //!
 //! The leader calls [`BucketUploader::log_round`] in a loop. A round packs the next entries into a
-//! *log object*, uploads it, and reads it back. After a failure, the next round sends the same
-//! object again.
+//! *log object*, uploads it, and reads it back. After a failure and a growing pause, the task
+//! tries the same object again.
 //!
 //! A restore begins at a backup manifest (*base*) and replays log objects from there. So each round
 //! also works out which period can be restored. The end of that period is the *recovery point*.
@@ -10,20 +10,31 @@
 use bytes::Bytes;
 use graven_wal::Disk;
 
+use super::backoff::Backoff;
 use super::names::{LogName, Name};
 use super::objects::{LOG_OBJECT_BYTES, build_log};
-use super::store::{BucketError, Store, put_verified};
+use super::store::{BucketError, Store};
 use super::task::BucketTask;
 use super::uploader::{BucketUploader, Inventory, Shared, Time};
 
 impl<D: Disk> BucketUploader<D> {
     /// Uploads one log object, if one is due. Returns whether it did.
     pub async fn log_round(&self, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
+        if let Some(mut shared) = self.shared(task).filter(|shared| time.steady_ms < shared.log_backoff.due_ms(&())) {
+            self.update_progress(&mut shared, task, time);
+            return false;
+        }
         let outcome = self.maybe_upload_object(store, task, time).await;
 
         // A later term may have begun during the upload.
         let Some(mut shared) = self.shared(task) else { return false };
-        shared.failures = if outcome.is_err() { shared.failures.saturating_add(1) } else { 0 };
+        if outcome.is_err() {
+            shared.failures = shared.failures.saturating_add(1);
+            shared.log_backoff.postpone((), time.steady_ms, &self.settings, self.settings.pause_ms_max());
+        } else {
+            shared.failures = 0;
+            shared.log_backoff = Backoff::default();
+        }
         shared.progress.log_problem = outcome.as_ref().err().cloned();
         let Ok(Some(UploadedObject { name, size })) = outcome else { return false };
 
@@ -56,7 +67,7 @@ impl<D: Disk> BucketUploader<D> {
     ) -> Result<(), BucketError> {
         while uploaded < committed {
             let (name, bytes) = self.build_object(uploaded + 1, committed)?;
-            put_verified(store, Name::Log(name).key(cluster), bytes).await?;
+            self.writes.put_verified(store, cluster, Name::Log(name), bytes).await?;
             uploaded = name.last;
         }
         Ok(())
@@ -70,7 +81,7 @@ impl<D: Disk> BucketUploader<D> {
     ) -> Result<Option<UploadedObject>, BucketError> {
         let Some((name, bytes)) = self.next_object(task, time)? else { return Ok(None) };
         let size = bytes.len() as u64;
-        put_verified(store, Name::Log(name).key(task.cluster), bytes).await?;
+        self.writes.put_verified(store, task.cluster, Name::Log(name), bytes).await?;
         Ok(Some(UploadedObject { name, size }))
     }
 

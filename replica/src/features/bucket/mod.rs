@@ -28,6 +28,7 @@
 mod backoff;
 mod files;
 mod findings;
+mod inherited;
 mod listing;
 mod log;
 mod missing;
@@ -42,6 +43,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod uploader;
+mod writes;
 
 pub use files::FileUploads;
 pub use findings::{Findings, Problem};

@@ -19,7 +19,7 @@ use super::listing::Listing;
 use super::names::Name;
 use super::objects::{build_log, read_object};
 use super::restore::read_snapshot;
-use super::store::{BucketError, Store, put_verified};
+use super::store::{BucketError, Store};
 use super::task::{BucketTask, RepairTask};
 use super::uploader::{BucketUploader, Time};
 use crate::archive::file::assemble;
@@ -37,6 +37,7 @@ pub struct Repairs {
     /// The wall time up to which the due objects were queued.
     scrubbed_ms: Option<u64>,
     due: BTreeSet<Name>,
+    scrub_backoff: Backoff<()>,
 }
 
 impl Repairs {
@@ -60,8 +61,16 @@ impl<D: Disk> BucketUploader<D> {
             return has_repaired;
         };
         let has_rechecked = self.maybe_recheck(store, task, time).await;
-        let scrubbed = self.maybe_scrub(repairs, store, task, time).await;
+        if time.steady_ms < repairs.scrub_backoff.due_ms(&()) {
+            return false;
+        }
 
+        let scrubbed = self.maybe_scrub(repairs, store, task, time).await;
+        if scrubbed.is_err() {
+            repairs.scrub_backoff.postpone((), time.steady_ms, &self.settings, self.settings.pause_ms_max());
+        } else {
+            repairs.scrub_backoff = Backoff::default();
+        }
         if let Some(mut shared) = self.shared(task) {
             shared.scrub_problem = scrubbed.clone().err();
         }
@@ -100,7 +109,7 @@ impl<D: Disk> BucketUploader<D> {
         // is repeated after its pause.
         if let Some((name, bytes)) = self.local_copy(task, wanted)
             && read_object(store, task.cluster, name).await.is_err()
-            && put_verified(store, name.key(task.cluster), bytes).await.is_err()
+            && self.writes.put_verified(store, task.cluster, name, bytes).await.is_err()
         {
             return false;
         }

@@ -51,9 +51,3 @@ impl BucketError {
         matches!(self, BucketError::Missing(_) | BucketError::Damaged(_))
     }
 }
-
-/// Writes an object, and reads it back.
-pub(super) async fn put_verified(store: &dyn Store, key: String, bytes: Bytes) -> Result<(), BucketError> {
-    store.put(key.clone(), bytes.clone()).await?;
-    if store.get(key.clone()).await? == bytes { Ok(()) } else { Err(BucketError::Damaged(key)) }
-}

@@ -21,6 +21,7 @@ use graven_wal::Disk;
 
 use super::files::FileUploads;
 use super::findings::{Problem, inspect};
+use super::inherited::InheritedFiles;
 use super::listing::{Listing, Runs};
 use super::names::{BaseName, LogName, Name};
 use super::objects::{Base, read_log};
@@ -355,11 +356,14 @@ impl<D: Disk> BucketUploader<D> {
             sound.0.retain(|name, _| !inventory.findings.contains_key(name));
         }
         let runs = sound.runs();
-        let ReadBases { mut needs, newest, found, gaps } = read_bases(store, task.cluster, listing, &sound).await?;
+        let ReadBases { mut needs, newest, found, gaps, mut inherited } =
+            read_bases(store, task.cluster, listing, &sound).await?;
         needs.add_current(task);
         if let Some(planned) = uploads.planned() {
             needs.add(planned);
+            inherited.add(planned, task.cluster);
         }
+        uploads.inherited = inherited;
 
         uploads.sweeps.note_ahead(listing, time, &self.settings);
         let counted = |base: &BaseName| Some((*base, uploads.sweeps.counted_age_ms(*base, time)?));
@@ -463,6 +467,7 @@ struct ReadBases {
     found: BTreeMap<Name, Problem>,
     /// The first missing entries of each base that the log objects do not reach.
     gaps: BTreeSet<LogName>,
+    inherited: InheritedFiles,
 }
 
 /// Reads all bases of `listing`. `sound` has the listed objects that no finding names.
@@ -484,6 +489,7 @@ async fn read_bases(
             }
         };
         read.needs.add(&base);
+        read.inherited.add(&base, cluster);
         read.found.extend(listing.lacks(&base, cluster).map(|lacking| (lacking, Problem::Missing)));
 
         let has_files = base.list.files.iter().all(|file| sound.has_file(file));

@@ -364,6 +364,57 @@ fn a_damaged_inherited_file_is_a_finding_and_overwrites_no_intact_copy() {
 }
 
 #[test]
+fn inherited_files_that_only_a_base_needs_are_copied_and_counted() {
+    const HOME: u128 = CLUSTER + 1;
+    for is_restarted in [false, true] {
+        let bucket = Memory::default();
+        let mut leader = Leader::with(LASTING);
+        let list = leader.archive();
+        let ids = list.files.iter().map(|file| file.id).collect();
+        leader.node.replica.bucket_kept(leader.node.now, leader.task().0.term(), BucketCommand::Uploaded(HOME, ids));
+        leader.node.settle();
+        for file in &list.files {
+            let bytes = assemble(&leader.keeper.disk, file, |_, _| None).expect("intact");
+            bucket.objects.borrow_mut().insert(Name::Archive(file.id).key(HOME), bytes.into());
+            graven_wal::Disk::remove_unfinished(&leader.keeper.disk, &file.id.name()).expect("no fault");
+        }
+
+        // A base is written, and the files leave the archive, before any of them is copied.
+        bucket.refused.borrow_mut().push(format!("put {}/archive/", folder(CLUSTER)));
+        leader.run(&bucket, 300);
+        leader.turn_over();
+        leader.archive();
+        if is_restarted {
+            leader.restart_keeper();
+        }
+        assert!(leader.node.replica.archive().files.iter().all(|file| !list.files.iter().any(|old| old.id == file.id)));
+        assert_eq!(leader.run(&bucket, 300).inherited_files, list.files.len() as u64);
+
+        bucket.refused.borrow_mut().clear();
+        assert_eq!(leader.run(&bucket, 1000).inherited_files, 0);
+        bucket.objects.borrow_mut().retain(|key, _| !key.starts_with(&folder(HOME)));
+        assert_eq!(bucket.losses(), []);
+    }
+}
+
+#[test]
+fn refused_reads_are_retried_with_pauses_and_seldom_repeat_the_write() {
+    let bucket = Memory::default();
+    let mut leader = Leader::with(LASTING);
+    leader.run(&bucket, 200);
+    bucket.refused.borrow_mut().push("get ".to_owned());
+    bucket.requests.borrow_mut().clear();
+
+    assert!(leader.work(&bucket, 3000).log_problem.is_some());
+    let writes = bucket.requested("put", "/log/").len();
+    let reads = bucket.requested("get", "/log/").len();
+    assert!(writes < 10 && (50..150).contains(&reads), "{writes} writes and {reads} reads in 300 rounds");
+
+    bucket.refused.borrow_mut().clear();
+    assert_eq!(leader.run(&bucket, 300).log_problem, None);
+}
+
+#[test]
 fn a_base_follows_a_gap_and_the_sweep_waits_for_its_grace() {
     let (bucket, mut leader) = (Memory::default(), Leader::new());
     leader.run(&bucket, 200);

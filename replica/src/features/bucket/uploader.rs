@@ -15,6 +15,7 @@ use super::names::{LogName, Name};
 use super::objects::Base;
 use super::store::BucketError;
 use super::task::BucketTask;
+use super::writes::Writes;
 
 /// When the uploader uploads and deletes.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +34,13 @@ pub struct Settings {
     pub grace_ms: u64,
     /// The period in which the scrub reads every needed object once.
     pub scrub_ms: u64,
+}
+
+impl Settings {
+    /// The longest pause of a job that fails: three intervals of uploads, but at most 30 seconds.
+    pub(super) fn pause_ms_max(&self) -> u64 {
+        (3 * self.every_ms).min(30_000)
+    }
 }
 
 /// The clocks at the start of a round, read before its [`BucketTask`] is created.
@@ -57,7 +65,8 @@ pub struct Progress {
     pub waiting_log_bytes: u64,
     /// The size of the archive files and snapshots that are not in this cluster's folder.
     pub waiting_file_bytes: u64,
-    /// Number of listed files that are only in another cluster's folder.
+    /// Number of files that the archive or a base needs, and that are only in another cluster's
+    /// folder.
     pub inherited_files: u64,
     /// The error of the log task's last round.
     pub log_problem: Option<BucketError>,
@@ -75,6 +84,7 @@ pub struct BucketUploader<D> {
     pub(super) disk: D,
     pub(super) log: LogReader,
     pub(super) settings: Settings,
+    pub(super) writes: Writes,
     shared: RefCell<Shared>,
 }
 
@@ -93,6 +103,7 @@ pub(super) struct Shared {
     pub(super) next_log_ms: u64,
     /// Number of rounds of the log task that have failed in a row.
     pub(super) failures: u32,
+    pub(super) log_backoff: Backoff<()>,
     pub(super) scrub_problem: Option<BucketError>,
 }
 
@@ -200,7 +211,7 @@ impl Inventory {
 impl<D: Disk> BucketUploader<D> {
     /// Creates an uploader for `log` and the files on `disk`.
     pub fn new(disk: D, log: LogReader, settings: Settings) -> BucketUploader<D> {
-        BucketUploader { disk, log, settings, shared: RefCell::default() }
+        BucketUploader { disk, log, settings, writes: Writes::default(), shared: RefCell::default() }
     }
 
     /// The state of the uploads in `term`.
