@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -27,6 +28,8 @@ use crate::config::BucketSection;
 /// A request is repeated at most this often, and not after `RETRY_TIMEOUT`.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest request, with its retries. Only this limit ends a listing whose pages never end.
+const REQUEST_MAX: Duration = Duration::from_secs(3600);
 const REDIRECTED: &str = "the server redirects; check bucket.region";
 
 /// A bucket. All names are relative to the configured prefix. Cheap to clone.
@@ -241,13 +244,23 @@ impl Bucket {
         let request = request(self.0.store.clone(), self.path(name));
         let signer = Arc::clone(self.0.store.credentials());
 
-        let (task, result) = async move {
+        let failed = format!("cannot {verb} {url}");
+        let signed = async move {
             if let Err(cause) = signer.get_credential().await {
                 return Err(BucketError::Denied(format!("cannot {verb} {url}: no credentials: {}", reason(&cause))));
             }
             request.await.map_err(|cause| classify(verb, url, &cause))
-        }
-        .remote_handle();
+        };
+        let bounded = async move {
+            match tokio::time::timeout(REQUEST_MAX, AssertUnwindSafe(signed).catch_unwind()).await {
+                Ok(Ok(result)) => result,
+                Ok(Err(_)) => {
+                    Err(BucketError::Unavailable(format!("{failed}: the S3 client has panicked; see the log")))
+                }
+                Err(_) => Err(BucketError::Unavailable(format!("{failed}: it takes over {} s", REQUEST_MAX.as_secs()))),
+            }
+        };
+        let (task, result) = bounded.remote_handle();
 
         Box::pin(async move {
             bucket.spawn(task.boxed());
@@ -300,7 +313,7 @@ fn classify(verb: &str, url: String, cause: &object_store::Error) -> BucketError
 
 /// Describes a failure without the messages of `object_store`, which may quote a response that
 /// contains credentials.
-fn reason(error: &object_store::Error) -> String {
+pub(super) fn reason(error: &object_store::Error) -> String {
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(cause) = next {
         if let Some(Unusable(why)) = cause.downcast_ref() {

@@ -44,6 +44,17 @@ fn mock() -> (String, Receiver<String>) {
                     stalled.push(stream);
                     continue;
                 }
+                "/b/trickles" if repeats == 0 => {
+                    let _ = write!(stream, "HTTP/1.1 200 X\r\netag: 1\r\ncontent-length: 4\r\n\r\nr");
+                    stalled.push(stream);
+                    continue;
+                }
+                "/silent" if repeats > 0 => {
+                    stalled.push(stream);
+                    continue;
+                }
+                "/silent" => (200, KEYS.replace("2999", "2001")),
+                "/newline" => (200, KEYS.replace("t0ken", "t0ken\\n")),
                 "/b/busy" if repeats < 6 => (503, "<Error><Code>SlowDown</Code></Error>".to_owned()),
                 "/b/locked" if !head.contains("x-amz-checksum-") => (400, "<Code>InvalidRequest</Code>".to_owned()),
                 "/b/copy" if !head.contains("content-length: 0") => (411, String::new()),
@@ -175,7 +186,8 @@ fn a_failed_refresh_keeps_the_last_credentials() {
     for _ in 0..2 {
         assert_eq!(bucket.wait(bucket.get("object")), Ok("role".into()));
     }
-    assert!(seen.try_iter().filter(|head| head.starts_with("GET /expiring")).count() > 1);
+    let mut heads = std::iter::from_fn(|| seen.recv_timeout(Duration::from_secs(60)).ok());
+    assert!(heads.by_ref().filter(|head| head.starts_with("GET /expiring")).nth(1).is_some());
 }
 
 #[test]
@@ -187,4 +199,55 @@ fn a_restore_waits_out_an_outage_but_not_a_refusal() {
 
     assert_eq!(bucket.wait(Store::get(&downloads, "busy".to_owned())), Ok("role".into()));
     assert!(bucket.wait(Store::get(&downloads, "echo".to_owned())).is_err());
+}
+
+#[test]
+fn a_read_whose_body_stalls_is_repeated() {
+    let (url, _seen) = mock();
+    let bucket = client(&url, CredentialSource::Env, &FIXED_KEYS);
+    assert_eq!(bucket.wait(bucket.get("trickles")), Ok("role".into()));
+}
+
+/// A client whose credentials come from `path` of the mock, for a token file with `token`.
+fn container_client(url: &str, path: &str, token: &str) -> (Bucket, tempfile::NamedTempFile) {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, token).expect("written");
+    let env = [
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file.path().to_str().expect("UTF-8")),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{url}{path}")),
+    ];
+    (client(url, CredentialSource::Container, &env), file)
+}
+
+#[test]
+fn a_silent_credential_service_stalls_no_request() {
+    let (url, _seen) = mock();
+    let (bucket, _token) = container_client(&url, "/silent", "t0ken");
+
+    // A request that waited for the refresh would take 15 s.
+    for _ in 0..3 {
+        let read = bucket.wait(async { tokio::time::timeout(Duration::from_secs(10), bucket.get("object")).await });
+        assert_eq!(read, Ok(Ok("role".into())));
+    }
+}
+
+#[test]
+fn a_token_file_may_end_in_a_newline() {
+    let (url, seen) = mock();
+    let (bucket, _token) = container_client(&url, "/container", "pod-t0ken\n");
+    assert_eq!(bucket.wait(bucket.get("object")), Ok("role".into()));
+    assert!(seen.recv().expect("a request").lines().any(|line| line == "authorization: pod-t0ken"));
+}
+
+#[test]
+fn credentials_that_fit_into_no_header_are_an_error_and_are_not_asked_for_at_once_again() {
+    let (url, seen) = mock();
+    for (path, token) in [("/container", "two\nlines"), ("/newline", "t0ken")] {
+        let (bucket, _token) = container_client(&url, path, token);
+        for _ in 0..20 {
+            let said = bucket.wait(bucket.get("object")).expect_err("no credentials").to_string();
+            assert!(said.contains("no credentials") && said.contains("an invalid character"), "{said}");
+        }
+    }
+    assert!(seen.try_iter().count() < 10);
 }

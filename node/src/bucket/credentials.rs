@@ -3,20 +3,21 @@
 //! A builder without credentials asks the instance's metadata service. So every path through
 //! [`configure`] sets a complete source, or a provider that fails.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use graven_net::task;
 use object_store::CredentialProvider;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider};
-use tokio::sync::Mutex;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential};
 
+use super::http::{Connector, within};
+use super::role::Role;
 use crate::config::{BucketSection, CredentialSource};
 
-/// The pause after a failed refresh of a role's credentials.
-const REFRESH_PAUSE: Duration = Duration::from_secs(10);
-/// `object_store` refreshes credentials this long before they expire.
-const REFRESH_LEAD: Duration = Duration::from_secs(300);
+/// The longest wait for a file with credentials.
+const READ_MAX: Duration = Duration::from_secs(5);
 
 /// Looks up a variable of the environment.
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -25,6 +26,12 @@ pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Unusable(pub(super) String);
+
+impl From<Unusable> for object_store::Error {
+    fn from(why: Unusable) -> object_store::Error {
+        object_store::Error::Generic { store: "S3", source: Box::new(why) }
+    }
+}
 
 /// Makes `builder` take its credentials from `source` only.
 pub(super) fn configure(
@@ -44,49 +51,30 @@ pub(super) fn configure(
         Err(why) => return Ok(builder.with_credentials(Arc::new(Keys::Fixed(Err(why))))),
     };
 
-    let with_source =
-        settings.into_iter().fold(builder.clone(), |builder, (key, value)| builder.with_config(key, value));
-    let role = Role { source: Arc::clone(with_source.build()?.credentials()), state: Mutex::default() };
+    let role = Role::new(Arc::clone(settings.into_iter().fold(builder.clone(), apply).build()?.credentials()));
     Ok(builder.with_credentials(Arc::new(role)))
 }
 
-/// A role's credentials. The last ones stay in use after a failed refresh, while they may be valid.
-#[derive(Debug)]
-struct Role {
-    source: AwsCredentialProvider,
-    state: Mutex<Option<LastKeys>>,
-}
-
-#[derive(Debug, Clone)]
-struct LastKeys {
-    keys: Arc<AwsCredential>,
-    failing_since: Option<Instant>,
-    next_refresh: Instant,
-}
-
-#[async_trait::async_trait]
-impl CredentialProvider for Role {
-    type Credential = AwsCredential;
-
-    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        let mut state = self.state.lock().await;
-        if let Some(last) = state.as_ref().filter(|last| Instant::now() < last.next_refresh) {
-            return Ok(Arc::clone(&last.keys));
+fn apply(builder: AmazonS3Builder, (key, value): (Key, String)) -> AmazonS3Builder {
+    match key {
+        // `object_store` puts this file into a header as it is, and panics if it ends in a newline.
+        // So it gets an empty file, and the connector sets the header.
+        Key::ContainerAuthorizationTokenFile => {
+            builder.with_config(key, "/dev/null").with_http_connector(Connector::with_token_file(value.into()))
         }
-
-        match (self.source.get_credential().await, &mut *state) {
-            (Ok(keys), state) => {
-                *state = Some(LastKeys { keys: Arc::clone(&keys), failing_since: None, next_refresh: Instant::now() });
-                Ok(keys)
-            }
-            (Err(_), Some(last)) if last.failing_since.is_none_or(|since| since.elapsed() < REFRESH_LEAD) => {
-                last.failing_since.get_or_insert_with(Instant::now);
-                last.next_refresh = Instant::now() + REFRESH_PAUSE;
-                Ok(Arc::clone(&last.keys))
-            }
-            (Err(cause), _) => Err(cause),
-        }
+        _ => builder.with_config(key, value),
     }
+}
+
+/// Reads a file with credentials, without blocking the requests that are under way.
+pub(super) async fn read_secret(file: &Path) -> io::Result<String> {
+    let file = file.to_owned();
+    within(READ_MAX, task::spawn_blocking(move || std::fs::read_to_string(file))).await?.map_err(io::Error::other)?
+}
+
+/// Whether the parts of `keys` that go into headers are valid there.
+pub(super) fn fit_into_headers(keys: &AwsCredential) -> bool {
+    keys.token.iter().chain([&keys.key_id]).all(|value| value.bytes().all(|byte| byte.is_ascii_graphic()))
 }
 
 type Settings = Result<Vec<(Key, String)>, Unusable>;
@@ -143,8 +131,7 @@ fn keys_in(env: Env<'_>) -> Result<AwsCredential, Unusable> {
         secret_key: trimmed(required(env, "AWS_SECRET_ACCESS_KEY")?),
         token: env("AWS_SESSION_TOKEN").map(trimmed),
     };
-    // These two become parts of headers.
-    if !keys.token.iter().chain([&keys.key_id]).all(|value| value.bytes().all(|byte| byte.is_ascii_graphic())) {
+    if !fit_into_headers(&keys) {
         return Err(Unusable("AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN has an invalid character".to_owned()));
     }
     Ok(keys)
@@ -185,10 +172,10 @@ impl CredentialProvider for Keys {
         let keys = match self {
             Keys::Fixed(keys) => keys.clone(),
             // The path is left out, because a misplaced secret may look like one.
-            Keys::File(path) => (std::fs::read_to_string(path).map_err(|cause| Unusable(cause.to_string())))
+            Keys::File(path) => (read_secret(path).await.map_err(|cause| Unusable(cause.to_string())))
                 .and_then(|text| keys_in(&|name| setting_in(&text, name)).map(Arc::new))
                 .map_err(|why| Unusable(format!("the file of bucket.credentials: {why}"))),
         };
-        keys.map_err(|why| object_store::Error::Generic { store: "S3", source: Box::new(why) })
+        Ok(keys?)
     }
 }

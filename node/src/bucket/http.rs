@@ -2,16 +2,21 @@
 //! and size. It follows no redirects and uses no proxy.
 
 use std::io;
-use std::pin::pin;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderValue};
 use hyper::{Method, Response};
 use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::{self, connect};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use object_store::ClientOptions;
@@ -22,12 +27,16 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::time::{sleep, timeout};
 
+use super::credentials::read_secret;
+
 /// The addresses of a host share this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A read that has no answer after this time is also sent on another connection.
+/// A read that gets less than `BRISK_BYTES` in this time is also sent on another connection.
 const REPEAT_AFTER: Duration = Duration::from_secs(3);
-/// The longest wait for an answer, and for each further part of it.
+const BRISK_BYTES: usize = 768 << 10;
+/// The longest wait for an answer, and for each further `TRICKLE_BYTES` of it.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+const TRICKLE_BYTES: usize = 64 << 10;
 /// An upload gets one more second for each this many bytes.
 const UPLOAD_BYTES_PER_SECOND_MIN: usize = 256 << 10;
 /// No object is this large.
@@ -45,12 +54,59 @@ const ROOTS: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-type Pool = legacy::Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>;
+type Pool = legacy::Client<HttpsConnector<connect::HttpConnector<Resolver>>, HttpRequestBody>;
 
-/// A pool of connections. It is replaced after a certificate was refused, so that renewed root
-/// certificates need no restart.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Connector(Arc<Mutex<Option<Pool>>>);
+pub(super) struct Connector {
+    /// It is replaced after a certificate was refused, so that renewed root certificates need no
+    /// restart.
+    pool: Arc<Mutex<Option<Pool>>>,
+    /// The file with the value of each request's `Authorization` header.
+    token_file: Option<PathBuf>,
+}
+
+/// Resolves names as the rest of the node does: the last answer bridges a silent name server.
+#[derive(Debug, Clone, Copy)]
+struct Resolver;
+
+impl tower_service::Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        // The connector replaces port 0 with that of the URL.
+        let address = format!("{name}:0");
+        Box::pin(
+            async move { graven_net::resolve::lookup(&address).await.map(Vec::into_iter).map_err(io::Error::other) },
+        )
+    }
+}
+
+/// The number of bytes that a request has received of its answer's body.
+#[derive(Default)]
+struct Received(AtomicUsize);
+
+impl Received {
+    fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the end of the first `period` in which less than `bytes` arrive.
+    async fn until_slower_than(&self, bytes: usize, period: Duration) {
+        loop {
+            let before = self.bytes();
+            sleep(period).await;
+            if self.bytes() - before < bytes {
+                return;
+            }
+        }
+    }
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -67,7 +123,7 @@ impl HttpService for Connector {
             request.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
         }
 
-        self.exchange(&request).await.map_err(|cause| {
+        self.exchange(&mut request).await.map_err(|cause| {
             // Names only the origin, because a query may contain a token.
             let scheme = request.uri().scheme_str().unwrap_or("");
             let host = request.uri().authority().map_or("", |authority| authority.as_str());
@@ -78,10 +134,19 @@ impl HttpService for Connector {
 }
 
 impl Connector {
-    async fn exchange(&self, request: &HttpRequest) -> io::Result<HttpResponse> {
-        let upload = Duration::from_secs((request.body().content_length() / UPLOAD_BYTES_PER_SECOND_MIN) as u64);
-        let (head, body) = within(SILENCE_MAX + upload, self.send(request)).await??.into_parts();
-        let body = collect(body).await?;
+    /// A connector that authorizes its requests with the token in `file`.
+    pub(super) fn with_token_file(file: PathBuf) -> Connector {
+        Connector { token_file: Some(file), ..Connector::default() }
+    }
+
+    async fn exchange(&self, request: &mut HttpRequest) -> io::Result<HttpResponse> {
+        if let Some(file) = &self.token_file {
+            let unreadable = |cause| io::Error::other(format!("the token file cannot be read: {cause}"));
+            let token = HeaderValue::from_str(read_secret(file).await.map_err(unreadable)?.trim());
+            let token = token.map_err(|_| io::Error::other("the token file has an invalid character"))?;
+            request.headers_mut().insert(AUTHORIZATION, token);
+        }
+        let (head, body) = self.race(request).await?.into_parts();
 
         if !head.status.is_success() {
             let description = describe_error(&String::from_utf8_lossy(&body), request.headers());
@@ -93,18 +158,46 @@ impl Connector {
         Ok(HttpResponse::from_parts(head, body.into()))
     }
 
-    /// Sends a request. If a read is slow to answer, a second one races it.
-    async fn send(&self, request: &HttpRequest) -> io::Result<Response<Incoming>> {
-        let pool = self.pool()?;
-        let second = pin!(async {
+    /// Sends a request. If a read is slow, before or within its answer, a second one races it.
+    async fn race(&self, request: &HttpRequest) -> io::Result<Response<Bytes>> {
+        let received = Received::default();
+        tokio::select! {
+            answer = self.send(request, &received) => answer,
+            Some(answer) = self.repeat_if_slow(request, &received), if request.method() == Method::GET => Ok(answer),
+        }
+    }
+
+    /// Sends `request` again once its `first` attempt is slow. Gives up unless the new attempt is
+    /// much faster, because on a slow path it would only halve the speed of the first.
+    async fn repeat_if_slow(&self, request: &HttpRequest, first: &Received) -> Option<Response<Bytes>> {
+        first.until_slower_than(BRISK_BYTES, REPEAT_AFTER).await;
+
+        let second = Received::default();
+        let first_before = first.bytes();
+        let is_no_faster = async {
             sleep(REPEAT_AFTER).await;
-            pool.request(request.clone()).await
-        });
-        let answer = tokio::select! {
-            answer = pool.request(request.clone()) => answer,
-            Ok(answer) = second, if request.method() == Method::GET => Ok(answer),
+            second.bytes() < 2 * (first.bytes() - first_before)
         };
-        answer.map_err(|error| self.on_failure(&error))
+        tokio::select! {
+            answer = self.send(request, &second) => answer.ok(),
+            true = is_no_faster => None,
+        }
+    }
+
+    /// Sends a request once, and reads its whole answer.
+    async fn send(&self, request: &HttpRequest, received: &Received) -> io::Result<Response<Bytes>> {
+        let upload = Duration::from_secs((request.body().content_length() / UPLOAD_BYTES_PER_SECOND_MIN) as u64);
+        let answer = within(SILENCE_MAX + upload, self.pool()?.request(request.clone())).await?;
+        let (head, body) = answer.map_err(|error| self.on_failure(&error))?.into_parts();
+
+        tokio::select! {
+            body = collect(body, received) => Ok(Response::from_parts(head, body?)),
+            () = received.until_slower_than(TRICKLE_BYTES, SILENCE_MAX) => Err(io::Error::other(format!(
+                "the answer has stalled: less than {} KiB in {} s",
+                TRICKLE_BYTES >> 10,
+                SILENCE_MAX.as_secs()
+            ))),
+        }
     }
 
     fn on_failure(&self, error: &legacy::Error) -> io::Error {
@@ -133,7 +226,7 @@ impl Connector {
             return Ok(pool.clone());
         }
 
-        let mut tcp = connect::HttpConnector::new();
+        let mut tcp = connect::HttpConnector::new_with_resolver(Resolver);
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -147,7 +240,7 @@ impl Connector {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -163,15 +256,16 @@ fn tls_config() -> io::Result<rustls::ClientConfig> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-async fn within<T>(limit: Duration, future: impl Future<Output = T>) -> io::Result<T> {
+pub(super) async fn within<T>(limit: Duration, future: impl Future<Output = T>) -> io::Result<T> {
     timeout(limit, future).await.map_err(|_| io::Error::other(format!("no answer within {} s", limit.as_secs())))
 }
 
-async fn collect(mut body: Incoming) -> io::Result<Bytes> {
+async fn collect(mut body: Incoming, received: &Received) -> io::Result<Bytes> {
     let mut bytes = Vec::with_capacity(body.size_hint().lower().min(128 << 20) as usize);
-    while let Some(frame) = within(SILENCE_MAX, body.frame()).await? {
+    while let Some(frame) = body.frame().await {
         if let Some(data) = frame.map_err(io::Error::other)?.data_ref() {
             bytes.extend_from_slice(data);
+            received.0.store(bytes.len(), Ordering::Relaxed);
         }
         if bytes.len() > BODY_BYTES_MAX {
             return Err(io::Error::other("the answer is too large"));

@@ -9,6 +9,7 @@ mod http;
 pub(crate) mod notes;
 pub(crate) mod objects;
 pub mod restore;
+mod role;
 mod store;
 
 pub use client::{Bucket, BucketError, Object};

@@ -1,0 +1,164 @@
+//! The credentials of a role, which a service gives out and which expire.
+//!
+//! Every request asks the source, which answers from its cache until the credentials are about to
+//! expire. That *refresh* runs in a task of its own, one at a time. A request that has earlier
+//! credentials waits for it only briefly, so a silent service stalls nothing while they are valid.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::task;
+use object_store::CredentialProvider;
+use object_store::aws::{AwsCredential, AwsCredentialProvider};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::client::reason;
+use super::credentials::{Unusable, fit_into_headers};
+
+/// `object_store` refreshes credentials this long before they expire.
+const REFRESH_LEAD: Duration = Duration::from_secs(300);
+/// The longest refresh. It may consist of three requests.
+const REFRESH_MAX: Duration = Duration::from_secs(30);
+/// How long requests wait for a refresh if their credentials are surely valid, and if those may
+/// have expired because they were not used for a while.
+const VALID_WAIT: Duration = Duration::from_millis(250);
+const DOUBTFUL_WAIT: Duration = Duration::from_secs(3);
+/// The pause after a failed refresh doubles within these bounds.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(super) struct Role {
+    source: AwsCredentialProvider,
+    state: watch::Sender<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last: Option<LastKeys>,
+    /// When the running refresh began.
+    refreshing_since: Option<Instant>,
+    /// `None` unless the last refresh has failed.
+    failing: Option<Failing>,
+}
+
+#[derive(Debug)]
+struct LastKeys {
+    keys: Arc<AwsCredential>,
+    /// When the source last returned them.
+    confirmed: Instant,
+}
+
+#[derive(Debug)]
+struct Failing {
+    why: Unusable,
+    since: Instant,
+    pause: Duration,
+    retry_at: Instant,
+}
+
+impl Role {
+    pub(super) fn new(source: AwsCredentialProvider) -> Role {
+        Role { source, state: watch::Sender::default() }
+    }
+
+    fn maybe_refresh(&self) {
+        if !self.state.send_if_modified(State::maybe_begin_refresh) {
+            return;
+        }
+
+        let source = Arc::clone(&self.source);
+        let state = self.state.clone();
+        task::spawn(async move {
+            let result = refresh(source).await;
+            state.send_modify(|state| state.end_refresh(result));
+        });
+    }
+}
+
+#[async_trait::async_trait]
+impl CredentialProvider for Role {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        self.maybe_refresh();
+
+        let mut state = self.state.subscribe();
+        let (awaited, deadline) = {
+            let state = state.borrow();
+            (state.refreshing_since, state.wait_until())
+        };
+        if let Some(deadline) = deadline {
+            // After the deadline, the last credentials are used.
+            let _late = timeout_at(deadline, state.wait_for(|state| state.refreshing_since != awaited)).await.is_err();
+        }
+        Ok(self.state.borrow().keys()?)
+    }
+}
+
+async fn refresh(source: AwsCredentialProvider) -> Result<Arc<AwsCredential>, Unusable> {
+    // `object_store` panics if a service answers with something that does not fit into a header.
+    let asked = task::spawn(async move { timeout(REFRESH_MAX, source.get_credential()).await });
+    match asked.await {
+        Ok(Ok(Ok(keys))) if fit_into_headers(&keys) => Ok(keys),
+        Ok(Ok(Ok(_))) | Err(_) => Err(Unusable("the answer has an invalid character".to_owned())),
+        Ok(Ok(Err(cause))) => Err(Unusable(reason(&cause))),
+        Ok(Err(_)) => Err(silence()),
+    }
+}
+
+fn silence() -> Unusable {
+    Unusable(format!("their service gives no answer within {} s", REFRESH_MAX.as_secs()))
+}
+
+impl State {
+    /// Returns whether the caller must start a refresh.
+    fn maybe_begin_refresh(&mut self) -> bool {
+        let now = Instant::now();
+        let is_due =
+            self.refreshing_since.is_none() && self.failing.as_ref().is_none_or(|failing| failing.retry_at <= now);
+        if is_due {
+            self.refreshing_since = Some(now);
+        }
+        is_due
+    }
+
+    fn end_refresh(&mut self, result: Result<Arc<AwsCredential>, Unusable>) {
+        let now = Instant::now();
+        self.refreshing_since = None;
+        let before = self.failing.take();
+
+        match result {
+            Ok(keys) => self.last = Some(LastKeys { keys, confirmed: now }),
+            Err(why) => {
+                let pause = before.as_ref().map_or(PAUSE_MIN, |before| PAUSE_MAX.min(2 * before.pause));
+                let since = before.map_or(now, |before| before.since);
+                self.failing = Some(Failing { why, since, pause, retry_at: now + pause });
+            }
+        }
+    }
+
+    /// Until when a request waits for the running refresh; `None` if it does not wait.
+    fn wait_until(&self) -> Option<Instant> {
+        let began = self.refreshing_since?;
+        let wait = match self.usable() {
+            None => REFRESH_MAX,
+            Some(last) if began < last.confirmed + REFRESH_LEAD || self.failing.is_some() => VALID_WAIT,
+            Some(_) => DOUBTFUL_WAIT,
+        };
+        Some(began + wait)
+    }
+
+    /// The last credentials, unless refreshes have failed for so long that they must have expired.
+    fn usable(&self) -> Option<&LastKeys> {
+        self.last
+            .as_ref()
+            .filter(|_| self.failing.as_ref().is_none_or(|failing| failing.since.elapsed() < REFRESH_LEAD))
+    }
+
+    fn keys(&self) -> Result<Arc<AwsCredential>, Unusable> {
+        let why = || self.failing.as_ref().map_or_else(silence, |failing| failing.why.clone());
+        self.usable().map(|last| Arc::clone(&last.keys)).ok_or_else(why)
+    }
+}
