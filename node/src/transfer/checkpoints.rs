@@ -6,11 +6,13 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refusal};
 use graven_net::peer::RosterEntry;
 use graven_net::task;
 use graven_net::tls::TlsIdentity;
+use graven_raft::NodeId;
 use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
 use graven_wal::RealDisk;
@@ -116,23 +118,57 @@ pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
 
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
 /// `fetches` is closed.
+///
+/// A node without room for a checkpoint asks for it again every few seconds. So the last download
+/// stays in memory for as long as the requests go on.
 async fn fetch_all(log: Arc<ReplicatedLog>, mut fetches: mpsc::Receiver<Wanted>) {
-    while let Some(Wanted { fetch: wanted, guest }) = fetches.recv().await {
-        let fetched = match fetch(&log, &wanted, guest).await {
-            Ok(checkpoint) => {
-                info!(
-                    index = checkpoint.base.index,
-                    "fetched a checkpoint, because the entries that this node lacks are trimmed"
-                );
-                Some(Box::new(checkpoint))
-            }
-            Err(cause) => {
-                warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index.0);
-                None
+    let mut last = None::<Download>;
+    loop {
+        let next = match tokio::time::timeout(DOWNLOAD_KEPT, fetches.recv()).await {
+            Ok(next) => next,
+            Err(_) => {
+                last = None;
+                fetches.recv().await
             }
         };
+        let Some(Wanted { fetch: wanted, guest }) = next else { return };
+
+        last.take_if(|download| !download.satisfies(&wanted));
+        if last.is_none() {
+            last = download(&log, &wanted, guest).await;
+        }
+        let fetched = last.as_ref().map(|download| Box::new(download.checkpoint.clone()));
         if log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
             return;
+        }
+    }
+}
+
+/// How long a downloaded checkpoint is kept after the last request for it.
+const DOWNLOAD_KEPT: Duration = Duration::from_secs(15);
+
+struct Download {
+    from: NodeId,
+    checkpoint: Checkpoint,
+}
+
+impl Download {
+    fn satisfies(&self, wanted: &Fetch) -> bool {
+        let base = &self.checkpoint.base;
+        self.from == wanted.from && base.index == wanted.base.index.0 && base.term == wanted.base.term.0
+    }
+}
+
+async fn download(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Option<Download> {
+    match fetch(log, wanted, guest).await {
+        Ok(checkpoint) => {
+            let index = checkpoint.base.index;
+            info!(index, "fetched a checkpoint, because the entries that this node lacks are trimmed");
+            Some(Download { from: wanted.from, checkpoint })
+        }
+        Err(cause) => {
+            warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index.0);
+            None
         }
     }
 }

@@ -29,7 +29,7 @@ use crate::replicate::log_pins::LogPins;
 /// follower ignores the repeated offers while it is fetching the checkpoint.
 const OFFER_EVERY_US: u64 = 500_000;
 /// If a checkpoint did not fit on this follower's disk, the follower ignores the leader's offers of
-/// a checkpoint for this long. Each new attempt would download the whole checkpoint again.
+/// a checkpoint for this long. Each new attempt decodes and writes the whole checkpoint again.
 const ROOM_US: u64 = 3_000_000;
 
 /// State of checkpoint transfers. It covers the checkpoints that this node offers as a leader, and
