@@ -89,6 +89,17 @@ groups:
             Only the reserve of the log is left on the disk of {{ $labels.instance }}: the node accepts no records.
             Enlarge the file system or run `graven space`, and never remove a .seg file: "Full disk" in docs/operations.md.
 
+      - alert: GravenRetentionStopped
+        expr: graven_retention_stopped == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The {{ $labels.cause }} {{ $labels.name }} has stopped the log's retention"
+          description: >-
+            Records that exceed [retention] are not deleted, because the {{ $labels.cause }} {{ $labels.name }} needs the log.
+            Run `graven doctor`, which names the remedies: "When retention stops" in docs/retention.md.
+
       # Below 5 %, or below half and full within a day at the pace of the last six hours.
       - alert: GravenDiskNearlyFull
         expr: |

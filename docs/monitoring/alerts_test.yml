@@ -111,6 +111,17 @@ tests:
         eval_time: 30m
         exp_samples: [{ labels: '{alertname="GravenDiskTight",instance="n1"}', value: 1 }]
 
+  - name: retention stops for a quarter of an hour
+    interval: 1m
+    input_series:
+      - { series: 'graven_retention_stopped{job="graven",instance="n1",cause="stream",name="settings"}', values: "1x15 stale" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: [{ labels: '{alertname="GravenRetentionStopped",instance="n1"}', value: 1 }]
+      - { expr: *firing, eval_time: 20m, exp_samples: [] }
+
   - name: a full disk is no longer nearly full
     interval: 1m
     input_series:

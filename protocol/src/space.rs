@@ -15,11 +15,20 @@ pub const SIZE_BYTES: &str = "disk_size_bytes";
 pub const OWED_BYTES: &str = "disk_owed_bytes";
 /// The status field with the bytes that a node has left for new data.
 pub const ROOM_BYTES: &str = "disk_room_bytes";
+/// The status field with the size at which the node's files have met a limit that its file system
+/// does not report, such as a quota. It is absent while there is no such limit.
+pub const QUOTA_BYTES: &str = "disk_quota_bytes";
+/// The status field with the free bytes below [`QUOTA_BYTES`].
+pub const QUOTA_FREE_BYTES: &str = "disk_quota_free_bytes";
 /// The status field that says why a leader refuses new data.
 pub const SPACE_PROBLEM: &str = "space_problem";
 /// The status field with the earliest moment to which a new backup can be restored. It is absent
 /// until records are archived.
 pub const RESTORE_EARLIEST_MS: &str = "restore_earliest_ms";
+
+/// The [`Hold::kind`] of records that the log's retention would delete, had it not stopped. The
+/// hold's name is that of the topic or snapshot that has stopped it.
+pub const RETENTION_HOLD: &str = "retention";
 
 /// Lists what takes the leader's disk space.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

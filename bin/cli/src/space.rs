@@ -7,7 +7,8 @@ use graven_net::client::{Client, NodeStatus};
 use graven_net::tls::UnixTime;
 use graven_protocol::NodeValue;
 use graven_protocol::space::{
-    DescribeSpace, Hold, OWED_BYTES, RESTORE_EARLIEST_MS, ROOM_BYTES, SIZE_BYTES, SPACE_PROBLEM,
+    DescribeSpace, Hold, OWED_BYTES, QUOTA_BYTES, QUOTA_FREE_BYTES, RESTORE_EARLIEST_MS, ROOM_BYTES, SIZE_BYTES,
+    SPACE_PROBLEM,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -19,7 +20,7 @@ use super::{Global, context, out};
 /// Show what takes the disk space, and what would free it
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven space\n\n`owed` is free space that a node sets aside for work that it has accepted, and `room` is what is left for new records. The holds are estimates for the leader's disk, and may overlap."
+    after_help = "Example: graven space\n\n`owed` is free space that a node sets aside for work that it has accepted, and `room` is what is left for new records. The holds are sampled from the leader's disk, are summed up by topic, and may overlap."
 )]
 pub(crate) struct Space {}
 
@@ -41,17 +42,21 @@ pub(crate) struct NodeSpace {
     free_bytes: Option<u64>,
     pub(crate) owed_bytes: Option<u64>,
     pub(crate) room_bytes: Option<u64>,
+    /// A limit that the file system does not report. The size and the free bytes respect it.
+    pub(crate) quota_bytes: Option<u64>,
 }
 
 impl NodeSpace {
     pub(crate) fn of(node: &NodeStatus) -> NodeSpace {
-        let free_bytes = node.disk_free_bytes;
+        let quota_bytes = number(node, QUOTA_BYTES);
+        let size_bytes = quota_bytes.or(number(node, SIZE_BYTES));
+        let free_bytes = number(node, QUOTA_FREE_BYTES).into_iter().chain(node.disk_free_bytes).min();
         let room_bytes = number(node, ROOM_BYTES).min(free_bytes);
 
         // A node also sets aside what it has used of its current segment, to allocate the next one.
         let set_aside = free_bytes.zip(room_bytes).map(|(free, room)| free - room);
         let owed_bytes = if room_bytes == Some(0) { number(node, OWED_BYTES).max(set_aside) } else { set_aside };
-        NodeSpace { name: node.name.clone(), size_bytes: number(node, SIZE_BYTES), free_bytes, owed_bytes, room_bytes }
+        NodeSpace { name: node.name.clone(), size_bytes, free_bytes, owed_bytes, room_bytes, quota_bytes }
     }
 }
 

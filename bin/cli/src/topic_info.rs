@@ -1,9 +1,9 @@
 //! The information about topics and their consumer groups that `stream list`, `stream info` and
 //! `doctor` show.
 
-use graven_net::client::{Client, RequestError};
+use graven_net::client::{Client, Consistency, RequestError};
 use graven_net::tls::UnixTime;
-use graven_node::render::topics::{JsonWhole, json_topic};
+use graven_node::render::topics::{JsonWhole, json_topic_in_log};
 use graven_protocol::ErrorCode;
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{
@@ -104,7 +104,15 @@ pub(crate) async fn print_topics(client: &Client, prefix: &str, global: &Global)
             .map(|number| number.to_string());
         [&[out::column(&topic.first.name)][..], &numbers].concat()
     };
-    out::print_result(global, &json!({"topics": topics.iter().map(json_topic).collect::<Vec<_>>()}), || {
+    let log_first = client.bounds(Consistency::Local, None).await?.first_offset;
+    if log_first > 0 && !global.json {
+        out::note(
+            global,
+            "kept_records and kept_bytes include what trims of the log have taken; `stream info` does not",
+        );
+    }
+    let listed = Vec::from_iter(topics.iter().map(|topic| json_topic_in_log(topic, log_first)));
+    out::print_result(global, &json!({"topics": listed}), || {
         out::table(&["name", "partitions", "appended", "kept_records", "kept_bytes"], 1.., topics.iter().map(row))
     })
 }

@@ -204,3 +204,108 @@ fn a_snapshot_fits_on_a_disk_with_little_room() {
     bare.run(&["append", "--chunk", "50000", "--batch", "1"], &noise(10 << 20)).expect(0);
     bare.run(&["snapshot", "put", "state", "--offset", "1"], b"state").expect(0);
 }
+
+#[test]
+fn retention_that_has_stopped_is_reported_with_its_cause() {
+    let bare = roomy_node(&["retention.age=1s", "retention.share=1", "http.plain=true"]);
+    bare.run(&["stream", "create", "settings", "--compact"], b"").expect(0);
+    bare.run(&["append", "--stream", "settings", "--key", "flag"], b"on\n").expect(0);
+    bare.run(&["append", "--stream", "clicks"], b"old\n").expect(0);
+
+    let finding = || {
+        let report = json(&bare.run(&["doctor", "--json"], b""));
+        report["findings"].as_array()?.iter().find(|found| found["code"] == "retention_stopped").cloned()
+    };
+    assert!(wait_for("the finding", finding).to_string().contains("settings"));
+    if has_curl() {
+        let url = format!("{}/metrics", bare.says(1, "http_address").as_str().expect("an address"));
+        let metrics = finish(isolated("curl").args(["-fs", &url]), b"").expect(0).text();
+        assert!(metrics.contains(r#"graven_retention_stopped{cause="stream",name="settings"} 1"#), "{metrics}");
+    }
+
+    bare.run(&["stream", "drop", "settings"], b"").expect(0);
+    wait_for("the finding to go", || finding().is_none().then_some(()));
+    let kept_bytes =
+        || json(&bare.run(&["stream", "info", "clicks", "--json"], b""))["partitions"][0]["kept_bytes"].clone();
+    wait_for("the trim", || (kept_bytes() == 0).then_some(()));
+    let listed = json(&bare.run(&["stream", "list", "--topics", "--json"], b"").expect(0));
+    assert_eq!(listed["topics"][0]["kept_is_upper_bound"], true);
+}
+
+#[test]
+fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
+    let mut bare = Bare::made(1, &["wal.segment_bytes=1M"]);
+    let commands = [
+        "truncate -s 1G image && mkfs.btrfs -q image >/dev/null",
+        "mv n1 made && mkdir n1 && mount -o loop image n1 && cp -a made/. n1/",
+        "btrfs quota enable n1 && btrfs quota rescan -w n1 >/dev/null && btrfs qgroup limit 40M n1",
+    ];
+    if let Err(why) = bare.mount_by(&commands.map(str::to_owned)) {
+        return skipped(&format!("a quota needs btrfs: {why}"));
+    }
+    bare.start_all();
+    bare.run(&["stream", "create", "jobs", "--keep", "until-read"], b"").expect(0);
+
+    let append = ["append", "--stream", "jobs", "--chunk", "50000", "--batch", "4"];
+    let is_accepted = || bare.run(&append, &noise(1 << 20)).code() == 0;
+    wait_for("the quota", || (!is_accepted() && bare.says(1, "disk_quota_bytes").is_u64()).then_some(()));
+    wait_for("the room to end", || (!is_accepted()).then_some(()));
+    assert!(bare.run(&["doctor", "--json"], b"").text().contains("disk_quota"));
+
+    bare.run(&["cursor", "set", "worker", "end", "--stream", "jobs"], b"").expect(0);
+    wait_for("appends to resume", || is_accepted().then_some(()));
+
+    bare.remount("btrfs qgroup limit none n1");
+    wait_for("the quota to go", || bare.says(1, "disk_quota_bytes").is_null().then_some(()));
+}
+
+#[test]
+fn a_follower_without_room_for_a_checkpoint_downloads_it_once() {
+    let mut bare = Bare::made(3, &[SMALL_SEGMENTS]);
+    if let Err(why) = bare.mount(&[100, 100, 44]) {
+        return skipped(&why);
+    }
+    bare.start_all();
+    bare.lead(1);
+    bare.kill(3);
+    bare.fill_more(3, "ballast");
+
+    for key in ["a", "b"] {
+        bare.run(&["key", "put", key, "-"], &noise(200_000)).expect(0);
+    }
+    bare.run(&["append", "--chunk", "50000", "--batch", "1"], &noise(10_000_000)).expect(0);
+    bare.run(&["trim", "--before", "200"], b"").expect(0);
+    wait_for("the old log to go", || (bare.says(1, "bytes").as_u64() < Some(5_000_000)).then_some(()));
+
+    bare.start(3, &[]);
+    wait_for("the failed install", || bare.words(3).contains("no space for the checkpoint").then_some(()));
+    bare.free(3);
+    assert_eq!(bare.wait_for_equal_offsets(), 200);
+    assert_eq!(bare.words(3).matches("fetched a checkpoint").count(), 1, "{}", bare.words(3));
+}
+
+#[test]
+fn a_caller_beyond_its_share_may_write_some_tombstones() {
+    let Some(bare) = small_node(&[]) else { return };
+    let app = Caller::new(&bare, "app", &["--role", "append", "--only", "app"]);
+    app.run(&["stream", "create", "app", "--compact"], b"").expect(0);
+
+    let mut keys = 0..;
+    wait_for("the share to apply", || {
+        let key = keys.next().expect("endless").to_string();
+        let said = app.run(&["append", "--stream", "app", "--key", &key, "--whole"], &noise(500_000)).stderr;
+        said.contains("used up its share").then_some(())
+    });
+
+    let tombstone = |target: &str, key: &str| {
+        let line = format!(r#"{{"key":"{key}","null":true}}"#);
+        app.run(&["append", target, "app", "--format", "json"], line.as_bytes())
+    };
+    tombstone("--stream", "0").expect(0);
+    tombstone("--topic", "1").expect(0);
+
+    let large = "k".repeat(200_000);
+    wait_for("the tombstones' own share", || {
+        tombstone("--stream", &large).stderr.contains("used up its share").then_some(())
+    });
+}

@@ -243,7 +243,11 @@ async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Gro
 
     if group.header().fence.is_some_and(is_of_stream) {
         let checked = async {
-            check_quota(service, &context.caller).await.map_err(Rejection::Failed)?;
+            if let Err(failure) = check_quota(service, &context.caller).await
+                && !service.waives_quota(&context.caller, &group).await
+            {
+                return Err(Rejection::Failed(failure));
+            }
             service.check(&group).await
         };
         match context.window.wait(checked).await {

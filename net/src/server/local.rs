@@ -152,10 +152,11 @@ pub(super) async fn append_all<S: Service>(
 
     let mut offers = Vec::with_capacity(allowed.len());
     for (position, group) in allowed {
+        let is_waived = quota.is_err() && context.service.waives_quota(caller, &group).await;
         let reply = answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(cost(&group))));
         offers.push(match &quota {
-            Ok(()) => (group, reply),
-            Err(failure) => never_stored(&group, reply, failure.clone()),
+            Err(failure) if !is_waived => never_stored(&group, reply, failure.clone()),
+            _ => (group, reply),
         });
     }
 

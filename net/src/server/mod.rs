@@ -112,6 +112,12 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(caller.check_unrestricted("use this node"))
     }
 
+    /// Whether `group` frees space, and so is accepted although [`Service::check_quota`] has
+    /// failed. The service may charge the append to another allowance.
+    fn waives_quota(&self, _caller: &Caller, _group: &Group) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
+
     /// Resolves when the service's queue has room again, after [`Service::append`] returned
     /// [`Busy`].
     fn ready(&self) -> impl Future<Output = ()> + Send;

@@ -218,9 +218,12 @@ impl NodeMetrics {
         of_topics("topic_appended_records", "Records appended to all partitions.", MetricType::Counter, |topic| {
             topic.appended
         })?;
-        of_topics("topic_kept_bytes", "Bytes that the partitions have not trimmed.", MetricType::Gauge, |topic| {
-            topic.kept_bytes
-        })?;
+        of_topics(
+            "topic_kept_bytes",
+            "Bytes that the partitions have not trimmed; an upper bound once the log is trimmed.",
+            MetricType::Gauge,
+            |topic| topic.kept_bytes,
+        )?;
 
         let mut of_groups = |name, help, value: fn(&GroupInfo) -> f64| {
             let labelled = |group: &GroupInfo| {
@@ -255,6 +258,11 @@ impl NodeMetrics {
         if let Some(balance) = self.node.balance() {
             out.gauge("disk_owed_bytes", "Free space that is set aside for accepted work.", balance.owed_bytes)?;
             out.gauge("disk_room_bytes", "Free space that is left for new records.", balance.room_bytes)?;
+        }
+        if let Some(stop) = self.node.retention_stop() {
+            let labels = vec![("cause", escaped(stop.cause.word())), ("name", escaped(&stop.name))];
+            let help = "The stream or snapshot that keeps the log's retention from deleting overdue records.";
+            out.series("retention_stopped", help, MetricType::Gauge, vec![(labels, 1.0)])?;
         }
         if let Some(disk) = &self.disk {
             out.gauge("disk_size_bytes", "Size of the file system of the log.", disk.total_bytes)?;

@@ -180,6 +180,9 @@ struct DetailedStream<'a> {
     /// Total size of the stream's records that the stream itself has not trimmed. A trim of the
     /// whole log does not lower this size.
     kept_bytes: u64,
+    /// Whether the log was trimmed, so that `kept_bytes` may include deleted records.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    kept_is_upper_bound: bool,
     #[serde(flatten)]
     retention: JsonRetention,
 }
@@ -192,7 +195,8 @@ async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<
         let (kept_bytes, retention) = found?;
         let stream = JsonStream::of(info);
         let retention = JsonRetention::of(retention);
-        Some(DetailedStream { stream, id: info.id, kept_bytes, retention })
+        let kept_is_upper_bound = by.node.log_first_offset() > 0;
+        Some(DetailedStream { stream, id: info.id, kept_bytes, kept_is_upper_bound, retention })
     });
     Ok(detailed.collect())
 }

@@ -3,7 +3,7 @@
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::tls::Access;
 use graven_node::handle::Admitted;
-use graven_node::render::topics::{JsonWhole, json_group, json_topic};
+use graven_node::render::topics::{JsonWhole, json_group, json_topic_in_log};
 use graven_node::render::transaction_input::only_partition_zero;
 use graven_protocol::archive::{CreateCompacted, IsCompacted};
 use graven_protocol::scheduled::DescribeScheduled;
@@ -31,7 +31,8 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         let (mut topics, more) = by.run(&ListTopics { prefix: prefix.clone(), after }).await?;
         topics.truncate(left);
         left -= topics.len();
-        lines += &listed(by, topics.iter().map(|topic| (topic.first.id, json_topic(topic))).collect()).await?;
+        let row = |topic| json_topic_in_log(topic, by.node.log_first_offset());
+        lines += &listed(by, topics.iter().map(|topic| (topic.first.id, row(topic))).collect()).await?;
         after = topics.pop().map(|last| last.first.name).unwrap_or_default();
         if !more || left == 0 {
             return Ok(typed(LINES, full(lines)));

@@ -1,17 +1,26 @@
 //! The state of the disk space, which the protocol thread publishes for the rest of the node.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use graven_replica::space::Balance;
+use graven_protocol::space::Hold;
+use graven_replica::space::{Balance, RetentionStop};
 use graven_replica::{Replica, View};
+use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
     balance: Mutex<Option<Balance>>,
-    /// The last explanation of a refusal, and when it was made.
-    explanation: Mutex<Option<(String, Instant)>>,
+    retention_stop: Mutex<Option<RetentionStop>>,
+    /// The nodes that had no room when the leader last refused new data.
+    tight_nodes: Mutex<String>,
+    /// The result of the last survey of the holds, while room is short.
+    largest_hold: Mutex<Option<Hold>>,
+    /// The bytes of tombstones that each caller has appended since it exceeded its disk share.
+    tombstones: Mutex<HashMap<Arc<str>, u64>>,
+    /// Wakes the task that surveys the holds.
+    pub(crate) is_short: Notify,
     /// See [`Replica::expired_before`].
     expired_before: AtomicU64,
 }
@@ -20,9 +29,23 @@ impl SpaceState {
     pub(crate) fn publish(&self, replica: &Replica) {
         let balance = replica.balance();
         if balance.is_some_and(|balance| balance.is_refusing) {
-            self.explain(replica);
+            self.note_tight_nodes(replica);
         }
         *lock(&self.balance) = balance;
+        *lock(&self.retention_stop) = replica.retention_stop().cloned();
+
+        if replica.leads() && self.may_refuse_soon() {
+            self.is_short.notify_one();
+        }
+    }
+
+    /// Whether so little room is left that the explanation of a refusal should be prepared.
+    fn may_refuse_soon(&self) -> bool {
+        self.balance().is_some_and(|balance| balance.is_refusing || balance.room_bytes < 2 * balance.owed_bytes)
+    }
+
+    pub(crate) fn publish_largest_hold(&self, hold: Option<Hold>) {
+        *lock(&self.largest_hold) = hold;
     }
 
     pub(crate) fn publish_expiry(&self, replica: &Replica) {
@@ -32,25 +55,50 @@ impl SpaceState {
     /// The error message for a request that found no space. It describes the largest hold without
     /// naming it, because restricted callers get the message too.
     pub(crate) fn explain(&self, replica: &Replica) -> String {
-        let mut cached = lock(&self.explanation);
-        cached.take_if(|(_, at)| at.elapsed() >= EXPLAIN_EVERY);
+        self.note_tight_nodes(replica);
+        self.explanation()
+    }
 
-        let explain = || {
-            let largest = replica.holds().into_iter().next().map_or_else(String::new, |hold| {
-                format!(
-                    ", or release the largest hold ({}, {} MiB): {}",
-                    hold.kind,
-                    hold.bytes.div_ceil(1 << 20),
-                    hold.remedy
-                )
-            });
-            let names = replica.members_without_room();
-            let nodes = if names.is_empty() { "a majority of the nodes".to_owned() } else { names.join(", ") };
-            let advice = format!("remove other programs' files there{largest}; see `graven space`");
-            (format!("there is no disk space for new records on {nodes}; {advice}"), Instant::now())
+    fn note_tight_nodes(&self, replica: &Replica) {
+        let names = replica.members_without_room();
+        *lock(&self.tight_nodes) =
+            if names.is_empty() { "a majority of the nodes".to_owned() } else { names.join(", ") };
+    }
+
+    fn explanation(&self) -> String {
+        let hold = match &*lock(&self.largest_hold) {
+            Some(hold) => format!("({}, {} MiB): {}", hold.kind, hold.bytes.div_ceil(1 << 20), hold.remedy),
+            None => "(not measured yet)".to_owned(),
         };
-        let (message, _) = cached.get_or_insert_with(explain);
-        message.clone()
+        let has_quota = self.balance().is_some_and(|balance| balance.quota.is_some());
+        let enlarge = if has_quota { "raise the quota" } else { "remove other programs' files" };
+
+        let nodes = lock(&self.tight_nodes);
+        format!(
+            "there is no disk space for new records on {nodes}; {enlarge} there, or release the largest hold {hold}; \
+            see `graven space`"
+        )
+    }
+
+    /// Charges `bytes` of tombstones to `caller`, unless they would exceed a sixteenth of the disk.
+    pub(crate) fn try_charge_tombstones(&self, caller: &Arc<str>, bytes: u64) -> bool {
+        let allowance = self.balance().map_or(0, |balance| balance.capacity_bytes / 16);
+        let mut tombstones = lock(&self.tombstones);
+        let used = tombstones.entry(Arc::clone(caller)).or_default();
+        let fits = *used + bytes <= allowance;
+        if fits {
+            *used += bytes;
+        }
+        fits
+    }
+
+    /// Notes that `caller` is within its disk share.
+    pub(crate) fn forget_tombstones(&self, caller: &str) {
+        lock(&self.tombstones).remove(caller);
+    }
+
+    pub(crate) fn retention_stop(&self) -> Option<RetentionStop> {
+        lock(&self.retention_stop).clone()
     }
 
     pub(crate) fn balance(&self) -> Option<Balance> {
@@ -59,8 +107,7 @@ impl SpaceState {
 
     /// Why this node, as the leader, refuses new data.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.balance().filter(|balance| balance.is_refusing)?;
-        lock(&self.explanation).as_ref().map(|(message, _)| message.clone())
+        self.balance().filter(|balance| balance.is_refusing).map(|_| self.explanation())
     }
 
     pub(crate) fn expired_before(&self) -> u64 {
@@ -76,7 +123,3 @@ impl SpaceState {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-/// How long an explanation is cached, because listing the holds takes time in proportion to the
-/// number of streams.
-const EXPLAIN_EVERY: Duration = Duration::from_secs(1);

@@ -38,6 +38,16 @@ pub fn json_group(group: &GroupInfo) -> Value {
     value
 }
 
+/// Like [`json_topic`], but marks `kept_records` and `kept_bytes` as upper bounds if the log begins
+/// after offset 0. The tables do not know what a trim of the log has taken from each topic.
+pub fn json_topic_in_log(topic: &TopicInfo, log_first_offset: u64) -> Value {
+    let mut value = json_topic(topic);
+    if log_first_offset > 0 {
+        value["kept_is_upper_bound"] = true.into();
+    }
+    value
+}
+
 /// Formats a topic as JSON for a list of topics. The JSON has no offsets, because offsets exist
 /// only per partition.
 pub fn json_topic(topic: &TopicInfo) -> Value {

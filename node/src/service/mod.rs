@@ -36,7 +36,7 @@ mod requests;
 mod rights;
 pub(crate) mod scheduled;
 mod snapshots;
-mod space;
+pub(crate) mod space;
 pub(crate) mod staged;
 mod status;
 pub(crate) mod status_fields;
@@ -176,6 +176,10 @@ impl Service for NodeService {
 
     async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
         self.disk_shares.check(&self.context, caller).await
+    }
+
+    async fn waives_quota(&self, caller: &Caller, group: &Group) -> bool {
+        space::waives_share(&self.context, caller, group).await
     }
 
     async fn ready(&self) {

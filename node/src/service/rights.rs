@@ -135,6 +135,9 @@ impl DiskShares {
         }
 
         let result = check_disk(context, caller).await;
+        if result.is_ok() {
+            context.storage.space.forget_tombstones(&caller.name);
+        }
         let mut results = results();
         results.retain(|_, known| is_fresh(known));
         results.insert(Arc::clone(&caller.name), Checked { at: Instant::now(), result: result.clone() });

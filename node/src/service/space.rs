@@ -1,34 +1,72 @@
 //! Reports the use of disk space, and limits the space that callers take by other means than
 //! appends.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
+use graven_frame::Group;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::space::{DescribeSpace, SpaceUse};
+use graven_net::task;
+use graven_protocol::space::{DescribeSpace, Hold, SpaceUse};
 use graven_protocol::topics::Settings;
 use graven_replica::shares::Capacity;
 use graven_replica::snapshots::table::NAMES_MAX;
-use graven_replica::space::Balance;
+use graven_replica::space::{Balance, RetentionStop, has_only_tombstones};
+use graven_replica::streams::table::stream_of;
+use graven_replica::transactions::Step;
 use graven_replica::{Rejection, Replica};
 
 use super::execute::Execute;
 use crate::ask::look;
-use crate::context::{LocalNode, NodeContext};
-use crate::disk_calls::{free_bytes, with_permit};
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+use crate::disk_calls::{Waiter, free_bytes, with_permit};
 use crate::handle::NodeHandle;
 use crate::refused::Refused;
 
 impl Execute for DescribeSpace {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<SpaceUse, Refused> {
         let after = context.local.config.archive.after.unwrap_or_default();
-        let describe = move |replica: &Replica| {
+        let find_hurried = move |replica: &Replica| {
             let compacted = replica.streams().list("", "").filter(|topic| topic.is_compacted());
             let hurried = compacted.filter(|topic| compaction_lag(topic.settings()).is_some_and(|lag| lag < after));
-            let hurried_topics = hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect();
-            replica.leads().then(|| SpaceUse { holds: replica.holds(), hurried_topics })
+            hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect()
         };
-        Ok(look(&context.log, describe).await?.ok_or(Rejection::NotLeader { leader: None })?)
+        let holds = survey_holds(&context.log, &context.storage).await?;
+        Ok(SpaceUse { holds, hurried_topics: look(&context.log, find_hurried).await? })
+    }
+}
+
+/// Measures the holds of a leader, and publishes the largest one for the errors of appends.
+async fn survey_holds(log: &ReplicatedLog, storage: &Storage) -> Result<Vec<Hold>, Refused> {
+    let survey = look(log, |replica| replica.leads().then(|| replica.hold_survey())).await?;
+    let survey = survey.ok_or(Rejection::NotLeader { leader: None })?;
+
+    let records = storage.records.clone();
+    let holds = with_permit(&storage.disk_reads.old, move || Waiter::Hurried.run(|| survey.run(&records))).await?;
+    storage.space.publish_largest_hold(holds.first().cloned());
+    Ok(holds)
+}
+
+/// Starts the task that keeps the largest hold current while a leader has little room.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_surveying(Arc::downgrade(&context.log), Arc::downgrade(&context.storage)));
+}
+
+async fn keep_surveying(log: Weak<ReplicatedLog>, storage: Weak<Storage>) {
+    loop {
+        let Some(space) = storage.upgrade().map(|storage| Arc::clone(&storage.space)) else { return };
+        if tokio::time::timeout(SURVEY_PAUSE_MIN, space.is_short.notified()).await.is_err() {
+            space.publish_largest_hold(None);
+            continue;
+        }
+
+        let began = Instant::now();
+        let (Some(log), Some(storage)) = (log.upgrade(), storage.upgrade()) else { return };
+        if survey_holds(&log, &storage).await.is_err() {
+            space.publish_largest_hold(None);
+        }
+        drop((log, storage));
+        tokio::time::sleep((began.elapsed() * SURVEY_REST).clamp(SURVEY_PAUSE_MIN, SURVEY_PAUSE_MAX)).await;
     }
 }
 
@@ -38,10 +76,39 @@ impl NodeHandle {
         self.context.storage.space.balance()
     }
 
+    /// What has stopped the log's retention; `None` unless this node leads.
+    pub fn retention_stop(&self) -> Option<RetentionStop> {
+        self.context.storage.space.retention_stop()
+    }
+
     /// The first offset that a read of the whole log can return.
     pub fn log_first_offset(&self) -> u64 {
         self.context.storage.space.unexpired(*self.context.log.view.borrow()).first_offset
     }
+}
+
+/// Whether `caller` may append `group` beyond its disk share: tombstones are the only way to delete
+/// single keys of a compacted stream. They need not free anything, so they get a share of their
+/// own.
+pub(super) async fn waives_share(context: &NodeContext, caller: &Caller, group: &Group) -> bool {
+    let Some(id) = stream_of(group.header().fence).filter(|_| has_only_tombstones(group)) else { return false };
+    let is_compacted = move |replica: &Replica| replica.streams().get(id).is_some_and(|stream| stream.is_compacted());
+    look(&context.log, is_compacted).await.unwrap_or(false)
+        && context.storage.space.try_charge_tombstones(&caller.name, group.body().len() as u64)
+}
+
+/// Like [`waives_share`], for all records of a transaction.
+pub(super) async fn waives_share_for_steps(context: &NodeContext, caller: &Caller, steps: &[(u32, Step)]) -> bool {
+    for (_, step) in steps {
+        let is_waived = match step {
+            Step::Append(group) => waives_share(context, caller, group).await,
+            step => !matches!(step, Step::Schedule(_)),
+        };
+        if !is_waived {
+            return false;
+        }
+    }
+    true
 }
 
 /// Refuses a restricted caller's new `max.compaction.lag.ms` below `archive.compaction_floor`.
@@ -94,6 +161,11 @@ pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, 
     Ok(free.map_or(for_others, |free| for_others.min(free.saturating_sub(share_left))))
 }
 
+/// After a survey of the holds, the next one waits for this multiple of its duration, within these
+/// bounds.
+const SURVEY_REST: u32 = 20;
+const SURVEY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(30);
 const MAX_LAG: &str = "max.compaction.lag.ms";
 const NAMED_TOPICS_MAX: usize = 8;
 /// Covers a snapshot's header and checksums, and the log's growth during a short upload.

@@ -222,6 +222,16 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| Some(NodeValue::Number(context.storage.space.balance()?.room_bytes)),
     },
     StatusField {
+        name: space::QUOTA_BYTES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.storage.space.balance()?.quota?.limit_bytes)),
+    },
+    StatusField {
+        name: space::QUOTA_FREE_BYTES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.storage.space.balance()?.quota?.free_bytes)),
+    },
+    StatusField {
         name: space::SPACE_PROBLEM,
         heading: None,
         read: |context| context.storage.space.problem().map(NodeValue::Text),

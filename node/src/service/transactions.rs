@@ -175,18 +175,24 @@ async fn steps(
         }
     }
 
-    if bytes > 0 {
-        context.clients.forwarded.check_quota(caller).await?;
-    }
+    let share = if bytes > 0 { context.clients.forwarded.check_quota(caller).await } else { Ok(()) };
 
     let max_record_bytes = context.local.config.limits.max_record_bytes;
     let is_admin = caller.role == Role::Admin;
     let builder = StepBuilder { streams, max_record_bytes, is_admin };
     let lines = Arc::clone(lines);
-    if bytes <= INLINE_BYTES {
-        return builder.build(&lines);
+    let steps = if bytes <= INLINE_BYTES {
+        builder.build(&lines)?
+    } else {
+        with_permit(&context.storage.disk_reads.recent, move || builder.build(&lines)).await??
+    };
+
+    if let Err(failure) = share
+        && !super::space::waives_share_for_steps(context, caller, &steps).await
+    {
+        return Err(failure);
     }
-    with_permit(&context.storage.disk_reads.recent, move || builder.build(&lines)).await?
+    Ok(steps)
 }
 
 async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {

@@ -18,6 +18,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::locks::table::Locks;
 use crate::space::Demand;
+use crate::space::tombstones::deletes_keys;
 use crate::staged::{self, table::TransactionalIds};
 use crate::streams::table::{StreamAppend, Streams, stream_of};
 use crate::topics::producers::{Batch, ProducerValidator};
@@ -174,7 +175,13 @@ impl Draft {
         group: &Group,
         target: &Target<'_>,
     ) -> Result<(), Rejection> {
-        check_space(ctx, target.append.as_ref(), HEADER_BYTES + self.bytes + group.body().len())?;
+        check_space(
+            ctx,
+            tables.streams,
+            group,
+            target.append.as_ref(),
+            HEADER_BYTES + self.bytes + group.body().len(),
+        )?;
         if target.is_hidden {
             return Err(Rejection::StreamGone);
         }
@@ -281,12 +288,19 @@ fn used_by_transaction(sequence: u64) -> Rejection {
 
 /// Checks the disk space for an append that would make its entry `frame_len` bytes long.
 #[inline]
-fn check_space(ctx: &Context, append: Option<&StreamAppend<'_>>, frame_len: usize) -> Result<(), Rejection> {
+fn check_space(
+    ctx: &Context,
+    streams: &Streams,
+    group: &Group,
+    append: Option<&StreamAppend<'_>>,
+    frame_len: usize,
+) -> Result<(), Rejection> {
     let is_dead_letter =
         |append: &StreamAppend<'_>| append.head.producer.is_some() && append.head.name.ends_with("/failed");
     match ctx.admit(Demand::Data(frame_len), frame_len) {
         // A work queue cannot move past a failed record until the dead letter is stored.
         Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),
+        Err(_) if deletes_keys(streams, group) => ctx.admit(Demand::Tombstones(frame_len), frame_len),
         verdict => verdict,
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use graven_protocol::ErrorCode;
 use graven_raft::Tick;
-use graven_wal::FreeSpace;
+use graven_wal::{FreeSpace, Quota};
 
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed, with_padding};
 use super::written::Written;
@@ -30,6 +30,9 @@ pub enum Demand {
     /// Data that a consumer must write to make progress, such as a dead letter. It may use half of
     /// the working space.
     Output(usize),
+    /// Tombstones, which let compaction free space. They may use less of the working space than
+    /// [`Demand::Output`], so that they cannot stop consumers.
+    Tombstones(usize),
     /// The decision to commit a staged transaction. All copies that are owed must still fit.
     Commit,
     /// A change of cursors, groups or locks. It needs no room, but is rationed by caller.
@@ -57,6 +60,8 @@ pub struct Balance {
     pub capacity_bytes: u64,
     /// Whether this node leads, and refuses new data.
     pub is_refusing: bool,
+    /// The limit that failed allocations have shown, although the file system reports free space.
+    pub quota: Option<Quota>,
 }
 
 /// How urgently the leader should free space.
@@ -164,6 +169,7 @@ impl Account {
             Demand::Data(bytes) => for_data(bytes as i64),
             Demand::Deferred(bytes) => for_data(bytes as i64 + with_padding(bytes as i64, self.disk.segment)),
             Demand::Output(bytes) => bytes as i64 - working / 2,
+            Demand::Tombstones(bytes) => for_data(bytes as i64).min(bytes as i64 - working / 16 * 7),
             Demand::Commit => -working - self.majority_obligations.checkpoint,
             Demand::Bookkeeping(_) | Demand::Owed => return Ok(()),
         };

@@ -13,16 +13,22 @@
 //!
 //! # Where the code is
 //!
-//! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`, `holds.rs`; pressure in
-//!   `archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs`;
-//!   `node/src/service/space.rs`.
+//! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`, `holds.rs` and `reasons.rs`
+//!   (advice); pressure in `archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs`
+//!   and `wal/src/quota.rs`; `node/src/service/space.rs`.
 
 pub(crate) mod account;
 mod holds;
 pub(crate) mod obligations;
+mod reasons;
 pub(crate) mod reserve;
+pub(crate) mod tombstones;
 mod watch;
 mod written;
 
 pub use account::{Balance, Demand};
+pub use holds::{HoldInputs, HoldSurvey};
 pub use obligations::Measurement;
+pub use tombstones::has_only_tombstones;
+
+pub use crate::trims::stop::{RetentionStop, StopCause};

@@ -3,7 +3,7 @@
 //! Sizes are signed, because room is a difference of sizes and can be negative.
 
 use graven_frame::RECORD_HEADER_BYTES;
-use graven_wal::{AppendError, Disk, Wal};
+use graven_wal::{AppendError, Disk, Quota, Wal};
 
 use crate::archive::table::FILE_BYTES_MAX;
 use crate::staged::copy::PART_BYTES;
@@ -18,6 +18,7 @@ pub struct Measurement {
     pub(super) segment: i64,
     /// The size of deleted segments that readers still map.
     pub(super) unlinked: u64,
+    pub(super) quota: Option<Quota>,
 }
 
 impl Measurement {
@@ -33,6 +34,7 @@ impl Measurement {
             log: signed(stats.bytes),
             segment: signed(wal.segment_bytes()),
             unlinked: stats.held_bytes,
+            quota: wal.quota(),
         }))
     }
 

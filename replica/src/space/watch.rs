@@ -63,6 +63,7 @@ impl Replica {
             room_bytes: unsigned(account.own_room()),
             capacity_bytes: account.capacity?,
             is_refusing: self.ctx.leads() && (is_full || (account.is_enforced && lacks_room)),
+            quota: account.disk.quota,
         })
     }
 

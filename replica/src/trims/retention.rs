@@ -24,8 +24,8 @@
 //! everything that depends on the log's time expire early.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention; `super::expiry` describes the exception. Retention is disabled on nodes with an
-//! embedded state machine, whose snapshots determine the trims.
+//! own retention (`super::stop`); `super::expiry` describes the exception. Retention is disabled on
+//! nodes with an embedded state machine, whose snapshots determine the trims.
 
 use std::collections::VecDeque;
 
@@ -35,6 +35,7 @@ use graven_raft::{Membership, NodeId, Tick, quorum};
 use graven_wal::{FreeSpace, Waypoint};
 
 use super::expiry::encode_expiry;
+use super::stop::{RetentionStop, reach};
 use super::table::encode_trim;
 use crate::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
 use crate::archive::{Excess, SizeSurvey};
@@ -44,7 +45,7 @@ use crate::effect::Now;
 use crate::log_view::{LogView, Mark};
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;
-use crate::snapshots::files::{NAMES_LEVEL, needed_by_snapshot};
+use crate::snapshots::files::NAMES_LEVEL;
 use crate::tables::Tables;
 
 /// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
@@ -71,6 +72,9 @@ const LOOK_EVERY_US: u64 = 1_000_000;
 /// pause leaves time to notice a wrong clock or setting.
 const PAUSE_PARTS: u64 = 16;
 const PAUSE_MAX_US: u64 = 3_600_000_000;
+/// Retention by age counts as stopped once records exceed the age by this part of it. A stream
+/// whose own retention has the same age is trimmed somewhat later, which is no fault.
+const OVERDUE_PARTS: u64 = 8;
 
 /// Decides on automatic trims by size and age. It keeps waypoints for this: sampled log positions
 /// with their offset, size and time.
@@ -91,6 +95,8 @@ pub(crate) struct RetentionMarks {
     wanted: u64,
     /// The result of the last survey.
     excess: Option<Excess>,
+    /// What kept overdue records from being deleted at the last check.
+    stop: Option<RetentionStop>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +127,7 @@ impl RetentionMarks {
             paused_until: None,
             wanted: 0,
             excess: None,
+            stop: None,
         };
 
         for place in places {
@@ -294,21 +301,24 @@ impl RetentionMarks {
         let by_age = aged.map_or(first, |trim| trim.before.max(first));
         let mut by_size = self.too_much(archive, released).unwrap_or(0);
         self.wanted = self.wanted.max(by_age).max(by_size);
+        let mut overdue = by_size;
         if needs_survey(ctx, tables) {
-            by_size = by_size.min(self.surveyed(ctx).map_or(0, |excess| excess.before));
+            let excess = self.surveyed(ctx);
+            by_size = by_size.min(excess.map_or(0, |excess| excess.before));
+            overdue = overdue.min(excess.map_or(0, |excess| excess.wanted));
         }
 
-        let wanted = by_size.max(by_age);
-        let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
+        let slack_ms = self.age_ms().unwrap_or(0) / OVERDUE_PARTS;
+        let too_old = time_ms.and_then(|time_ms| self.too_old(archive, time_ms.saturating_sub(slack_ms)));
+        let overdue = overdue.max(too_old.unwrap_or(0));
+        self.stop = if overdue > first { reach(tables, overdue).stop } else { None };
+
+        let before = reach(tables, by_size.max(by_age)).before;
         let trim_before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
         let body = if trim_before > trimmed {
             encode_trim(trim_before)
         } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
-            let expire_before = tables.streams.first_kept_for_admin(before);
-            if expire_before <= first {
-                return None;
-            }
-            encode_expiry(expire_before)
+            encode_expiry(before)
         } else {
             return None;
         };
@@ -359,9 +369,8 @@ impl Replica {
 
         let first_offset = tables.trims.visible().first_offset.max(tables.expiry.visible().before);
         let by_size = marks.too_much(tables.archive.visible().list(), self.checkpoints.released)?;
-        let by_size = needed_by_snapshot(tables).map_or(by_size, |(_, offset)| by_size.min(offset));
-        let before_max = tables.streams.first_kept_for_admin(by_size);
-        if before_max <= first_offset {
+        // A survey runs even if retention cannot delete anything, to tell whether it has stopped.
+        if by_size <= first_offset {
             return None;
         }
 
@@ -370,10 +379,16 @@ impl Replica {
             index,
             keep_bytes: marks.retention.bytes?,
             first_offset,
-            before_max,
+            before_max: reach(tables, by_size).before,
             streams: tables.streams.under_log_retention().cloned().collect(),
             last_id: tables.streams.last_id(),
         })
+    }
+
+    /// What keeps the log's retention from deleting overdue records; `None` unless this node leads.
+    #[must_use]
+    pub fn retention_stop(&self) -> Option<&RetentionStop> {
+        self.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?.stop.as_ref()
     }
 
     /// Handles the result of [`SizeSurveyor::run`](crate::archive::SizeSurveyor::run).

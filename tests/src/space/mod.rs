@@ -87,7 +87,8 @@ impl Cluster {
             self.trace.line(self.now_us, format_args!("n{} of {:?} bytes has {files:?}", node.id, node.disk_bytes));
 
             if let Some(process) = &node.process {
-                self.trace.line(self.now_us, format_args!("n{} holds {:?}", node.id, process.replica.holds()));
+                let holds = process.replica.hold_survey().run(&process.records);
+                self.trace.line(self.now_us, format_args!("n{} holds {holds:?}", node.id));
             }
         }
     }

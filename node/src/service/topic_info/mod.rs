@@ -82,12 +82,13 @@ impl Execute for DescribePartitions {
         let find = move |replica: &Replica| partitions_named(replica, scope.as_deref(), &self.0);
         let mut partitions = Vec::new();
         for (partition, stream) in (0..).zip(look_linearizable(&context.log, find).await??) {
+            let first_offset = first_readable(context, &stream).await;
             partitions.push(PartitionInfo {
                 partition,
-                first_offset: first_readable(context, &stream).await,
+                first_offset,
                 next_offset: stream.info.next_offset,
                 bytes: stream.info.bytes,
-                kept_bytes: stream.kept_bytes(),
+                kept_bytes: stream.kept_bytes_from(first_offset),
             });
         }
         Ok(partitions)

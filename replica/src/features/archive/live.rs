@@ -16,7 +16,7 @@ use crate::trims::table::Trims;
 
 /// The set of live records as of one committed entry.
 #[derive(Debug)]
-pub(super) struct LiveRecords {
+pub(crate) struct LiveRecords {
     first_offset: u64,
     last_id: u64,
     /// The live offsets of each stream, by its id.
@@ -32,6 +32,19 @@ pub(super) struct LiveRecords {
     hidden: HashSet<u64>,
 }
 
+/// The reason why records are live.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keeper {
+    /// They belong to no stream, and the log has neither trimmed nor expired them.
+    Log,
+    /// Their stream, which has this id, can return them.
+    Stream(u64),
+    /// Only forks of the stream with this id can return them.
+    Forks(u64),
+    /// Nothing returns them, but they follow a named snapshot.
+    Snapshot,
+}
+
 impl LiveRecords {
     /// Computes the live records. `last_id` is the highest stream id assigned so far, and
     /// `first_offset` is the log's first offset.
@@ -43,7 +56,7 @@ impl LiveRecords {
 
     /// The records outside of streams and the records that `streams` return, if the log is not
     /// trimmed.
-    pub(super) fn returned_by(streams: &[Arc<Stream>], last_id: u64) -> LiveRecords {
+    pub(crate) fn returned_by(streams: &[Arc<Stream>], last_id: u64) -> LiveRecords {
         LiveRecords::starting_at(streams, last_id, Stream::first_offset)
     }
 
@@ -68,8 +81,13 @@ impl LiveRecords {
         LiveRecords { first_offset: 0, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
     }
 
+    /// Makes all records dead before the log offset `first_offset`.
+    pub(crate) fn trimmed(self, first_offset: u64) -> LiveRecords {
+        LiveRecords { first_offset, ..self }
+    }
+
     /// Makes the records outside of streams dead before the log offset `expired_before`.
-    pub(super) fn expiring(self, expired_before: u64) -> LiveRecords {
+    pub(crate) fn expiring(self, expired_before: u64) -> LiveRecords {
         LiveRecords { expired_before, ..self }
     }
 
@@ -81,7 +99,7 @@ impl LiveRecords {
     }
 
     /// Makes all records from the log offset `keeps_from` on live.
-    pub(super) fn keeping(self, keeps_from: u64) -> LiveRecords {
+    pub(crate) fn keeping(self, keeps_from: u64) -> LiveRecords {
         LiveRecords { keeps_from, ..self }
     }
 
@@ -128,10 +146,28 @@ impl LiveRecords {
     /// Whether `stream` has a live record in `offsets`. `log_end` is the log offset after that
     /// range.
     pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
+        self.keeper(stream, offsets, log_end).is_some()
+    }
+
+    /// Why `stream` has a live record in `offsets`; `None` if it has none.
+    pub(super) fn keeper(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> Option<Keeper> {
+        if log_end <= self.first_offset {
+            return None;
+        }
+        if stream == PLAIN && log_end > self.expired_before {
+            return Some(Keeper::Log);
+        }
+
         let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
-        let is_kept = || self.ranges.get(&stream).is_some_and(|ranges| ranges.iter().any(overlaps));
-        let is_plain = stream == PLAIN && log_end > self.expired_before;
-        log_end > self.first_offset && (is_plain || log_end > self.keeps_from || is_kept())
+        let ranges = self.ranges.get(&stream).map_or(&[][..], Vec::as_slice);
+        // Only a stream's own range has no end.
+        if ranges.iter().any(|live| live.end == u64::MAX && overlaps(live)) {
+            Some(Keeper::Stream(stream))
+        } else if ranges.iter().any(overlaps) {
+            Some(Keeper::Forks(stream))
+        } else {
+            (log_end > self.keeps_from).then_some(Keeper::Snapshot)
+        }
     }
 
     /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove

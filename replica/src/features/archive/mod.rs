@@ -26,7 +26,8 @@
 //!
 //! - **The archive**: `mod.rs` (the stages of a step), `table.rs` (the list of files), `plan.rs`
 //!   and `steps.rs` (when), `packer.rs` and `packed/` (files), `lost.rs` (whether a lost file is
-//!   needed); `streams/archived.rs` (cursors in its index). Elsewhere:
+//!   needed), `footprint.rs` (who takes the disk space);
+//!   `streams/archived.rs` (cursors in its index). Elsewhere:
 //!   `node/src/threads/archive.rs`, `node/src/service/archive.rs`.
 //! - **Compaction**: `compaction/mod.rs` (passes; `compact` removes tombstones,
 //!   `has_expired_tombstones` makes a pass due), `compaction/policy.rs` (settings),
@@ -41,6 +42,7 @@ pub mod archiver;
 mod compaction;
 pub(crate) mod encoding;
 pub mod file;
+pub(crate) mod footprint;
 pub(crate) mod holders;
 pub mod live;
 mod lost;

@@ -53,6 +53,8 @@ pub struct Excess {
     pub(crate) term: Term,
     pub(crate) index: u64,
     pub(crate) before: u64,
+    /// Like `before`, but not limited by [`SizeSurvey::before_max`]. Only for reports.
+    pub(crate) wanted: u64,
 }
 
 /// Runs surveys, and caches the counted bytes of archive files between them.
@@ -84,7 +86,7 @@ impl SizeSurveyor {
                 self.excess_in_files(files, &counted, records, survey.keep_bytes.saturating_sub(bytes))
             }
         };
-        Some(Excess { term: survey.term, index: survey.index, before: before.min(survey.before_max) })
+        Some(Excess { term: survey.term, index: survey.index, before: before.min(survey.before_max), wanted: before })
     }
 
     /// Clears the cache if an older stream was dropped, trimmed or given another retention.

@@ -142,7 +142,7 @@ impl Steps {
         } else {
             packer.planner.sampled_dead_bytes(file)?
         };
-        if 2 * dead_bytes < file.raw_bytes() || self.declined.get(&file.id) == Some(&dead_bytes) {
+        if !is_worth_rewriting(file, dead_bytes) || self.declined.get(&file.id) == Some(&dead_bytes) {
             return Ok(None);
         }
 
@@ -158,6 +158,11 @@ impl Steps {
         self.declined.insert(file.id, dead_bytes);
         Ok(None)
     }
+}
+
+/// Whether so much of `file` is dead that a rewrite frees it. `dead_bytes` are not compressed.
+pub(super) fn is_worth_rewriting(file: &ArchiveFile, dead_bytes: u64) -> bool {
+    2 * dead_bytes >= file.raw_bytes()
 }
 
 /// The offset up to which the log is due for archiving because of its age or size; 0 if nothing is

@@ -1,6 +1,7 @@
 //! Tests of packed file sizes and of the compaction rules, on a node with an archiver.
 
 pub(crate) mod golden;
+mod holds;
 mod remote;
 mod retention;
 

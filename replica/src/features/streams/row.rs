@@ -309,6 +309,20 @@ impl Stream {
         self.info.bytes.saturating_sub(self.mark().bytes_before)
     }
 
+    /// Like [`Stream::kept_bytes`], but without the records before `first_readable`, which a trim
+    /// of the log has taken. Assumes that those records had the average size.
+    #[must_use]
+    pub fn kept_bytes_from(&self, first_readable: u64) -> u64 {
+        if first_readable <= self.first_offset() {
+            return self.kept_bytes();
+        }
+
+        let counted_from = self.mark().offset.max(self.info.source.map_or(0, |source| source.next_offset()));
+        let counted = self.info.next_offset.saturating_sub(counted_from);
+        let left = self.info.next_offset.saturating_sub(first_readable).min(counted);
+        (u128::from(self.kept_bytes()) * u128::from(left) / u128::from(counted.max(1))) as u64
+    }
+
     /// The client that created this stream. The leader uses this identity for commands that it
     /// submits on the client's behalf.
     #[must_use]

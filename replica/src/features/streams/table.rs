@@ -336,13 +336,13 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
-    /// Like [`Streams::first_kept`], but only for the streams that admins have created, and at most
-    /// `limit`. Hidden streams count too: they block a trim only until their scheduled records are
-    /// copied to the end of the log.
-    pub(crate) fn first_kept_for_admin(&self, limit: u64) -> u64 {
-        let stops_retention = |id| self.latest(id).is_none_or(|row| !row.owner.is_some() || row.is_hidden());
-        let mut pins = self.summary.pins.range(..=(limit, u64::MAX));
-        pins.find(|(_, id)| stops_retention(*id)).map_or(limit, |(place, _)| place.saturating_sub(1))
+    /// Like [`Streams::first_kept`], but only for the streams that admins have created, and only
+    /// below `limit`. Also returns the stream. Hidden streams count too: they block a trim only
+    /// until their scheduled records are copied to the end of the log.
+    pub(crate) fn first_kept_for_admin(&self, limit: u64) -> Option<(u64, &Arc<Stream>)> {
+        let pins = self.summary.pins.range(..=(limit, u64::MAX));
+        let mut kept = pins.filter_map(|(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
+        kept.find(|(offset, row)| *offset < limit && (!row.owner.is_some() || row.is_hidden()))
     }
 
     /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also

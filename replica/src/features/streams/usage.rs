@@ -1,7 +1,7 @@
 //! Estimates the disk space used by a client's streams, to enforce the client's disk quota.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -12,18 +12,24 @@ use super::directory::Entries;
 use super::reader::{StreamCursor, StreamStep};
 use super::table::{Stream, Streams};
 use crate::archive::RecordReader;
+use crate::archive::footprint::{self, Piece};
+use crate::archive::live::{Keeper, LiveRecords};
 
 /// The disk space that some streams use: their records with headers, and for a fork also the
 /// inherited records that the source has trimmed or dropped.
 ///
 /// The stream table has no sizes of single records. So it gives only an upper bound for inherited
 /// records, and for a stream that a trim of the log has cut. [`Tally::sample`] replaces these
-/// bounds with estimates.
+/// bounds with estimates, and takes compression into account.
 #[derive(Debug, Default)]
 pub struct Tally {
     counted: u64,
     uncertain: Vec<Uncertain>,
     log_first: u64,
+    streams: Vec<Arc<Stream>>,
+    last_id: u64,
+    /// The part of `counted` that scheduled records take or will take.
+    scheduled: u64,
 }
 
 /// Records that must be read to learn their size.
@@ -44,14 +50,15 @@ impl Tally {
         record_bytes_max: u64,
         log_first: u64,
     ) -> Tally {
-        let mut tally = Tally { log_first, ..Tally::default() };
+        let mut tally = Tally { log_first, last_id: streams.last_id(), ..Tally::default() };
         let mut inherited = HashMap::<u64, Uncertain>::new();
 
         for stream in own {
             tally.add_own(stream);
             // Scheduled records count twice, because delivery copies them into this stream.
-            tally.counted +=
-                streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
+            let scheduled = streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
+            tally.counted += scheduled;
+            tally.scheduled += scheduled;
 
             for source in stream.sources() {
                 let offsets = stream.first_offset()..source.next_offset();
@@ -76,6 +83,7 @@ impl Tally {
     }
 
     fn add_own(&mut self, stream: &Arc<Stream>) {
+        self.streams.push(Arc::clone(stream));
         let offsets = stream.first_offset().max(own_first(stream))..stream.info.next_offset;
         let bytes_max = with_headers(stream, offsets.clone(), |_| stream.kept_bytes());
 
@@ -117,7 +125,23 @@ impl Tally {
             let sampled = part.sample(&mut Entries::new(reader, self.log_first));
             part.bytes_max = part.bytes_max.min(sampled.unwrap_or(u64::MAX));
         }
-        self.bytes_max()
+        self.bytes_max().min(self.measure_compressed(reader).unwrap_or(u64::MAX))
+    }
+
+    /// The space that the streams take in the log and the archive; `None` if nothing is archived.
+    fn measure_compressed(&self, reader: &RecordReader) -> Option<u64> {
+        let list = Some(reader.list()).filter(|list| !list.files.is_empty())?;
+        let live = LiveRecords::returned_by(&self.streams, self.last_id).trimmed(self.log_first);
+
+        let mut bytes = 0.0;
+        let mut add = |piece: Piece| {
+            if matches!(piece.keeper, Some(Keeper::Stream(_) | Keeper::Forks(_))) {
+                bytes += piece.bytes;
+            }
+        };
+        footprint::of_log(reader.log(), &live, list.front, &mut add);
+        footprint::of_files(reader, &Vec::from_iter(&list.files), &live, footprint::Dead::Apart, &mut add);
+        Some(self.scheduled + bytes as u64)
     }
 }
 
@@ -153,33 +177,6 @@ impl Uncertain {
 /// The [upper bound](Tally::bytes_max) of the disk space of the streams in `own`.
 pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
     Tally::of(streams, own, record_bytes_max, 0).bytes_max()
-}
-
-/// The streams that have forks, each with the estimated size of the records that only its forks can
-/// still return. Assumes that a stream's deleted records have equal sizes.
-pub(crate) fn kept_for_forks(streams: &Streams) -> impl Iterator<Item = (&Arc<Stream>, u64)> {
-    let mut inherited = BTreeMap::<u64, Range<u64>>::new();
-    for fork in streams.all().filter(|stream| !stream.info.is_dropped) {
-        for source in fork.sources() {
-            let offsets = fork.first_offset()..source.next_offset();
-            if !offsets.is_empty() {
-                let all = inherited.entry(source.id).or_insert_with(|| offsets.clone());
-                *all = all.start.min(offsets.start)..all.end.max(offsets.end);
-            }
-        }
-    }
-
-    inherited.into_iter().filter_map(|(id, offsets)| {
-        let source = streams.get(id)?;
-        let is_dropped = source.info.is_dropped;
-        let deleted = own_first(source)..if is_dropped { source.info.next_offset } else { source.first_offset() };
-        let deleted_bytes = source.info.bytes - if is_dropped { 0 } else { source.kept_bytes() };
-
-        let records = offsets.end.min(deleted.end).saturating_sub(offsets.start.max(deleted.start));
-        let deleted_records = deleted.end.saturating_sub(deleted.start).max(1);
-        let bytes = u128::from(deleted_bytes) * u128::from(records) / u128::from(deleted_records);
-        Some((source, bytes as u64))
-    })
 }
 
 /// The offset of the first record that `stream` has not inherited.

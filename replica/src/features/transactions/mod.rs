@@ -29,6 +29,8 @@ use crate::effect::Rejection;
 use crate::keys::commands::KeyRequest;
 use crate::scheduled::leader::Scheduling;
 use crate::space::Demand;
+use crate::space::tombstones::deletes_keys;
+use crate::streams::table::Streams;
 use crate::work::table::CursorKey;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
@@ -121,7 +123,7 @@ impl Transaction {
     }
 
     /// What the transaction needs disk space for.
-    pub(crate) fn demand(&self) -> Demand {
+    pub(crate) fn demand(&self, streams: &Streams) -> Demand {
         if let Some(extension) = &self.extension {
             return extension.demand();
         }
@@ -131,6 +133,7 @@ impl Transaction {
         let appends = has(|step| matches!(step, Step::Append(_)));
         let puts = has(|step| matches!(step, Step::Key(request) if request.change.value.is_some()));
         let consumes = has(|step| matches!(step, Step::Ack { .. } | Step::Advance { .. }));
+        let adds_records = |step: &Step| matches!(step, Step::Append(group) if !deletes_keys(streams, group));
 
         let bytes = self.len_bytes();
         if !(schedules || appends || puts) {
@@ -139,8 +142,10 @@ impl Transaction {
             Demand::Output(if schedules { 2 * bytes } else { bytes })
         } else if schedules {
             Demand::Deferred(bytes)
-        } else {
+        } else if puts || self.steps.iter().any(|(_, step)| adds_records(step)) {
             Demand::Data(bytes)
+        } else {
+            Demand::Tombstones(bytes)
         }
     }
 

@@ -127,7 +127,7 @@ impl Replica {
             return Ok((None, answer));
         }
 
-        let demand = transaction.demand();
+        let demand = transaction.demand(&self.tables.streams);
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
         let Validated { appends, mut commands, revision } = validate(&leader, &by, transaction)?;

@@ -106,7 +106,7 @@ pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name:
 
 /// The name of the topic that `stream` is a partition of; the stream's own name if it is not a
 /// partition.
-pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
+pub(crate) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
     let (topic, partition) = split_partition(&stream.info.name);
     if streams.latest_named(topic).is_some_and(|first| partition < first.partitions()) {
         topic

@@ -1,5 +1,7 @@
 //! Findings about the disk space that the nodes report.
 
+use graven_protocol::space::RETENTION_HOLD;
+
 use super::{Found, Level};
 use crate::doctor::facts::ClusterFacts;
 use crate::out::human_size;
@@ -13,10 +15,29 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
         found.add(Level::Error, "no_room", None, "new records are refused for lack of disk space", &advice);
     }
 
+    if let Some(hold) = cluster.space.holds.iter().find(|hold| hold.kind == RETENTION_HOLD) {
+        let what = format!(
+            "the log's retention has stopped at {:?}, and keeps about {} of overdue records",
+            hold.name,
+            human_size(hold.bytes)
+        );
+        found.add(Level::Warning, "retention_stopped", None, what, &hold.remedy);
+    }
+
     for node in &cluster.status.nodes {
         let space = NodeSpace::of(node);
         let Some(room) = space.room_bytes else { continue };
         let owed = space.owed_bytes.unwrap_or(0);
+        if let Some(quota) = space.quota_bytes {
+            let what = format!(
+                "an allocation failed when the node's files had {}, although the file system reports free space: it \
+                has a quota, or cannot use that space",
+                human_size(quota)
+            );
+            let level = if room < owed { Level::Warning } else { Level::Note };
+            let advice = "the node stays below that size; raise the quota, or see \"Quotas\" in docs/space.md";
+            found.add(level, "disk_quota", Some(&node.name), what, advice);
+        }
         if room < owed {
             let what = format!(
                 "{} are left for new records, beside {} that are set aside for accepted work",

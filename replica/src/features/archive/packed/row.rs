@@ -63,6 +63,11 @@ impl Row {
         }
     }
 
+    /// The row's share of the size that its block has in the file.
+    pub(crate) fn compressed_bytes(&self) -> f64 {
+        self.stored_bytes as f64 * self.block.len as f64 / self.block.raw_bytes.max(1) as f64
+    }
+
     /// Whether compaction has removed any record.
     pub(crate) fn has_gaps(&self) -> bool {
         self.stream != PLAIN && self.records < self.offsets.end.saturating_sub(self.offsets.start)

@@ -13,7 +13,7 @@ const KEEP_RECORDS: u64 = KEEP_BYTES / RECORD_BYTES;
 
 impl Fixture {
     /// A node whose stream `orders` has one record. An older record of `hold` stops retention.
-    fn with_held_retention() -> Fixture {
+    pub(super) fn with_held_retention() -> Fixture {
         let mut fixture = Fixture::at_level(FEATURE_LEVEL);
         let retention = Retention { bytes: Some(KEEP_BYTES), ..Retention::default() };
         let replica = &mut fixture.node.replica;
@@ -26,13 +26,13 @@ impl Fixture {
         fixture
     }
 
-    fn create_keeping(&mut self, name: &str, keep: Keep) {
+    pub(super) fn create_keeping(&mut self, name: &str, keep: Keep) {
         let retention = StreamRetention { keep, keep_bytes: None };
         assert!(self.submit(StreamCommand::Create(NewStream { name: name.into(), retention, ..NewStream::default() })));
     }
 
     /// Appends records that compression cannot shrink.
-    fn append_noise(&mut self, name: &str, count: u64) {
+    pub(super) fn append_noise(&mut self, name: &str, count: u64) {
         let head = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
         let fence = Some(STREAM_BIT | self.row(name).info.id);
         for _ in 0..count {
@@ -46,12 +46,12 @@ impl Fixture {
         }
     }
 
-    fn drop_stream(&mut self, name: &str) {
+    pub(super) fn drop_stream(&mut self, name: &str) {
         assert!(self.submit(StreamCommand::Drop(self.row(name).info.id)));
     }
 
     /// The log's first offset, after retention has had its turn.
-    fn first_after_retention(&mut self) -> u64 {
+    pub(super) fn first_after_retention(&mut self) -> u64 {
         self.node.survey_size(&self.reader);
         self.node.pass(2_000);
         self.node.replica.view().first_offset

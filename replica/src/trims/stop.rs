@@ -1,0 +1,69 @@
+//! How far the log's retention may delete, and why no further.
+//!
+//! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
+
+use crate::snapshots::files::needed_by_snapshot;
+use crate::tables::Tables;
+use crate::work::slowest::topic_of;
+
+/// Something that keeps the log's retention from deleting records that exceed its limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RetentionStop {
+    /// The kind of thing that needs the log.
+    pub cause: StopCause,
+    /// The name of the topic or of the snapshot.
+    pub name: String,
+    /// The log offset up to which retention would delete otherwise.
+    pub wanted: u64,
+}
+
+/// What can stop the log's retention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StopCause {
+    /// An admin's stream keeps a record by a retention of its own.
+    Stream,
+    /// A named snapshot needs the log from its offset on.
+    Snapshot,
+}
+
+impl StopCause {
+    /// One word for metrics.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            StopCause::Stream => "stream",
+            StopCause::Snapshot => "snapshot",
+        }
+    }
+}
+
+/// The result of [`reach`].
+#[derive(Debug)]
+pub(crate) struct Reach {
+    /// Retention may delete the records that it governs before this offset.
+    pub(crate) before: u64,
+    /// `None` if nothing is in the way, or only something that the leader moves by itself.
+    pub(crate) stop: Option<RetentionStop>,
+}
+
+/// How far retention gets if it wants to delete the records before the offset `wanted`.
+pub(crate) fn reach(tables: &Tables, wanted: u64) -> Reach {
+    let snapshot = needed_by_snapshot(tables).filter(|(_, offset)| *offset < wanted);
+    let limit = snapshot.as_ref().map_or(wanted, |(_, offset)| *offset);
+
+    let Some((before, stream)) = tables.streams.first_kept_for_admin(limit) else {
+        let stop = snapshot.map(|(name, _)| RetentionStop { cause: StopCause::Snapshot, name, wanted });
+        return Reach { before: limit, stop };
+    };
+
+    // The leader copies scheduled records to the end of the log, and counts a client's trim soon.
+    let is_passing = stream.is_hidden() || stream.mark().offset < stream.first_offset();
+    let stop = (!is_passing).then(|| RetentionStop {
+        cause: StopCause::Stream,
+        name: topic_of(&tables.streams, stream).to_owned(),
+        wanted,
+    });
+    Reach { before, stop }
+}
