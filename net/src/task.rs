@@ -3,16 +3,20 @@
 //!
 //! `tokio::spawn` is instantiated four times for every type of future, at about 3 KB each. The
 //! functions here box the work and its result, so that all tasks share one instance.
+//!
+//! A panic ends only its task. That suits a task that serves one request. For the tasks that a node
+//! cannot do without, a [`Supervisor`] is told.
 
 use std::any::Any;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures_core::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinError};
 
-/// Like `tokio::spawn`.
+/// Like `tokio::spawn`. Within [`Supervisor::scope`], the task is supervised.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     JoinHandle(spawn_erased(Box::pin(Erasing(Box::pin(future) as BoxFuture<'static, T>))), PhantomData)
 }
@@ -28,11 +32,87 @@ pub fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a
     Box::pin(future)
 }
 
+/// Makes the [current](Supervisor::current) supervisor, if there is one, watch `future`.
+#[must_use]
+pub fn supervised<T: 'static>(future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    match Supervisor::current() {
+        Some(supervisor) => supervisor.watch(future),
+        None => future,
+    }
+}
+
+/// Learns of the panics of the threads and tasks that it watches.
+#[derive(Clone, Default)]
+pub struct Supervisor(Arc<OnceLock<Box<dyn Fn() + Send + Sync>>>);
+
+tokio::task_local! {
+    static SUPERVISOR: Supervisor;
+}
+
+impl Supervisor {
+    /// Sets the function that a thread calls while it unwinds. Only the first call has an effect.
+    pub fn on_panic(&self, report: impl Fn() + Send + Sync + 'static) {
+        self.0.get_or_init(|| Box::new(report));
+    }
+
+    /// Passes all panics on to `other`, which did not exist when the watched task began.
+    pub fn report_to(&self, other: &Supervisor) {
+        let other = other.clone();
+        self.on_panic(move || drop(other.guard()));
+    }
+
+    /// The supervisor in whose [scope](Supervisor::scope) the caller runs.
+    #[must_use]
+    pub fn current() -> Option<Supervisor> {
+        SUPERVISOR.try_with(Supervisor::clone).ok()
+    }
+
+    /// Runs `start`, and watches the tasks that it [spawns](spawn). The tasks that those spawn in
+    /// turn are not watched.
+    pub fn scope<F: Future>(&self, start: F) -> impl Future<Output = F::Output> + use<F> {
+        SUPERVISOR.scope(self.clone(), start)
+    }
+
+    /// Reports a panic of `future`.
+    #[must_use]
+    pub fn watch<T: 'static>(&self, future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        let supervisor = self.clone();
+        Box::pin(async move {
+            let _guard = supervisor.guard();
+            future.await
+        })
+    }
+
+    /// Reports a panic that drops the result.
+    #[must_use]
+    pub fn guard(&self) -> PanicGuard {
+        PanicGuard(self.clone())
+    }
+}
+
+impl std::fmt::Debug for Supervisor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Supervisor")
+    }
+}
+
+/// See [`Supervisor::guard`].
+#[derive(Debug)]
+pub struct PanicGuard(Supervisor);
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        if let Some(report) = self.0.0.get().filter(|_| std::thread::panicking()) {
+            report();
+        }
+    }
+}
+
 type Erased = Box<dyn Any + Send>;
 
 #[inline(never)]
 fn spawn_erased(future: BoxFuture<'static, Erased>) -> tokio::task::JoinHandle<Erased> {
-    tokio::spawn(future)
+    tokio::spawn(supervised(future))
 }
 
 #[inline(never)]
@@ -80,5 +160,34 @@ impl<T: 'static> Future for JoinHandle<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0).poll(cx).map_ok(|result| *result.downcast().expect("the task was spawned with this type"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_panic_of_a_task_that_began_in_the_scope_is_reported() {
+        let supervisor = Supervisor::default();
+        let reports = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&reports);
+        supervisor.on_panic(move || _ = counter.fetch_add(1, Ordering::Relaxed));
+
+        let serves_a_request = async { spawn(async { panic!("a request") }).await.is_err() };
+        assert!(supervisor.scope(async { spawn(serves_a_request).await }).await.expect("it goes on"));
+        let cancelled = async {
+            let task = spawn(std::future::pending::<()>());
+            tokio::task::yield_now().await;
+            task.abort();
+            task.await
+        };
+        assert!(supervisor.scope(cancelled).await.is_err());
+        assert_eq!(reports.load(Ordering::Relaxed), 0);
+
+        assert!(supervisor.scope(async { spawn(async { panic!("in the background") }).await }).await.is_err());
+        assert_eq!(reports.load(Ordering::Relaxed), 1);
     }
 }

@@ -127,18 +127,29 @@ pub enum Fatal {
     Log(DiskError),
     /// The replica detected a condition in which this node must not continue.
     Alarm(Alarm),
+    /// The state machine has failed, or a thread or background task of the node has panicked.
     Machine(String),
     /// The cluster's feature level rose above the highest that this version supports.
-    FeatureLevel {
-        in_force: u32,
-        known: u32,
-    },
+    FeatureLevel { in_force: u32, known: u32 },
     /// A peer repeatedly rejects the identity of this process.
     Disowned {
         /// The node id of the peer that rejects this process.
         by: u64,
         refusal: String,
     },
+}
+
+/// The beginning of the cause of [`Fatal::panicked`].
+const PANICKED: &str = "a background task has panicked";
+
+impl Fatal {
+    /// The error for a panic on this thread. It has no variant of its own, because programs match
+    /// this enum exhaustively.
+    pub(crate) fn panicked() -> Fatal {
+        let thread = std::thread::current();
+        let name = thread.name().unwrap_or("without a name");
+        Fatal::Machine(format!("{PANICKED} on the thread {name}; start the node again, and report this bug"))
+    }
 }
 
 impl std::fmt::Display for Fatal {
@@ -149,6 +160,7 @@ impl std::fmt::Display for Fatal {
             }
             Fatal::Log(cause) => write!(f, "{cause}"),
             Fatal::Alarm(alarm) => write!(f, "{alarm}"),
+            Fatal::Machine(cause) if cause.starts_with(PANICKED) => f.write_str(cause),
             Fatal::Machine(cause) => write!(f, "the state machine failed: {cause}"),
             Fatal::FeatureLevel { in_force, known } => {
                 StartError::FeatureLevel { in_force: *in_force, known: *known }.fmt(f)

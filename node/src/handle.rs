@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure, LeaderView, Request, Response};
+use graven_net::task::Supervisor;
 use graven_net::tls::TlsIdentity;
 use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{StreamSource, StreamStart};
@@ -74,6 +75,11 @@ impl NodeHandle {
             rounds: Arc::default(),
             disk_shares: Arc::default(),
         }
+    }
+
+    /// The supervisor that ends the node when a task that it watches panics.
+    pub fn supervisor(&self) -> &Supervisor {
+        &self.context.telemetry.supervisor
     }
 
     /// Returns the object through which an authenticated caller makes requests.

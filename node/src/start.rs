@@ -1,4 +1,7 @@
 //! Starts and stops a node: its log, its threads and its background tasks.
+//!
+//! A panic in any of them ends the node, which would otherwise look healthy without doing their
+//! work. Only the archive and bucket threads start again instead.
 
 mod opened_node;
 
@@ -67,7 +70,7 @@ impl NodeThreads {
 
     /// Starts the listener for native clients, and for nodes that fetch data from this one.
     pub fn listen(&self) -> BoxFuture<'_, Result<Server, StartError>> {
-        Box::pin(service::start_server(&self.context))
+        Box::pin(self.context.telemetry.supervisor.scope(service::start_server(&self.context)))
     }
 
     /// Exports as a metric the number of diagnostic lines that the program could not write.
@@ -90,28 +93,37 @@ impl NodeThreads {
 
         context.telemetry.metrics.adopt(FETCHED_BYTES, context.local.fetched_bytes.clone());
 
-        // `join` waits for the threads in this order.
-        let mut handles = vec![
-            protocol::start(&context, node.replica, channels, ends.peers, &moved).await?,
-            log::start(&context, node.wal, ends.jobs, ends.reports)?,
-            load::start(&context, ends.loads)?,
-            archive::start(&context, stopped.clone())?,
-        ];
-        handles.extend(bucket::maybe_start(&context, stopped.clone())?);
-        handles.push(scrub::start(&context, ends.errands, reported, log_health, stopped)?);
+        // If the queue is full, another error already ends the node.
+        let fatal = ends.fatal_sender.clone();
+        context.telemetry.supervisor.on_panic(move || drop(fatal.try_send(Fatal::panicked())));
 
-        peers_file::start(&context, moved.clone());
-        moved_members::start(&context, ends.reached, moved);
-        service::zones::start(&context);
-        checkpoints::start(&context, ends.fetches);
-        divergence::start(&context, ends.comparisons);
-        snapshot_files::start(&context, ends.snapshot_files);
-        service::work::dead_letters::start(&context);
-        service::staged::copy::start(&context);
-        service::scheduled::start(&context);
-        service::streams::retention::start(&context);
-        service::audit::start(&context);
-        certificate::maybe_start(&context);
+        let start_all = async {
+            // `join` waits for the threads in this order.
+            let mut handles = vec![
+                protocol::start(&context, node.replica, channels, ends.peers, &moved).await?,
+                log::start(&context, node.wal, ends.jobs, ends.reports)?,
+                load::start(&context, ends.loads)?,
+                archive::start(&context, stopped.clone())?,
+            ];
+            handles.extend(bucket::maybe_start(&context, stopped.clone())?);
+            handles.push(scrub::start(&context, ends.errands, reported, log_health, stopped)?);
+
+            peers_file::start(&context, moved.clone());
+            moved_members::start(&context, ends.reached, moved);
+            service::zones::start(&context);
+            checkpoints::start(&context, ends.fetches);
+            divergence::start(&context, ends.comparisons);
+            snapshot_files::start(&context, ends.snapshot_files);
+            service::work::dead_letters::start(&context);
+            service::staged::copy::start(&context);
+            service::scheduled::start(&context);
+            service::streams::retention::start(&context);
+            service::audit::start(&context);
+            service::space::start(&context);
+            certificate::maybe_start(&context);
+            Ok::<_, StartError>(handles)
+        };
+        let handles = context.telemetry.supervisor.scope(start_all).await?;
 
         Ok(NodeThreads { context, fatal: ends.fatal, fatal_sender: ends.fatal_sender, handles, stop_background })
     }

@@ -81,7 +81,7 @@ use tokio::time::timeout;
 use crate::byte_budget::ByteBudget;
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
-use crate::task::boxed;
+use crate::task::{boxed, supervised};
 use crate::tls::{ALPN_PEER, Credentials, Identity, TlsError, TlsIdentity};
 use crate::transport::{self, Congestion, Profile, WINDOW_BYTES_MAX};
 use crate::wire;
@@ -159,9 +159,9 @@ impl PeerPlane {
         });
 
         let tasks = vec![
-            tokio::spawn(boxed(incoming::accept(context.clone()))),
-            tokio::spawn(boxed(incoming::follow_roster(context.clone()))),
-            tokio::spawn(boxed(follow_credentials(context.clone(), renewals))),
+            tokio::spawn(supervised(boxed(incoming::accept(context.clone())))),
+            tokio::spawn(supervised(boxed(incoming::follow_roster(context.clone())))),
+            tokio::spawn(supervised(boxed(follow_credentials(context.clone(), renewals)))),
         ];
         let plane = Self { context, tasks, runtime };
         plane.set_roster(roster);

@@ -65,8 +65,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
+use graven_net::task::{self, Supervisor};
 use graven_net::tls::TlsIdentity;
-use graven_net::{task, transport};
+use graven_net::transport;
 use graven_node::config::{HttpSection, NodeConfig};
 use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, PortThreads, StartError, load_tls};
 use tokio::sync::{SetOnce, watch};
@@ -85,6 +86,7 @@ use self::tokens::TokenCache;
 pub struct HttpServer {
     port: Arc<HttpPort>,
     stop: watch::Sender<bool>,
+    supervisor: Supervisor,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -139,13 +141,15 @@ impl HttpServer {
         });
 
         let threads = PortThreads::new("graven-http", config.limits.port_threads);
-        let accept = Box::pin(connections::accept(listener, Arc::clone(&port), stopped));
+        let supervisor = Supervisor::default();
+        let accept = supervisor.watch(Box::pin(connections::accept(listener, Arc::clone(&port), stopped)));
         let thread = threads.start(accept, Box::new(())).map_err(StartError::Thread)?;
-        Ok(Some(HttpServer { port, stop, thread: Some(thread) }))
+        Ok(Some(HttpServer { port, stop, supervisor, thread: Some(thread) }))
     }
 
     /// Hands the started node to the HTTP port, which can serve all routes from now on.
     pub fn serve(&self, node: NodeHandle) {
+        self.supervisor.report_to(node.supervisor());
         // `set` cannot fail: each startup of a node creates a new HTTP port and calls this once.
         let _ = self.port.node.set(node);
     }

@@ -93,7 +93,7 @@ impl KafkaServer {
         };
 
         let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads);
-        threads.start(Box::pin(serve), Box::new(running)).map_err(StartError::Thread)?;
+        threads.start(Box::pin(node.supervisor().scope(serve)), Box::new(running)).map_err(StartError::Thread)?;
         Ok(Some(KafkaServer { stop, stopped }))
     }
 

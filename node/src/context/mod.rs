@@ -35,6 +35,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use graven_net::byte_budget::ByteBudget;
 use graven_net::server::{Caller, Failure, ForwardedClients, KeyPage, TcpExecutor};
+use graven_net::task::Supervisor;
 use graven_replica::Stages;
 use graven_replica::snapshots::table::SnapshotCatalogue;
 use tokio::sync::watch;
@@ -95,11 +96,13 @@ pub(crate) struct Telemetry {
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(crate) stages: Arc<Stages>,
     pub(crate) elections: Arc<RecentElections>,
+    /// Ends the node when a thread or a background task panics.
+    pub(crate) supervisor: Supervisor,
 }
 
 impl Telemetry {
     pub(crate) fn new(stages: Arc<Stages>) -> Telemetry {
-        Telemetry { metrics: Metrics::default(), stages, elections: Arc::default() }
+        Telemetry { metrics: Metrics::default(), stages, elections: Arc::default(), supervisor: Supervisor::default() }
     }
 }
 

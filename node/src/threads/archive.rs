@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
 use super::archive_surveys::{SURVEY_REST, Survey, SurveySchedule};
-use super::spawn;
+use super::{restart_after_panics, spawn};
 use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
 use crate::bucket::objects::ObjectReader;
@@ -82,7 +82,10 @@ pub(crate) fn start(node: &NodeContext, stopped: watch::Receiver<bool>) -> Resul
         archive: Arc::clone(&node.archive),
         objects: node.bucket.objects.clone(),
     };
-    spawn("graven-archive", move || run(&context, stopped))
+    spawn("graven-archive", move || {
+        let report = |problem| context.archive.summary.send_modify(|summary| summary.problem = Some(problem));
+        restart_after_panics(&stopped, report, || run(&context, stopped.clone()));
+    })
 }
 
 /// The archive thread's main loop; runs until `stopped` becomes true.

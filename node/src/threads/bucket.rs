@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::spawn;
+use super::{restart_after_panics, spawn};
 use crate::ask::look;
 use crate::bucket::Bucket;
 use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
@@ -87,7 +87,17 @@ pub(crate) fn maybe_start(
         storage: Arc::clone(&node.storage),
         uploads: Arc::clone(&node.bucket.uploads),
     };
-    spawn("graven-bucket", move || run(&context, &section, stopped)).map(Some)
+    let work = move || {
+        let report = |problem| report_stop(&context, problem);
+        restart_after_panics(&stopped, report, || run(&context, &section, stopped.clone()));
+    };
+    spawn("graven-bucket", work).map(Some)
+}
+
+/// Publishes why this thread uploads nothing.
+fn report_stop(context: &BucketContext, problem: String) {
+    let progress = Progress { log_problem: Some(BucketError::Unavailable(problem)), ..Progress::default() };
+    context.uploads.report(Some(progress), Some(Instant::now()));
 }
 
 /// The thread's main loop; runs until `stopped` becomes true.
@@ -96,9 +106,7 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
         Ok(both) => both,
         Err(cause) => {
             error!("nothing is uploaded while this node runs: {cause}");
-            let progress = Progress { log_problem: Some(BucketError::Unavailable(cause)), ..Progress::default() };
-            context.uploads.report(Some(progress), Some(Instant::now()));
-            return;
+            return report_stop(context, cause);
         }
     };
 

@@ -24,10 +24,85 @@ pub(crate) mod protocol;
 pub(crate) mod scrub;
 mod turn;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use graven_net::task::Supervisor;
+use tokio::sync::watch;
+use tracing::error;
 
 use crate::errors::StartError;
 
+/// The pause before a thread's work starts again after a panic doubles within these bounds.
+const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How often that pause looks whether the node stops.
+const STOP_CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// Starts a thread. The caller's [`Supervisor`], if it has one, learns of the thread's panic.
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, StartError> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(StartError::Thread)
+    let supervisor = Supervisor::current();
+    let supervised = move || {
+        let _guard = supervisor.as_ref().map(Supervisor::guard);
+        run();
+    };
+    std::thread::Builder::new().name(name.to_owned()).spawn(supervised).map_err(StartError::Thread)
+}
+
+/// Calls `run` until it returns without a panic, or the node stops. `report` gets the problem to
+/// show during each pause.
+///
+/// This suits work that rebuilds its state from the replica and the disk, and that only a leader
+/// does. A bug in such work would otherwise end one leader after the other.
+fn restart_after_panics(stopped: &watch::Receiver<bool>, report: impl Fn(String), mut run: impl FnMut()) {
+    let mut pause = RESTART_PAUSE_MIN;
+    while !*stopped.borrow() && catch_unwind(AssertUnwindSafe(&mut run)).is_err() {
+        let thread = std::thread::current();
+        let name = thread.name().unwrap_or_default();
+        let problem =
+            format!("the thread {name} has panicked, and starts again in {} s; report this bug", pause.as_secs());
+        error!("{problem}");
+        report(problem);
+
+        let until = Instant::now() + pause;
+        while Instant::now() < until && !*stopped.borrow() {
+            std::thread::sleep(STOP_CHECK_EVERY);
+        }
+        pause = RESTART_PAUSE_MAX.min(2 * pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+    use crate::errors::Fatal;
+
+    #[tokio::test]
+    async fn the_panic_of_a_thread_becomes_a_fatal_error_that_names_it() {
+        let supervisor = Supervisor::default();
+        let (fatal, errors) = std::sync::mpsc::channel();
+        supervisor.on_panic(move || drop(fatal.send(Fatal::panicked())));
+
+        let thread = supervisor.scope(async { spawn("doomed", || panic!("a bug")) }).await;
+        assert!(thread.expect("started").join().is_err());
+        let said = errors.try_recv().expect("reported").to_string();
+        assert!(said.starts_with("a background task has panicked on the thread doomed"), "{said}");
+    }
+
+    #[test]
+    fn work_that_panics_is_reported_and_starts_again() {
+        let problems = RefCell::new(Vec::new());
+        let mut runs = 0;
+        let run = || {
+            runs += 1;
+            assert!(runs > 1, "a bug");
+        };
+        restart_after_panics(&watch::channel(false).1, |problem| problems.borrow_mut().push(problem), run);
+
+        assert_eq!(runs, 2);
+        assert!(matches!(&problems.borrow()[..], [problem] if problem.contains("starts again in 1 s")));
+    }
 }

@@ -38,7 +38,8 @@ pub(crate) async fn start(
             Err(cause) => return drop(ready.send(Err(StartError::Thread(cause)))),
         };
         runtime.block_on(async move {
-            let plane = match start_transport(&context.log, roster, moved_to, events).await {
+            let supervisor = context.telemetry.supervisor.clone();
+            let plane = match supervisor.scope(start_transport(&context.log, roster, moved_to, events)).await {
                 Ok(plane) => plane,
                 Err(cause) => return drop(ready.send(Err(cause))),
             };
@@ -54,7 +55,7 @@ pub(crate) async fn start(
 
             // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
             // for I/O each time the future of `block_on` is woken.
-            let mut running = task::spawn(protocol.run());
+            let mut running = task::spawn(supervisor.watch(Box::pin(protocol.run())));
             tokio::select! {
                 _ = &mut running => {}
                 () = tcp_appends => drop(running.await),
