@@ -142,7 +142,8 @@ impl Cluster {
         }
 
         let balances = Vec::from_iter(self.nodes.iter().map(|node| self.replica(node.id).and_then(Replica::balance)));
-        let holds = self.leader().and_then(|leader| self.replica(leader)).map(Replica::holds).unwrap_or_default();
+        let leader = self.leader().and_then(|leader| self.node(leader).process.as_ref());
+        let holds = leader.map(|process| process.replica.hold_survey().run(&process.records)).unwrap_or_default();
         let holds = Vec::from_iter(holds.into_iter().map(|hold| (hold.kind, hold.bytes)));
         violated("P14", format!("waited in vain for {what}: {balances:?}, {holds:?}"))
     }
