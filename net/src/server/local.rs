@@ -145,7 +145,8 @@ pub(super) async fn append_all<S: Service>(
     let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
     let len = allowed.iter().map(|(_, group)| cost(group)).sum();
     let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
-    let allowance = context.service.may_append(caller).and(check_quota(&context.service, caller).await);
+    let permission = context.service.may_append(caller);
+    let quota = check_quota(&context.service, caller).await;
 
     let limits = Arc::clone(limits);
     let name = Arc::clone(&caller.name);
@@ -162,10 +163,11 @@ pub(super) async fn append_all<S: Service>(
 
     let mut offers = Vec::with_capacity(allowed.len());
     for (position, group) in allowed {
+        let is_waived = quota.is_err() && context.service.waives_quota(caller, &group).await;
         let reply = answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(cost(&group))));
-        offers.push(match &allowance {
-            Ok(()) => (group, reply),
-            Err(failure) => never_stored(&group, reply, failure.clone()),
+        offers.push(match permission.as_ref().err().or(quota.as_ref().err().filter(|_| !is_waived)) {
+            Some(failure) => never_stored(&group, reply, failure.clone()),
+            None => (group, reply),
         });
     }
 

@@ -126,7 +126,7 @@ impl Replica {
             return Ok((None, answer));
         }
 
-        let demand = transaction.demand();
+        let demand = transaction.demand(&self.tables.streams);
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let counts_idle_time = idle_time.is_counted(tables);
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
