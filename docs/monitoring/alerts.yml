@@ -135,25 +135,35 @@ groups:
             1 of 100 syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer. Syncs longer than raft.election_ms cause elections.
             See what else uses the disk, and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operations.md.
 
+      # The last quarter of a lifetime, at most 30 days. The part after `or` is for nodes before 0.1.5.
       - alert: GravenCertificateEndsSoon
-        expr: graven_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 3 * 86400
+        expr: |
+          graven_chain_expiry_timestamp_seconds - time()
+            < clamp_max(graven_chain_lifetime_seconds / 4, 30 * 86400)
+            >= clamp_max(graven_chain_lifetime_seconds / 10, 3 * 86400)
+          or (graven_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 3 * 86400
+            unless on (job, instance) graven_chain_lifetime_seconds)
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: >-
-            The certificates of all nodes that were made together end in the same second, and the cluster stops with them.
-            Make a new one for each node with `graven certs node`, and copy it to its host; no restart is needed: docs/certificates.md.
+            Its renewal is overdue. The label `certificate` says which one it is.
+            Get a new one from its authority, or with `graven certs node`, and copy it to its host; no restart is needed: docs/certificates.md.
 
+      # The last tenth, at most 3 days.
       - alert: GravenCertificateEnds
-        expr: graven_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        expr: |
+          graven_chain_expiry_timestamp_seconds - time() < clamp_max(graven_chain_lifetime_seconds / 10, 3 * 86400)
+          or (graven_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+            unless on (job, instance) graven_chain_lifetime_seconds)
         labels:
           severity: critical
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within 3 days"
+          summary: "A certificate of {{ $labels.instance }} is about to end"
           description: >-
-            When it has ended, the other nodes, clients and Prometheus refuse {{ $labels.instance }}.
-            Make a new one with `graven certs node` now, and copy it to its host; no restart is needed: docs/certificates.md.
+            When it has ended, the other nodes, clients or Prometheus refuse {{ $labels.instance }}.
+            Get a new one now, from its authority or with `graven certs node`, and copy it to its host; no restart is needed: docs/certificates.md.
 
       # All lags of the last two minutes are larger than those of two earlier minutes: a burst is made up for, and the lag falls again.
       - alert: GravenFollowerFallsBehind

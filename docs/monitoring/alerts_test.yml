@@ -192,6 +192,23 @@ tests:
           - { labels: '{alertname="GravenCertificateEnds",instance="n2"}', value: 1 }
           - { labels: '{alertname="GravenCertificateEnds",instance="n3"}', value: 1 }
 
+  - name: certificates of a day have 20, 4 and 2 hours left
+    interval: 1m
+    input_series:
+      - { series: 'graven_certificate_expiry_timestamp_seconds{job="graven",instance="n1"}', values: "77400x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n1",certificate="node"}', values: "77400x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n1",certificate="node"}', values: "86400x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n2",certificate="node intermediate 1"}', values: "19800x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n2",certificate="node intermediate 1"}', values: "86400x120" }
+      - { series: 'graven_chain_expiry_timestamp_seconds{job="graven",instance="n3",certificate="http"}', values: "12600x120" }
+      - { series: 'graven_chain_lifetime_seconds{job="graven",instance="n3",certificate="http"}', values: "86400x120" }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="GravenCertificateEndsSoon",instance="n2"}', value: 1 }
+          - { labels: '{alertname="GravenCertificateEnds",instance="n3"}', value: 1 }
+
   - name: a follower falls behind, and another one catches up
     interval: 15s
     input_series:

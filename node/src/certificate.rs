@@ -1,18 +1,76 @@
-//! The node's own certificate: reloads changed files while the node runs, and checks the
-//! certificate in use.
+//! The certificates that a node presents: loads them, reloads changed files while the node runs,
+//! and checks the certificates in use.
 //!
 //! graven's nodes and clients verify a node's name, never its address. HTTP clients verify the
 //! address, so after a move a node needs a new certificate only for HTTP clients.
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use graven_net::task;
-use graven_net::tls::{Reload, TlsIdentity, UnixTime};
+use graven_net::tls::{InUse, Port, Purpose, Reload, TlsError, TlsFiles, TlsIdentity, UnixTime};
 use tracing::{info, warn};
 
 use crate::config::{NodeConfig, split_address};
 use crate::context::{LocalNode, NodeContext};
+
+/// Loads the node's certificate, key and authorities, and the chains of its open ports.
+///
+/// # Errors
+/// A file cannot be used. The error names it.
+pub fn load(config: &NodeConfig) -> Result<TlsIdentity, TlsError> {
+    let own = &config.tls;
+    let tls =
+        TlsIdentity::load(TlsFiles { ca: own.ca.clone(), certificate: own.certificate.clone(), key: own.key.clone() })?;
+    let (http, kafka) = (&config.http, &config.kafka);
+    for (port, listen, chain) in [(Port::Http, http.listen, &http.chain), (Port::Kafka, kafka.listen, &kafka.chain)] {
+        if let (Some(_), Some(files)) = (listen, chain) {
+            tls.present(port, files.clone())?;
+        }
+    }
+    Ok(tls)
+}
+
+/// The name of a certificate in metrics, such as `node`, `http intermediate 1` or `authority 1`.
+#[must_use]
+pub fn label(certificate: &InUse) -> String {
+    let chain = match certificate.purpose {
+        Purpose::Node => "node",
+        Purpose::Port(Port::Http) => "http",
+        Purpose::Port(Port::Kafka) => "kafka",
+        Purpose::Authority => return format!("authority {}", certificate.position + 1),
+    };
+    match certificate.position {
+        0 => chain.to_owned(),
+        position => format!("{chain} intermediate {position}"),
+    }
+}
+
+/// The certificates that the node presents, on any port.
+pub fn presented(tls: &TlsIdentity) -> impl Iterator<Item = InUse> + use<> {
+    tls.in_use().into_iter().filter(|certificate| certificate.purpose != Purpose::Authority)
+}
+
+/// Names each of `certificates` whose renewal is overdue; `None` if there is none.
+pub fn warning(config: &NodeConfig, certificates: impl Iterator<Item = InUse>) -> Option<String> {
+    let now = UnixTime::now();
+    let sentence = |certificate: InUse| {
+        let chain = match certificate.purpose {
+            Purpose::Port(port) => format!("the {port} certificate of {}", config.name),
+            Purpose::Node | Purpose::Authority => format!("the certificate of {}", config.name),
+        };
+        let what = match certificate.position {
+            0 => chain,
+            _ => format!("the intermediate {:?} of {chain}", certificate.subject),
+        };
+        let at = certificate.dates.not_after;
+        format!("{what} {} at {at} ({})", if at < now { "expired" } else { "expires" }, certificate.file.display())
+    };
+    let ending: Vec<_> = certificates.filter(|certificate| certificate.dates.is_ending(now)).map(sentence).collect();
+    (!ending.is_empty()).then(|| ending.join("; "))
+}
 
 /// One sentence about a problem with the node's certificate; `None` if there is no problem.
 ///
@@ -22,7 +80,21 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
     if let Some(cause) = tls.reload_error() {
         return Some(format!("the certificate files of {name} are not in use: {cause}"));
     }
-    if config.http.listen.is_none() || config.http.plain {
+    if let Some((port, cause)) = Port::ALL.into_iter().find_map(|port| Some((port, tls.port_reload_error(port)?))) {
+        return Some(format!("the {port} certificate files of {name} are not in use: {cause}"));
+    }
+
+    // Kafka's clients go to the advertised host. HTTP clients may use any name that leads here.
+    if let Some(Ok((host, _))) = config.kafka.advertise.as_deref().map(split_address)
+        && tls.has_own_chain(Port::Kafka)
+        && !tls.port_names_host(Port::Kafka, host)
+    {
+        return Some(format!(
+            "the Kafka certificate of {name} does not name {host}, so Kafka's clients reject the node; get one that \
+             does, or set advertise.kafka"
+        ));
+    }
+    if config.http.listen.is_none() || config.http.plain || tls.has_own_chain(Port::Http) {
         return None;
     }
 
@@ -63,59 +135,77 @@ async fn keep_current(local: Weak<LocalNode>) {
     }
 }
 
+/// Reloads the files of `tls` for as long as it is polled. This is for the time before a node has
+/// started, because the repair of its log may outlast a certificate. The node reports wrong files.
+pub async fn keep_reloading(tls: TlsIdentity) -> Infallible {
+    loop {
+        tokio::time::sleep(RELOAD_EVERY).await;
+        let shared = tls.clone();
+        let _ = task::spawn_blocking(move || reload(&shared)).await;
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct CertificateCheck {
-    warned: Option<Instant>,
+    /// The warnings that apply, and when each was last logged.
+    warned: BTreeMap<String, Instant>,
 }
 
 impl CertificateCheck {
-    /// Reloads the certificate and key if their files have changed. If the new files are invalid,
-    /// the old certificate stays in use. Warns once a day if the certificate expires soon or does
-    /// not name this host.
+    /// Reloads the certificates and keys whose files have changed. If new files are invalid, the
+    /// old pair stays in use. Logs each warning when it first applies, and then once a day.
     pub async fn run(&mut self, config: &NodeConfig, tls: &TlsIdentity) {
         // Runs on the blocking pool: the certificate files may be on a hung disk, which must not
         // stall the signals and timers of this thread.
         let shared = tls.clone();
-        match task::spawn_blocking(move || shared.reload_if_changed()).await {
-            Ok(Ok(Reload::Replaced)) => {
-                self.warned = None;
-                info!("new certificate in use");
+        // A join error needs no handling: either the task panicked and the panic was printed, or
+        // the node is stopping.
+        for (what, reloaded) in task::spawn_blocking(move || reload(&shared)).await.unwrap_or_default() {
+            if matches!(reloaded, Ok(Reload::Replaced)) {
+                info!("new {what} in use");
             }
-            Ok(Err(cause)) => {
-                self.warned = Some(Instant::now());
-                warn!("cannot use the new certificate, the old one stays in use: {cause}");
-            }
-            // A join error needs no handling: either the task panicked and the panic was printed,
-            // or the node is stopping.
-            Ok(Ok(_)) | Err(_) => {}
         }
 
-        if self.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
-            return;
-        }
-
-        let expires = tls.current().not_after();
-        if expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS {
-            self.warned = Some(Instant::now());
-            warn!("this node's certificate expires on {expires}; create a new one with `graven certs node`");
-        }
-        if let Some(expires) = tls.current().authority_not_after()
-            && expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS
-        {
-            self.warned = Some(Instant::now());
-            warn!(
-                "the authority's certificate expires on {expires}, after which HTTP and Kafka clients may refuse this \
-                 node; replace it with `graven certs authority --renew`"
-            );
-        }
-
-        if let Some(problem) = problem(config, tls) {
-            self.warned = Some(Instant::now());
-            warn!("{problem}");
+        let warnings = warnings(config, tls);
+        self.warned.retain(|warning, at| warnings.contains(warning) && at.elapsed() < WARN_EVERY);
+        for warning in warnings {
+            self.warned.entry(warning).or_insert_with_key(|warning| {
+                warn!("{warning}");
+                Instant::now()
+            });
         }
     }
 }
 
+/// Reloads the node's files and those of its ports. Each result comes with a name for messages.
+fn reload(tls: &TlsIdentity) -> Vec<(String, Result<Reload, TlsError>)> {
+    let mut reloaded = vec![("certificate".to_owned(), tls.reload_if_changed())];
+    reloaded.extend(Port::ALL.map(|port| (format!("{port} certificate"), tls.reload_port(port))));
+    reloaded
+}
+
+fn warnings(config: &NodeConfig, tls: &TlsIdentity) -> Vec<String> {
+    let unused = Port::ALL.map(|port| tls.port_reload_error(port)).into_iter().chain([tls.reload_error()]).flatten();
+    let mut warnings: Vec<_> =
+        unused.map(|cause| format!("cannot use the new certificate, the old one stays in use: {cause}")).collect();
+    if warnings.is_empty() {
+        warnings.extend(problem(config, tls));
+    }
+
+    warnings.extend(warning(config, presented(tls)).map(|ending| format!("{ending}; {RENEW}")));
+    for InUse { purpose, dates, .. } in tls.in_use() {
+        if purpose == Purpose::Authority && dates.is_ending(UnixTime::now()) {
+            warnings.push(format!(
+                "the authority's certificate expires on {}, after which HTTP and Kafka clients may refuse this node; \
+                 replace it with `graven certs authority --renew`",
+                dates.not_after
+            ));
+        }
+    }
+    warnings
+}
+
+/// The advice that follows a [`warning`].
+pub const RENEW: &str = "get a new one from its authority, or with `graven certs node NAME --address HOST --dir DIR`";
 pub const RELOAD_EVERY: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
-const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;

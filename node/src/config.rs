@@ -9,12 +9,14 @@ mod bucket;
 mod http;
 mod kafka;
 mod load;
+mod port_files;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use graven_net::tls::PortFiles;
 use graven_net::tls::{hide_keys, looks_like_key};
 pub use graven_net::transport::Congestion;
 use graven_protocol::zones::check_zone;
@@ -264,8 +266,10 @@ impl NodeConfig {
         let dir = file.parent().unwrap_or(Path::new("."));
         let client =
             advertised(raw.advertise.client, raw.listen.client).map_err(|why| fail("advertise.client", why))?;
+        let http = raw.http.listening_on(raw.listen.http, dir).map_err(invalid)?;
+        let chain = raw.kafka.chain(dir, http.plain).map_err(invalid)?;
         let rules = raw.kafka.checked().map_err(invalid)?;
-        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client, rules);
+        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client, rules, chain);
 
         let config = NodeConfig {
             file: file.to_owned(),
@@ -315,7 +319,7 @@ impl NodeConfig {
                 format: raw.log.format,
                 file: raw.log.file.map(|file| dir.join(file)),
             },
-            http: raw.http.listening_on(raw.listen.http),
+            http,
             kafka,
             feature_level: graven_protocol::FEATURE_LEVEL,
             feature_level_wait: graven_replica::config::LEVEL_WAIT,

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::ask;
 pub use super::budget::{Budget, Charge};
-pub use super::certificate::is_refusal;
+pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label};
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;
 pub use super::context::peer_status::{CommitStall, Peers};

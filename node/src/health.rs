@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use graven_net::tls;
+use graven_net::tls::{self, Dates, UnixTime};
 use graven_protocol::{StorageHealth, Usage};
 
 use crate::config::{NodeConfig, SyncMode};
@@ -22,6 +22,7 @@ const CUT_AREA_BYTES: u64 = 1 << 20;
 pub fn place(config: &NodeConfig) -> StorageHealth {
     let disk = rustix::fs::statvfs(&config.data_dir).ok();
     let LeftOver { cut_files, cut_bytes, quarantined } = left_over(&config.data_dir);
+    let ports = config.http.chain.iter().chain(&config.kafka.chain);
     StorageHealth {
         filesystem: filesystem(&config.data_dir),
         total_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
@@ -31,7 +32,7 @@ pub fn place(config: &NodeConfig) -> StorageHealth {
         cut_files,
         cut_bytes,
         quarantined,
-        readable_keys: readable_keys([config.tls.key.as_path()]),
+        readable_keys: readable_keys(ports.map(|files| files.key.as_path()).chain([config.tls.key.as_path()])),
     }
 }
 
@@ -92,6 +93,14 @@ pub fn readable_keys<'a>(keys: impl IntoIterator<Item = &'a Path>) -> Vec<String
 pub fn expires(file: &Path) -> Option<String> {
     let reports = tls::check([file]).ok()?;
     reports.into_iter().map(|report| report.not_after).min().map(|at| at.to_string())
+}
+
+/// Like [`expires`], but only of certificates that are in the last part of their lifetimes.
+#[must_use]
+pub fn expires_soon(file: &Path) -> Option<String> {
+    let reports = tls::check([file]).ok()?.into_iter();
+    let dates = reports.map(|report| Dates { not_before: report.not_before, not_after: report.not_after });
+    dates.filter(|dates| dates.is_ending(UnixTime::now())).map(|dates| dates.not_after).min().map(|at| at.to_string())
 }
 
 /// The number of files that the process has open, and the limit on open files. `None` if the system

@@ -4,8 +4,9 @@ pub use crate::disk_calls::{free_bytes, with_timeout};
 pub use crate::log_place::STDERR_FILE;
 pub use crate::open::check_may_start;
 pub use crate::service::status_fields::{
-    ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL, COMMIT_PROBLEM,
-    FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, RECENT_ELECTIONS, ROUND_TRIP_MS, StatusField, TRANSACTION_FIELDS,
+    ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL, CERTIFICATE_AUTHORITY,
+    CERTIFICATE_WARNING, COMMIT_PROBLEM, FIELDS as STATUS_FIELDS, FIRST_CERTIFICATE_EXPIRES, OLD_AUTHORITY_CLIENTS,
+    RECENT_ELECTIONS, ROUND_TRIP_MS, StatusField, TRANSACTION_FIELDS, TRUSTED_AUTHORITIES,
 };
 
 /// Whether the node was compiled with optimisation, as it is for tests and with `--release`.

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use graven_frame::FrameError;
-use graven_net::tls::{Identity as Certified, TlsFiles, TlsIdentity};
+use graven_net::tls::{Identity as Certified, TlsIdentity};
 use graven_net::transport::ResetKey;
 use graven_raft::{NodeId, Tick};
 use graven_replica::disk::restore;
@@ -25,11 +25,7 @@ fn prepared_segments(segment_bytes: u64) -> usize {
 
 /// Loads the node's certificate, its key and the certificate authority.
 pub fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
-    Ok(TlsIdentity::load(TlsFiles {
-        ca: config.tls.ca.clone(),
-        certificate: config.tls.certificate.clone(),
-        key: config.tls.key.clone(),
-    })?)
+    Ok(crate::certificate::load(config)?)
 }
 
 pub(crate) fn log_options(config: &NodeConfig, tls: &TlsIdentity) -> graven_wal::Options {

@@ -94,6 +94,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 12 | the [bucket] |
 /// | 13 | findings about the bucket's objects; a larger session table; HTTP append sessions |
 /// | 14 | sizes of trimmed appends; session ids that differ between histories |
+/// | | chains of outside authorities |
 pub const FEATURE_LEVEL: u32 = 14;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.

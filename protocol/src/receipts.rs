@@ -139,3 +139,27 @@ impl Operation for StoreAuthorities {
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = ();
 }
+
+/// The lowest feature level at which all nodes accept an outside authority, and store [`Chain`]s.
+pub const OUTSIDE_AUTHORITY_LEVEL: u32 = 14;
+
+/// How the nodes of a cluster are, or were, connected with an outside authority. Such an authority
+/// may sign for other clusters too, so a receipt needs a chain with the id of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chain {
+    /// The cluster's id at the time. A restore or a recovery changes it.
+    pub cluster: u128,
+    /// The intermediates in DER, if any. They are verified, and never trusted.
+    pub intermediates: Vec<Vec<u8>>,
+}
+
+/// Asks a node for the chains that it knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListChains;
+
+impl Operation for ListChains {
+    const NAME: &'static str = "receipts.chains";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Vec<Chain>;
+}

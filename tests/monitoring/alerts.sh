@@ -146,8 +146,12 @@ certificate_ends() { # DAYS ALERT
     local node=c/n1 names
     names=$(openssl x509 -in $node/node.crt -noout -ext subjectAltName | sed '1d; s/IP Address/IP/g')
     printf 'subjectAltName=%s\nkeyUsage=critical,digitalSignature\nextendedKeyUsage=serverAuth,clientAuth\n' "$names" >extensions
-    openssl req -new -key $node/node.key -subj /CN=n1 2>>openssl.log |
-        openssl x509 -req -CA c/ca.crt -CAkey c/ca/ca.key -set_serial "$RANDOM" -days "$1" -extfile extensions -out new.crt 2>>openssl.log
+    # The alerts follow a certificate's lifetime, so this one began two years ago.
+    printf '[ca]\ndefault_ca=own\n[own]\ndatabase=index\nserial=serial\nnew_certs_dir=.\npolicy=any\n[any]\ncommonName=supplied\n' >ca.cnf
+    : >index
+    openssl req -new -key $node/node.key -subj /CN=n1 -out new.csr 2>>openssl.log
+    openssl ca -batch -config ca.cnf -cert c/ca.crt -keyfile c/ca/ca.key -md sha256 -rand_serial -extfile extensions \
+        -startdate "$(date -u -d '-700 days' +%Y%m%d%H%M%SZ)" -days "$1" -in new.csr -out new.crt 2>>openssl.log
     cp $node/node.crt old.crt
     cat new.crt >$node/node.crt
     kill -HUP "$(pid n1)"

@@ -3,7 +3,7 @@
 //!
 //! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
 //! trusts and which certificate the member presents. This method also works with nodes of earlier
-//! versions.
+//! versions. It needs the CA's key, so about an outside authority the members are asked instead.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,8 +14,12 @@ use std::{fs, io};
 use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
 use graven_net::client::{Client, ClientConfig, MemberEntry, NodeValue};
-use graven_net::tls::{self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, Replacement, Role};
-use graven_node::internals::OLD_AUTHORITY_CLIENTS;
+use graven_net::tls::{
+    self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, CLUSTER_ID, Holder, Replacement, Role, Signer,
+};
+use graven_node::config::NodeConfig;
+use graven_node::internals::{CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, TRUSTED_AUTHORITIES};
+use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -23,10 +27,13 @@ use super::certs::{NAME_THE_DIR, replace};
 use super::client_file::replace_file;
 use super::context::{self, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
-use super::{Global, out};
+use super::status::text_of;
+use super::{Global, init, out, requests};
 
 /// Nodes reload changed certificate files within this time.
 const RELOAD_WAIT: Duration = Duration::from_secs(6);
+/// The file in the second authority's directory that marks its requests as written.
+const REQUESTED: &str = "requested";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
@@ -52,12 +59,23 @@ pub(crate) struct Replace {
     /// Retire the first authority even if it is in use, locking out those who still use it
     #[arg(long, requires = "retire", conflicts_with_all = ["renew", "switch", "cancel"])]
     force: bool,
+    /// With --renew: the second authority is an outside one with this root; writes requests (.csr)
+    #[arg(long, value_name = "ROOT.crt", requires = "renew", conflicts_with_all = ["switch", "retire", "cancel"])]
+    authority: Option<PathBuf>,
     /// The directory that `graven init` or `graven dev` made
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
 }
 
-/// The members with which a test TLS handshake has failed.
+/// What a member is expected to do with an authority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Trusts,
+    /// The member trusts the authority, and presents a certificate from it.
+    Presents,
+}
+
+/// The members that do not do as [`Expected`], and those that do not answer.
 #[derive(Debug, Default)]
 struct Probed {
     refused: Vec<String>,
@@ -98,14 +116,29 @@ impl Replace {
     }
 
     fn renew(&self, global: &Global) -> CliResult {
+        let root = requests::load_root(self.authority.as_deref())?;
+        let first = load(&self.ca())?;
+        if root.as_ref().is_some_and(|root| first.is(root)) {
+            return Err(Failure::usage("--authority names the cluster's present authority; name the new root"));
+        }
+        if root.is_some() {
+            context::block_on(global, self.check_level(global))?;
+        }
+
         if !self.second().exists() {
             let staging = self.fresh_dir("second.new")?;
-            load(&self.ca())?.successor().and_then(|second| second.save(&staging)).map_err(Failure::usage)?;
+            first.successor(root.as_ref()).and_then(|second| second.save(&staging)).map_err(Failure::usage)?;
             written(
                 &staging,
                 sync(&staging).and_then(|()| fs::rename(&staging, self.second())).and_then(|()| sync(&self.ca())),
             )?;
         }
+
+        let second = load(&self.second())?;
+        if root.as_ref().is_some_and(|root| !second.is(root)) {
+            return Err(Failure::new(ErrorCode::Conflict, "there is another second authority; --cancel comes first"));
+        }
+        let requests = if second.authority().is_none() { self.write_requests(&second)? } else { Vec::new() };
 
         let ca = self.publish()?;
         let dir = quoted(&self.dir);
@@ -116,17 +149,65 @@ impl Replace {
         );
         report(
             global,
-            json!({"stage": "renewed"}),
+            init::with_requests(json!({"stage": "renewed"}), requests),
             "a second authority is trusted beside the first, which goes on signing",
             &next,
         )
     }
 
+    /// Fails if the cluster answers, and may have nodes that refuse an outside authority.
+    async fn check_level(&self, global: &Global) -> CliResult {
+        let Ok(client) = self.connect(global).await else {
+            out::note(global, "the cluster does not answer; upgrade all nodes before they get the new ca.crt");
+            return Ok(());
+        };
+        let levels = client.status().await.nodes.into_iter().filter_map(|node| node.feature_level);
+        match levels.max().filter(|level| *level < OUTSIDE_AUTHORITY_LEVEL) {
+            None => Ok(()),
+            Some(level) => Err(Failure::new(
+                ErrorCode::Conflict,
+                format!(
+                    "the cluster is at feature level {level}, and an outside authority needs \
+                     {OUTSIDE_AUTHORITY_LEVEL}; upgrade all nodes and clients first"
+                ),
+            )),
+        }
+    }
+
+    /// Writes a request for each node in the directory and for the admin, once for each `second`.
+    /// Returns the paths of the requests.
+    fn write_requests(&self, second: &Signer) -> CliResult<Vec<String>> {
+        let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let mut files: Vec<_> =
+            homes.map(|home| home.path().join("graven.toml")).filter(|file| file.exists()).collect();
+        files.sort();
+
+        // Repeating the step must not replace keys whose requests may be with the authority.
+        if !self.second().join(REQUESTED).exists() {
+            for file in &files {
+                let config = NodeConfig::load(file).map_err(Failure::config)?;
+                let node = requests::node_in(&file.with_file_name(""))?;
+                let hosts = [&config.advertise.client].into_iter().chain(&config.kafka.advertise);
+                let holder = Holder::node(second.cluster(), &node.name, node.node, hosts).map_err(Failure::usage)?;
+                requests::write_request(&holder, &file.with_file_name("node.crt"))?;
+            }
+            if self.has_admin() {
+                let admin = Holder::client(second.cluster(), "admin", Role::Admin, None).map_err(Failure::usage)?;
+                requests::write_request(&admin, &self.dir.join("client.crt"))?;
+            }
+            self.mark(REQUESTED)?;
+        }
+        Ok(requests::beside(&files, Some(&self.dir.join("client.toml"))))
+    }
+
     async fn switch(&self, global: &Global) -> CliResult {
         let second = load(&self.second())?;
-        let members = self.connect(global).await?.members().await?.members;
-        let both = Authority::load(self.ca()).map_err(Failure::usage)?;
-        let probed = self.probe(&members, &second, both.trusted_pem()).await?;
+        if second.authority().is_none() {
+            self.check_level(global).await?;
+        }
+        let client = self.connect(global).await?;
+        let members = client.members().await?.members;
+        let probed = self.probe(&client, &members, &second, Expected::Trusts).await?;
         if !probed.refused.is_empty() {
             let names = probed.refused.join(", ");
             let ca = quoted(&self.dir.join(AUTHORITY_CERTIFICATE));
@@ -144,14 +225,21 @@ impl Replace {
         let dir = quoted(&self.dir);
         let renew = |member: &MemberEntry| {
             let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
-            format!("   graven certs node {} --address {host} --dir {dir}\n", member.name)
+            match second.authority() {
+                Some(_) => format!("   graven certs node {} --address {host} --dir {dir}\n", member.name),
+                None => format!("   have {}/node.csr signed, and save the chain as node.crt beside it\n", member.name),
+            }
+        };
+        let (option, own) = match second.authority() {
+            Some(_) => ("", "This directory's own client.crt and client.key are renewed: replace any copies."),
+            None => (" --request", "Have its request signed, and also this directory's client.csr."),
         };
         let next = format!(
             "1. Renew ONE node's certificate, and copy its node.key and node.crt to its host. `graven status --json` then\n   \
              shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. Give those the new ca.crt and restart them.\n   \
              When no new ones appear, go on with the others.\n{}\
-             2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}` with the\n   \
-             same role and restrictions as before. This directory's own client.crt and client.key are renewed: replace any copies.\n\
+             2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}{option}` with the\n   \
+             same role and restrictions as before. {own}\n\
              3. graven certs authority --retire --dir {dir}\n",
             members.iter().map(renew).collect::<String>()
         );
@@ -198,7 +286,7 @@ impl Replace {
 
     async fn users_of_first(&self, client: &Client, members: &[MemberEntry]) -> CliResult<Vec<String>> {
         let second = load(&self.second())?;
-        let Probed { refused, silent, .. } = self.probe(members, &second, second.certificate_pem()).await?;
+        let Probed { refused, silent, .. } = self.probe(client, members, &second, Expected::Presents).await?;
         let mut users: Vec<String> = refused.iter().map(|name| format!("node {name} (now)")).collect();
         users.extend(silent.iter().map(|name| format!("perhaps node {name}, which does not answer")));
         for node in client.status().await.nodes {
@@ -221,10 +309,15 @@ impl Replace {
             if !earlier.contains(&first) && first != fs::read_to_string(second.join(AUTHORITY_CERTIFICATE))? {
                 replace_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
             }
-            for file in [AUTHORITY_KEY, AUTHORITY_CERTIFICATE] {
-                replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
+            for file in [AUTHORITY_KEY, CLUSTER_ID, AUTHORITY_CERTIFICATE] {
+                // An authority has either a key or, if it is an outside one, the cluster's id.
+                if second.join(file).exists() {
+                    replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
+                } else if ca.join(file).exists() {
+                    fs::remove_file(ca.join(file))?;
+                }
             }
-            Ok(())
+            sync(&ca)
         };
         written(&ca, move_files())?;
         self.reissue_own()?;
@@ -262,10 +355,15 @@ impl Replace {
         let is_of_second =
             |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
         let mut nodes: Vec<String> = homes.filter(is_of_second).map(|home| quoted(&home)).collect();
+        // Under an outside authority, the admin's certificate cannot be reissued here.
+        let admin = self.dir.join("client.crt");
+        if first.authority().is_none() && self.has_admin() && !is_signed(&admin, &self.ca()) {
+            nodes.push(quoted(&admin));
+        }
         if nodes.is_empty()
             && let Ok(Ok(client)) = tokio::time::timeout(PROBE_TIMEOUT, self.connect(global)).await
         {
-            nodes = self.probe(&client.members().await?.members, &first, first.certificate_pem()).await?.refused;
+            nodes = self.probe(&client, &client.members().await?.members, &first, Expected::Presents).await?.refused;
         }
         if !nodes.is_empty() {
             let next = format!(
@@ -296,9 +394,27 @@ impl Replace {
         context::connect(&Global { client, ..global.clone() }).await
     }
 
+    /// Finds the members that do not do with `signer` what is `expected`, even after a reload.
+    async fn probe(
+        &self,
+        client: &Client,
+        members: &[MemberEntry],
+        signer: &Signer,
+        expected: Expected,
+    ) -> CliResult<Probed> {
+        match (signer.authority(), expected) {
+            (None, _) => Ok(ask(client, members, &signer.fingerprint(), expected).await),
+            (Some(own), Expected::Presents) => self.shake_hands(members, own, own.certificate_pem()).await,
+            (Some(own), Expected::Trusts) => {
+                let both = Signer::load(self.ca()).map_err(Failure::usage)?;
+                self.shake_hands(members, own, both.trusted_pem()).await
+            }
+        }
+    }
+
     /// Connects to each member with a client certificate issued by `signer`, trusting the
     /// authorities in `trusted`.
-    async fn probe(&self, members: &[MemberEntry], signer: &Authority, trusted: &str) -> CliResult<Probed> {
+    async fn shake_hands(&self, members: &[MemberEntry], signer: &Authority, trusted: &str) -> CliResult<Probed> {
         let dir = self.fresh_dir("probe")?;
         let [ca, certificate, key] = [AUTHORITY_CERTIFICATE, "client.crt", "client.key"].map(|file| dir.join(file));
         signer
@@ -341,22 +457,24 @@ impl Replace {
     /// file's name.
     fn publish(&self) -> CliResult<String> {
         let file = self.dir.join(AUTHORITY_CERTIFICATE);
-        let authority = Authority::load(self.ca()).map_err(Failure::usage)?;
+        let authority = Signer::load(self.ca()).map_err(Failure::usage)?;
         written(&file, replace_file(&file, authority.trusted_pem().as_bytes(), 0o644))?;
         Ok(quoted(&file))
     }
 
     /// Reissues the cluster directory's admin certificate from the CA that currently signs new
-    /// certificates.
+    /// certificates, unless that is an outside one.
     fn reissue_own(&self) -> CliResult {
-        let certificate = self.dir.join("client.crt");
-        let key = self.dir.join("client.key");
+        let signer = Signer::load(self.ca()).map_err(Failure::usage)?;
+        let Some(authority) = signer.authority().filter(|_| self.has_admin()) else { return Ok(()) };
+        let issued = authority.issue_client("admin", Role::Admin).map_err(Failure::usage)?;
+        replace(&issued, &self.dir.join("client.crt"), &self.dir.join("client.key"))
+    }
+
+    /// Whether the cluster directory's `client.crt` is still that of the admin.
+    fn has_admin(&self) -> bool {
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
-        if !tls::check([&certificate]).is_ok_and(|reports| reports.iter().any(is_admin)) {
-            return Ok(());
-        }
-        let issued = Authority::load(self.ca()).and_then(|authority| authority.issue_client("admin", Role::Admin));
-        replace(&issued.map_err(Failure::usage)?, &certificate, &key)
+        tls::check([self.dir.join("client.crt")]).is_ok_and(|reports| reports.iter().any(is_admin))
     }
 
     fn mark(&self, marker: &str) -> CliResult {
@@ -384,8 +502,30 @@ impl Replace {
     }
 }
 
-fn load(dir: &Path) -> CliResult<Authority> {
-    Authority::load_one(dir).map_err(Failure::usage)
+fn load(dir: &Path) -> CliResult<Signer> {
+    Signer::load_one(dir).map_err(Failure::usage)
+}
+
+/// Asks the members about the authority with this `fingerprint`.
+async fn ask(client: &Client, members: &[MemberEntry], fingerprint: &str, expected: Expected) -> Probed {
+    let field = if expected == Expected::Trusts { TRUSTED_AUTHORITIES } else { CERTIFICATE_AUTHORITY };
+    let deadline = Instant::now() + RELOAD_WAIT;
+    loop {
+        let is_last = Instant::now() >= deadline;
+        let nodes = client.status().await.nodes;
+        let mut probed = Probed::default();
+        for member in members {
+            match nodes.iter().find(|node| node.name == member.name && node.reachable) {
+                Some(node) if text_of(node, field).is_some_and(|listed| listed.contains(fingerprint)) => {}
+                Some(_) => probed.refused.push(member.name.clone()),
+                None => probed.silent.push(member.name.clone()),
+            }
+        }
+        if probed.refused.is_empty() || is_last {
+            return probed;
+        }
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
 }
 
 /// Whether the authority in `dir` has signed the certificate in `file`.

@@ -1,4 +1,5 @@
-//! `graven certs`: certificates of nodes and clients, issued by the authority in `DIR/ca`.
+//! `graven certs`: certificates of nodes and clients, issued by the authority in `DIR/ca`, or
+//! requested from an outside one.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -8,14 +9,14 @@ use std::{fs, io};
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, ClientConfig};
 use graven_net::text_file;
-use graven_net::tls::{self, Authority, CertReport, Issued, Role, Scope, UnixTime};
+use graven_net::tls::{Authority, Holder, Issued, Leaves, Role, Scope, Signer, UnixTime};
 use graven_node::config::NodeConfig;
-use graven_node::init::NewNode;
-use serde_json::{Value, json};
+use graven_node::init::{NewNode, node_validity};
+use serde_json::json;
 
 use super::client_file::{endpoints_line, replace_file};
-use super::error::{CliResult, ErrorCode, Failure};
-use super::{Global, context, out};
+use super::error::{CliResult, Failure};
+use super::{Global, certs_check, context, init, out, requests};
 
 /// Create and check certificates
 #[derive(Debug, Args)]
@@ -73,12 +74,15 @@ enum Action {
     Authority(super::authority::Replace),
     /// Show the holder, expiry and validity of certificates
     #[command(
-        after_help = "Example: graven certs check cluster/ca.crt cluster/n1/node.crt\n\nA certificate is verified against the authorities among the files. One that cannot be used: exit 5."
+        after_help = "Example: graven certs check cluster/ca.crt cluster/n1/node.crt\n\nA certificate is verified against the authorities among the files, with the intermediates that follow it in its file. Its key is the one named after it, or else NAME.key beside NAME.crt. One that cannot be used: exit 5."
     )]
     Check {
         /// PEM files
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
+        /// The certificates are for http.certificate or kafka.certificate, and need no identity
+        #[arg(long)]
+        port: bool,
     },
 }
 
@@ -119,12 +123,15 @@ impl Restriction {
     }
 }
 
-/// The `--dir` option: the directory that holds the certificate authority of a cluster.
+/// The options for making a certificate of a cluster.
 #[derive(Debug, Args)]
 struct Cluster {
     /// The directory that `graven init` or `graven dev` made
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
+    /// Write a key and a request (.csr) for an outside authority, instead of a certificate
+    #[arg(long)]
+    request: bool,
 }
 
 impl Certs {
@@ -135,7 +142,9 @@ impl Certs {
                 cluster.issue_client(name, *role, restriction.scope()?, global)
             }
             Action::Authority(replace) => replace.run(global),
-            Action::Check { files } => check(files, global),
+            Action::Check { files, port } => {
+                certs_check::check(files, if *port { Leaves::Ports } else { Leaves::Identities }, global)
+            }
             Action::Token { action: Some(TokenAction::List), .. } => context::block_on(global, list_tokens(global)),
             Action::Token { action: Some(TokenAction::Revoke { name }), .. } => {
                 context::block_on(global, revoke_token(name, global))
@@ -152,12 +161,21 @@ impl Certs {
 }
 
 impl Cluster {
-    fn authority(&self) -> CliResult<Authority> {
+    fn signer(&self) -> CliResult<Signer> {
         if !self.dir.join("ca").exists() {
             let dir = self.dir.display();
             return Err(Failure::usage(format!("there is no certificate authority in {dir}; {NAME_THE_DIR}")));
         }
-        Authority::load(self.dir.join("ca")).map_err(Failure::usage)
+        Signer::load(self.dir.join("ca")).map_err(Failure::usage)
+    }
+
+    /// The authority that is to sign here and now; `None` with `--request`.
+    fn authority<'a>(&self, signer: &'a Signer) -> CliResult<Option<&'a Authority>> {
+        match signer.authority() {
+            _ if self.request => Ok(None),
+            None => Err(Failure::usage("an outside authority signs this cluster's certificates; add --request")),
+            own => Ok(own),
+        }
     }
 
     /// Loads `*/graven.toml` in the cluster's directory, sorted by node name. Skips invalid files.
@@ -171,7 +189,8 @@ impl Cluster {
 
     fn issue_node(&self, name: &str, address: &str, global: &Global) -> CliResult {
         let node = NewNode::at(name, &with_port(address)).map_err(Failure::usage)?;
-        let authority = self.authority()?;
+        let signer = self.signer()?;
+        let authority = self.authority(&signer)?;
         let home = self.dir.join(name);
         let certificate = home.join("node.crt");
         let key = home.join("node.key");
@@ -179,20 +198,18 @@ impl Cluster {
             return Err(self.unknown_node(name));
         }
 
-        let current = tls::check([&certificate]).map_err(|error| {
-            let next = "the node's id is read from its present certificate; copy it here from the node's host";
-            Failure::usage(format!("{error}; {next}"))
-        })?;
-        let shown = certificate.display();
-        let id = current.iter().find_map(CertReport::node);
-        let id = id.ok_or_else(|| Failure::usage(format!("{shown} is not the certificate of a node")))?;
-        if current.iter().any(|report| report.cluster() != Some(authority.cluster()) || report.name() != Some(name)) {
-            return Err(Failure::usage(format!("{shown} belongs to another cluster or node")));
+        let current = requests::node_in(&home)?;
+        if current.cluster != signer.cluster() || current.name != name {
+            return Err(Failure::usage(format!("{} belongs to another cluster or node", certificate.display())));
         }
 
-        let issued = authority.issue_node(name, id, [&node.host]).map_err(Failure::usage)?;
-        replace(&issued, &certificate, &key)?;
-        print_files(&certificate, &key, None, global)
+        let holder = Holder::node(current.cluster, name, current.node, [&node.host]).map_err(Failure::usage)?;
+        let Some(authority) = authority else {
+            return print_files("request", &requests::write_request(&holder, &certificate)?, None, global);
+        };
+        let validity = node_validity(&self.dir, name).map_err(init::failure)?;
+        replace(&authority.issue(&holder, Some(validity)).map_err(Failure::usage)?, &certificate, &key)?;
+        print_files("certificate", &certificate, None, global)
     }
 
     fn unknown_node(&self, name: &str) -> Failure {
@@ -205,12 +222,9 @@ impl Cluster {
     }
 
     fn issue_client(&self, name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
-        let authority = self.authority()?;
-        let issued = match scope {
-            Some(scope) => authority.issue_restricted(name, role, &scope),
-            None => authority.issue_client(name, role),
-        };
-        let issued = issued.map_err(Failure::usage)?;
+        let signer = self.signer()?;
+        let authority = self.authority(&signer)?;
+        let holder = Holder::client(signer.cluster(), name, role, scope.as_ref()).map_err(Failure::usage)?;
 
         let endpoints = match self.members(global) {
             Some(endpoints) => endpoints,
@@ -234,11 +248,18 @@ impl Cluster {
         })?;
 
         let [certificate, key, file] = ["client.crt", "client.key", "client.toml"].map(|name| home.join(name));
-        issued.save(&certificate, &key).map_err(Failure::usage)?;
+        let (kind, made) = match authority {
+            Some(authority) => {
+                let saved = authority.issue(&holder, None).and_then(|issued| issued.save(&certificate, &key));
+                saved.map_err(Failure::usage)?;
+                ("certificate", certificate)
+            }
+            None => ("request", requests::write_request(&holder, &certificate)?),
+        };
         let text = format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n");
-        let written = fs::write(home.join("ca.crt"), authority.trusted_pem()).and_then(|()| fs::write(&file, text));
+        let written = fs::write(home.join("ca.crt"), signer.trusted_pem()).and_then(|()| fs::write(&file, text));
         written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
-        print_files(&certificate, &key, Some(&file), global)
+        print_files(kind, &made, Some(&file), global)
     }
 
     /// The `endpoints = ..` line for client.toml, listing the current members; `None` if the
@@ -300,16 +321,23 @@ pub(crate) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliRes
         replace_file(path, pem.as_bytes(), mode)
             .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
     }
+    // Best effort: an earlier request is for a key that is gone now.
+    let _ = fs::remove_file(certificate.with_extension("csr"));
     Ok(())
 }
 
-fn print_files(certificate: &Path, key: &Path, client: Option<&Path>, global: &Global) -> CliResult {
+/// Reports the file `made` and the key beside it. `kind` is `certificate` or `request`.
+fn print_files(kind: &str, made: &Path, client: Option<&Path>, global: &Global) -> CliResult {
     let show = |path: &Path| path.display().to_string();
-    let mut value = json!({"certificate": show(certificate), "key": show(key)});
+    let key = made.with_extension("key");
+    let mut value = json!({kind: show(made), "key": show(&key)});
     if let Some(client) = client {
         value["client"] = show(client).into();
     }
-    out::print_done(global, &value, format_args!("created {} and {}", certificate.display(), key.display()))?;
+    out::print_done(global, &value, format_args!("created {} and {}", made.display(), key.display()))?;
+    if kind == "request" && !global.json {
+        out::note(global, requests::signing(&[show(made)]));
+    }
     match client.filter(|_| !global.json) {
         Some(client) => out::print(&format!("{}\n", client.display())),
         None => Ok(()),
@@ -351,53 +379,6 @@ async fn list_tokens(global: &Global) -> CliResult {
         rows.push(row);
     }
     out::print_result(global, &json!({"tokens": rows}), || lines)
-}
-
-fn check(files: &[PathBuf], global: &Global) -> CliResult {
-    let now = UnixTime::now();
-    let reports = tls::check(files).map_err(Failure::usage)?;
-    for report in &reports {
-        out::print_result(global, &to_json(report, now), || to_text(report, now))?;
-    }
-
-    let mut unusable = reports.iter().filter(|report| !report.usable(now));
-    let Some(first) = unusable.next() else { return Ok(()) };
-    let file = first.file.display();
-    let why = verdict(first, now);
-    let message = format!("{file} cannot be used: {why}; make a new one with `graven certs`");
-    Err(Failure::new(ErrorCode::Unauthenticated, message).with("unusable", 1 + unusable.count()))
-}
-
-fn verdict(report: &CertReport, now: UnixTime) -> String {
-    match (&report.identity, &report.chain) {
-        (Err(why), _) => why.clone(),
-        _ if report.expired => format!("expired at {}", report.not_after),
-        _ if now < report.not_before => format!("valid from {} on", report.not_before),
-        (_, Some(Err(why))) => why.clone(),
-        (_, Some(Ok(()))) => "ok, vouched for".to_owned(),
-        _ => "ok".to_owned(),
-    }
-}
-
-fn to_text(report: &CertReport, now: UnixTime) -> String {
-    let holder = report.identity.as_ref().map_or_else(|_| "unknown".to_owned(), ToString::to_string);
-    format!("{}: {holder}, until {}: {}\n", report.file.display(), report.not_after, verdict(report, now))
-}
-
-fn to_json(report: &CertReport, now: UnixTime) -> Value {
-    json!({
-        "file": report.file.display().to_string(),
-        "kind": report.kind(),
-        "cluster_id": report.cluster().map(|cluster| format!("{cluster:032x}")),
-        "name": report.name(),
-        "id": report.node(),
-        "role": report.role().map(Role::as_str),
-        "not_before": report.not_before.to_string(),
-        "not_after": report.not_after.to_string(),
-        "expired": report.expired,
-        "usable": report.usable(now),
-        "verdict": verdict(report, now),
-    })
 }
 
 #[cfg(test)]

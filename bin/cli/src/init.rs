@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use graven_net::tls::{OutsideRoot, Signer};
 use graven_node::init::join::JoiningNode;
 use graven_node::init::{Created, InitError, NewCluster, NewNode, Setting};
 use serde_json::{Value, json};
 
-use super::Global;
 use super::context::quoted;
 use super::error::{CliResult, Failure};
 use super::out::{self, note};
+use super::{Global, requests};
 
 /// Create the certificates, configurations and data directories of a new cluster
 #[derive(Debug, Args)]
@@ -43,6 +44,9 @@ pub(crate) struct ClusterFiles {
     /// The zone of a node, for example n1=eu-1a
     #[arg(long = "zone", value_name = "NAME=ZONE", value_parser = Setting::parse_zone)]
     zones: Vec<Setting>,
+    /// Trust this root of an outside authority, and write requests (.csr) instead of certificates
+    #[arg(long, value_name = "ROOT.crt")]
+    authority: Option<PathBuf>,
 }
 
 impl Init {
@@ -51,7 +55,8 @@ impl Init {
             return self.join(node, global);
         }
         let cluster = self.files.cluster(self.address.as_deref())?;
-        let created = cluster.create().map_err(failure)?;
+        let created = self.files.root()?.map_or_else(|| cluster.create(), |root| cluster.create_under(&root));
+        let created = created.map_err(failure)?;
         if global.json {
             return out::print_json(&to_json(&created));
         }
@@ -63,13 +68,21 @@ impl Init {
         let name = node.name.clone();
         let address = node.peer_address();
         let is_local = node.is_local();
-        let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
-        let made = joining.create().map_err(failure)?;
-        if global.json {
-            let value = json!({"id": made.id, "name": name, "node": made.node_file.display().to_string()});
-            return out::print_json(&value);
+        if let (Some(root), Ok(signer)) = (self.files.root()?, Signer::load(self.files.dir.join("ca")))
+            && !signer.is(&root)
+        {
+            return Err(Failure::usage("--authority is not the cluster's; omit it, or see `graven certs authority`"));
         }
 
+        let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
+        let made = joining.create().map_err(failure)?;
+        let requests = requests::beside(std::slice::from_ref(&made.node_file), None);
+        if global.json {
+            let file = made.node_file.display().to_string();
+            return out::print_json(&with_requests(json!({"id": made.id, "name": name, "node": file}), requests));
+        }
+
+        requests::note_signing(&requests, global);
         let first = if is_local { "run it:" } else { COPY };
         note(global, format_args!("created node {name}, id {}; {first}", made.id));
         out::print(&format!("graven start --config {}\n", quoted(&made.node_file)))?;
@@ -96,17 +109,35 @@ impl ClusterFiles {
         Ok(NewCluster { dir: self.dir.clone(), nodes, settings: self.settings() })
     }
 
+    /// The outside authority, if `--authority` names one.
+    pub(crate) fn root(&self) -> CliResult<Option<OutsideRoot>> {
+        requests::load_root(self.authority.as_deref())
+    }
+
     fn settings(&self) -> Vec<Setting> {
         self.settings.iter().chain(&self.zones).cloned().collect()
     }
 }
 
 pub(crate) fn to_json(created: &Created) -> Value {
-    json!({
+    let value = json!({
         "cluster_id": format!("{:032x}", created.cluster),
         "client": created.client_file.display().to_string(),
         "nodes": created.node_files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>(),
-    })
+    });
+    with_requests(value, requests_of(created))
+}
+
+fn requests_of(created: &Created) -> Vec<String> {
+    requests::beside(&created.node_files, Some(&created.client_file))
+}
+
+/// Adds the key `requests` to a command's JSON, if there are any.
+pub(crate) fn with_requests(mut value: Value, requests: Vec<String>) -> Value {
+    if !requests.is_empty() {
+        value["requests"] = requests.into();
+    }
+    value
 }
 
 /// Prints how to start the nodes of a new cluster.
@@ -116,6 +147,7 @@ pub(crate) fn next_steps(
     created: &Created,
     done: impl std::fmt::Display,
 ) -> CliResult {
+    requests::note_signing(&requests_of(created), global);
     let is_local = cluster.nodes.iter().all(NewNode::is_local);
     note(global, format_args!("{done}; {}", if is_local { HERE } else { COPY }));
     let lines = created.node_files.iter().map(|file| format!("graven start --config {}\n", quoted(file)));

@@ -12,10 +12,10 @@ use graven_node::init::{cold_copy, recover};
 use graven_wal::{OpenError, RealDisk};
 use serde_json::{Value, json};
 
-use super::Global;
 use super::context::{in_use, node_config, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, note};
+use super::{Global, init, requests};
 
 /// Create a new cluster from one surviving node, when a majority is lost
 #[derive(Debug, Args)]
@@ -35,6 +35,9 @@ pub(crate) struct Recover {
     /// Keep the access tokens, also those whose revocation only the lost nodes had
     #[arg(long)]
     keep_tokens: bool,
+    /// Trust this root of an outside authority, and write requests (.csr) instead of certificates
+    #[arg(long, value_name = "ROOT.crt", conflicts_with = "cold_copy")]
+    authority: Option<PathBuf>,
 }
 
 impl Recover {
@@ -45,6 +48,7 @@ impl Recover {
             return mark_cold_copy(&config, tokens, global);
         }
 
+        let root = requests::load_root(self.authority.as_deref())?;
         let survivor = recover::survey(&config).map_err(|error| failure(&error, &config))?;
         let options = graven_wal::Options { segment_bytes: config.wal.segment_bytes, ..Default::default() };
         let lacks = (!survivor.interrupted).then(|| archive_lacks(&RealDisk::open(&config.data_dir), &options));
@@ -54,7 +58,9 @@ impl Recover {
             if !global.json {
                 out::print(&plan(&survivor, lacks, &config, false))?;
             }
-            let command = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
+            let authority = self.authority.as_ref().map(|file| format!(" --authority {}", quoted(file)));
+            let authority = authority.unwrap_or_default();
+            let command = format!("graven recover --config {}{authority} --accept-data-loss", quoted(&self.config));
             let message = if survivor.interrupted {
                 format!("a recovery of this node was interrupted, and its log cannot be used; `{command}` completes it")
             } else {
@@ -63,7 +69,12 @@ impl Recover {
             return Err(Failure::usage(message).with("plan", plan_json(&survivor, lacks)));
         }
 
-        let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
+        let (made, voided) =
+            recover::recover_under(&config, tokens, root.as_ref()).map_err(|error| failure(&error, &config))?;
+        let mut requests = requests::beside(&[], Some(&made.client_file));
+        if !requests.is_empty() {
+            requests.insert(0, config.tls.certificate.with_extension("csr").display().to_string());
+        }
         if global.json {
             let value = json!({
                 "cluster_id": format!("{:032x}", made.cluster),
@@ -74,13 +85,14 @@ impl Recover {
                 "plan": plan_json(&survivor, lacks),
                 "voided_tokens": voided,
             });
-            return out::print_json(&value);
+            return out::print_json(&init::with_requests(value, requests));
         }
 
         if !survivor.interrupted {
             out::print(&plan(&survivor, lacks, &config, true))?;
         }
         super::restore::note_voided(&voided, global);
+        requests::note_signing(&requests, global);
         self.next_steps(&made, global)
     }
 
@@ -162,7 +174,7 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
         text.push_str(&format!(
             "  so compare all surviving nodes first: run `graven wal inspect {data}` here, and likewise on the others;\n  recover only the node whose last entry has the highest term and, within that term, the highest index\n"
         ));
-        text.push_str("does\n  create a new cluster id and certificate authority: nodes, certificates and client files of the old cluster are refused\n  make this node the only member; sessions end (session_expired), and the outcome of unacknowledged appends stays unknown\n");
+        text.push_str("does\n  create a new cluster id and, without --authority, a certificate authority: nodes, certificates and client files of the old cluster are refused\n  make this node the only member; sessions end (session_expired), and the outcome of unacknowledged appends stays unknown\n");
     }
     text
 }

@@ -23,7 +23,7 @@ use super::{Global, backup, init, out};
 /// Create a new cluster from a backup
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of a backup directory is checked first. Of a bucket's archive files, only the indexes are fetched and checked, unless `--set bucket.url=..` names another place.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, or else as `--set bucket.credentials=..` says. The new cluster uses it too. Failed requests are repeated for --timeout, by default for 90 seconds once the cluster's folder is listed, and the same command continues an interrupted restore."
+    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own id: clients need new certificates, and sessions of the old cluster have expired. Every byte of a backup directory is checked first. Of a bucket's archive files, only the indexes are fetched and checked, unless `--set bucket.url=..` names another place.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, or else as `--set bucket.credentials=..` says. The new cluster uses it too. Failed requests are repeated for --timeout, by default for 90 seconds once the cluster's folder is listed, and the same command continues an interrupted restore."
 )]
 pub(crate) struct Restore {
     /// The backup's directory, or s3://BUCKET/PREFIX
@@ -66,7 +66,10 @@ impl Restore {
 
         // Checks node names and the target directory first, because verifying the backup may read
         // gigabytes.
-        let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
+        let mut restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
+        if let Some(root) = self.files.root()? {
+            restoration = restoration.under(root);
+        }
         if let Some(source) = source {
             return self.restore_bucket(&source, &restoration, &cluster, global);
         }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::Client;
+use graven_node::certificate::RENEW;
+use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES};
 use graven_node::internals::{COMMIT_PROBLEM, STATUS_FIELDS, StatusField, TRANSACTION_FIELDS};
 use graven_protocol::work::{CursorInfo, DescribeCursors};
 use graven_protocol::zones::ZONE;
@@ -294,6 +296,9 @@ pub(crate) fn describe_lag(behind: &FollowerLag) -> Option<String> {
 
 /// Warns of a certificate that expires soon. `--json` reports all expiry dates.
 fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String> {
+    if text_of(node, FIRST_CERTIFICATE_EXPIRES).is_some() {
+        return text_of(node, CERTIFICATE_WARNING).map(|warning| format!("{warning}; {RENEW}"));
+    }
     let expires = node.certificate_expires.as_ref()?;
     let left = OffsetDateTime::parse(expires, &Rfc3339).ok()? - now;
     (left < EXPIRES_SOON).then(|| {
@@ -303,8 +308,8 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     })
 }
 
-/// How long before its expiry a certificate is reported. Nodes warn in their logs at the same
-/// threshold.
+/// How long before its expiry a certificate is reported, if its node is of an earlier version and
+/// does not judge that itself.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
 fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {

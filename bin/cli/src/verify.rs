@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use graven_net::text_file;
-use graven_net::tls::{authorities_in, check_authority, check_signature};
+use graven_net::tls::{
+    SignatureError, authorities_in, check_authority, check_chain, check_signature, is_own_authority,
+};
 use graven_node::receipts::{LogCopy, Statement};
-use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
+use graven_protocol::receipts::{Chain, Evidence, FindEvidence, Finding, ListChains, Receipt};
 use graven_replica::archive::file::frames_at;
 use serde_json::json;
 
@@ -35,12 +37,19 @@ pub(crate) struct Verify {
     ca: Option<PathBuf>,
 }
 
+/// What a node or a backup knows about some receipts.
+struct Answers {
+    /// One item for each receipt.
+    evidence: Vec<Evidence>,
+    chains: Vec<Chain>,
+}
+
 impl Verify {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         let receipts = self.read()?;
         let trusted = self.ca.as_deref().map(authorities_in).transpose().map_err(Failure::usage)?;
         let certificates = receipts.iter().map(signer_of).collect::<CliResult<Vec<_>>>()?;
-        let evidence = match &self.backup {
+        let Answers { evidence, chains } = match &self.backup {
             Some(dir) => ask_backup(dir, &receipts, global)?,
             None => context::block_on(global, self.ask_cluster(&receipts, global))?,
         };
@@ -49,7 +58,15 @@ impl Verify {
         for ((receipt, certificate), Evidence { finding, authorities }) in
             receipts.iter().zip(certificates).zip(evidence)
         {
-            let vouched = check_authority(&certificate, trusted.as_ref().unwrap_or(&authorities));
+            let vouched = match &trusted {
+                Some(trusted) => vouch(&certificate, trusted, trusted, chains.iter()),
+                None => {
+                    // An outside authority also signs for other clusters.
+                    let own: Vec<_> = authorities.iter().filter(|der| is_own_authority(der)).cloned().collect();
+                    let chains = chains.iter().filter(|chain| format!("{:032x}", chain.cluster) == receipt.cluster_id);
+                    vouch(&certificate, &own, &authorities, chains)
+                }
+            };
             let vouched = vouched.map_err(|cause| {
                 let records = describe(receipt);
                 let cluster = &receipt.cluster_id;
@@ -93,7 +110,7 @@ impl Verify {
         }
     }
 
-    async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
+    async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Answers> {
         let client = context::connect(global).await?;
         let mut evidence = Vec::new();
         if let Some(node) = self.node.as_ref().filter(|node| !client.nodes().contains(node)) {
@@ -110,7 +127,20 @@ impl Verify {
                 None => client.run(&find).await?,
             });
         }
-        Ok(evidence)
+
+        // Nodes of earlier versions know no outside authorities, and not this request either.
+        let mut chains = Vec::new();
+        if self.ca.is_some() || evidence.iter().flat_map(|one| &one.authorities).any(|der| !is_own_authority(der)) {
+            let listed = match &self.node {
+                Some(node) => client.run_at(node, &ListChains).await,
+                None => client.run(&ListChains).await,
+            };
+            chains = match listed {
+                Err(error) if error.code() == ErrorCode::Usage => Vec::new(),
+                listed => listed?,
+            };
+        }
+        Ok(Answers { evidence, chains })
     }
 
     fn judge(&self, receipt: &Receipt, finding: Finding) -> CliResult {
@@ -148,6 +178,18 @@ impl Verify {
     }
 }
 
+/// Checks that one of `direct` has signed `certificate`, or that one of `chains` leads from it to
+/// one of `authorities`.
+fn vouch<'a>(
+    certificate: &[u8],
+    direct: &[Vec<u8>],
+    authorities: &[Vec<u8>],
+    mut chains: impl Iterator<Item = &'a Chain>,
+) -> Result<(), SignatureError> {
+    let has_chain = chains.any(|chain| check_chain(certificate, &chain.intermediates, authorities).is_ok());
+    if has_chain { Ok(()) } else { check_authority(certificate, direct) }
+}
+
 /// Checks a receipt's signature, and returns the certificate of its signer.
 fn signer_of(receipt: &Receipt) -> CliResult<Vec<u8>> {
     let unhex = |text: &str| {
@@ -183,7 +225,7 @@ fn describe(Receipt { stream, offset, records, .. }: &Receipt) -> String {
     )
 }
 
-fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
+fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Answers> {
     let (backup, state) = backup::verified(dir, global)?;
     let wanted = receipts.iter().map(|receipt| receipt.index).collect::<BTreeSet<_>>();
     let mut entries = BTreeMap::new();
@@ -226,5 +268,5 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
             .and_then(|frame| Statement::about(frame, receipt.log_offset, receipt.records.len() as u64));
         Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
     };
-    Ok(receipts.iter().map(evidence).collect())
+    Ok(Answers { evidence: receipts.iter().map(evidence).collect(), chains: state.audit().chains().cloned().collect() })
 }

@@ -39,6 +39,7 @@ mod lock;
 mod member;
 mod minio;
 mod names;
+mod outside;
 mod packages;
 mod page;
 mod readme;

@@ -221,8 +221,8 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
 
 /// Why the client stopped using an append stream. The reason decides what the client does next.
 enum End {
-    /// The client should open a new append stream: another node leads now, or the leader can be
-    /// reached directly instead of through a follower.
+    /// The client should open a new append stream: another node leads now, the leader can be
+    /// reached directly instead of through a follower, or the connection was replaced.
     Superseded,
     /// A TCP connection to the leader is ready to take over, and all sent appends are answered.
     SwitchToTcp(Box<(TcpWriter, TcpReader)>),
@@ -306,14 +306,20 @@ async fn serve(
     let is_leaving = AtomicBool::new(false);
 
     let switch = async {
-        let Transport::Quic { tcp_from } = transport else { return std::future::pending().await };
-        if tcp_from > Instant::now() {
-            tokio::time::sleep_until(tcp_from).await;
-        }
+        let over_tcp = async {
+            let Transport::Quic { tcp_from } = transport else { return std::future::pending().await };
+            if tcp_from > Instant::now() {
+                tokio::time::sleep_until(tcp_from).await;
+            }
+            connect_tcp(pool, sessions, link, &progress).await
+        };
 
-        let stream = connect_tcp(pool, sessions, link, &progress).await;
+        let next = tokio::select! {
+            stream = over_tcp => End::SwitchToTcp(Box::new(stream)),
+            () = link.replaced() => End::Superseded,
+        };
         drain_for_switch(sessions, &progress, link, &is_leaving).await;
-        End::SwitchToTcp(Box::new(stream))
+        next
     };
 
     let end = tokio::select! {

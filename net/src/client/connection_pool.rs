@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::ClientConfig;
 use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
 use super::known_nodes::{CertificateFailures, KnownNodes, Node};
+use super::renewal::keep_renewed;
 use super::standby::Standby;
 use crate::append_io::{TcpReader, TcpWriter};
 use crate::lock::lock;
@@ -202,7 +203,7 @@ impl ConnectionPool {
                     drop(nodes);
 
                     self.standby.reset();
-                    task::spawn(follow(Arc::downgrade(self), link.clone()));
+                    self.watch_over(&link);
                     self.changed.notify_one();
                     Ok(link)
                 }
@@ -211,6 +212,36 @@ impl ConnectionPool {
                     Err(failure)
                 }
             }
+        })
+    }
+
+    /// Starts the tasks of a new connection in the pool.
+    fn watch_over(self: &Arc<Self>, link: &Arc<Link>) {
+        task::spawn(follow(Arc::downgrade(self), link.clone()));
+        task::spawn(keep_renewed(Arc::downgrade(self), link.clone()));
+    }
+
+    /// Tries to replace `link` by a connection whose certificates last longer. Returns whether
+    /// `link` is out of the pool.
+    pub(super) fn renew<'a>(self: &'a Arc<Self>, link: &'a Arc<Link>) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            self.reload_certificate();
+            if self.tls.current().not_after() <= link.not_after {
+                return false;
+            }
+            let dialled =
+                dial(&self.endpoint, &self.tls, self.mtu, &link.name, &link.address, CONNECTION_WINDOW_BYTES).await;
+            let Some(fresh) = dialled.ok().filter(|fresh| fresh.not_after > link.not_after) else { return false };
+            fresh.view.send_replace(link.view.borrow().clone());
+
+            let fresh = Arc::new(fresh);
+            let mut nodes = lock(&self.nodes);
+            let in_pool = nodes.get_mut(&link.name).and_then(|node| node.link.as_mut());
+            if let Some(in_pool) = in_pool.filter(|in_pool| Arc::ptr_eq(in_pool, link)) {
+                *in_pool = fresh.clone();
+                self.watch_over(&fresh);
+            }
+            true
         })
     }
 
@@ -561,12 +592,15 @@ impl ConnectionPool {
         tokio::join!(renewals, self.keep_connected());
     }
 
-    /// Reloads the certificate files if they have changed. Existing connections then get no new
-    /// requests, and are closed after a grace period for requests in flight.
+    /// Reloads the certificate files if they have changed. If the rights or the authorities are
+    /// others now, existing connections get no new requests, and are closed after a grace period
+    /// for requests in flight. After a routine renewal they are replaced [later](super::renewal).
     fn reload_certificate(&self) {
         let previous_error = self.tls.reload_error();
+        let previous = self.tls.current();
         match self.tls.reload_if_changed() {
             Ok(Reload::Unchanged) => return,
+            Ok(Reload::Replaced) if self.tls.current().is_renewal_of(&previous) => return,
             Ok(Reload::Replaced) => {}
             Err(cause) if previous_error == Some(cause.to_string()) => return,
             Err(cause) => return tracing::warn!("certificate files changed and cannot be used: {cause}"),

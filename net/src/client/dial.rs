@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use super::probe;
 use crate::append_io::{self, TcpReader, TcpWriter};
-use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
+use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, UnixTime, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
 use crate::{resolve, wire};
 
@@ -41,6 +41,10 @@ pub(super) struct Link {
     /// Whether this link reaches the leader `name` through a follower. `connection` then goes to
     /// that follower, which relays each stream.
     pub(super) is_forwarded: bool,
+    /// The last second in which the certificates of both sides are valid.
+    pub(super) not_after: UnixTime,
+    /// Whether a connection with renewed certificates has taken this one's place in the pool.
+    pub(super) is_replaced: watch::Sender<bool>,
 }
 
 hide_connections!(Link);
@@ -72,6 +76,12 @@ impl Link {
         }
     }
 
+    /// Resolves when a connection with renewed certificates has taken this one's place.
+    pub(super) async fn replaced(&self) {
+        // The wait fails only if the sender is dropped, which `self` prevents.
+        let _ = self.is_replaced.subscribe().wait_for(|is_replaced| *is_replaced).await;
+    }
+
     /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
     /// are large enough for the path.
     pub(super) fn long_path_bytes(&self) -> Option<u64> {
@@ -92,6 +102,8 @@ impl Link {
             can_forward: OnceCell::new(),
             tcp_losses: AtomicU32::new(0),
             is_forwarded: true,
+            not_after: self.not_after,
+            is_replaced: self.is_replaced.clone(),
         }
     }
 
@@ -158,7 +170,8 @@ pub(super) async fn dial(
         let message = format!("node {name} at {address} cannot be reached: {cause}");
         Failure::refused(ErrorCode::Unavailable, message).with("node", name).with("address", address)
     };
-    let config = quinn::ClientConfig::new(tls.current().quic_client(ALPN).map_err(tls_failure)?);
+    let credentials = tls.current();
+    let config = quinn::ClientConfig::new(credentials.quic_client(ALPN).map_err(tls_failure)?);
     let addresses = resolve::lookup(address).await.map_err(|cause| unavailable(&cause))?;
 
     let mut attempts = JoinSet::new();
@@ -178,6 +191,8 @@ pub(super) async fn dial(
                     address: address.to_owned(),
                     max_record_bytes: welcome.max_record_bytes,
                     feature_level: welcome.feature_level,
+                    not_after: credentials.not_after_with(&connection),
+                    is_replaced: watch::Sender::new(false),
                     connection,
                     view,
                     asking_members: AtomicBool::new(false),
@@ -210,6 +225,7 @@ pub(super) fn tls_failure(cause: TlsError) -> Failure {
         TlsError::Expired { .. } | TlsError::NotYetValid { .. } | TlsError::NotSigned { .. } => {
             ErrorCode::Unauthenticated
         }
+        TlsError::Unusable { .. } => ErrorCode::Unauthenticated,
         TlsError::Config(_) => ErrorCode::Internal,
         _ => ErrorCode::Config,
     };

@@ -118,6 +118,7 @@ mod position;
 mod probe;
 mod reader;
 mod record;
+mod renewal;
 mod replay;
 mod scheduled;
 mod search;

@@ -1,5 +1,6 @@
 //! The connections that peers have dialled to this node. Each peer has at most one connection for
-//! control messages and one for Raft appends.
+//! control messages and one for Raft appends. While certificates are renewed, each of the two may
+//! have a predecessor.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -14,7 +15,7 @@ use super::{
     incarnations::ProcessConnection,
     roster::{Roster, RosterEntry},
 };
-use crate::lock::lock;
+use crate::{lock::lock, tls::UnixTime};
 
 #[derive(Default)]
 pub(super) struct AcceptedConnections {
@@ -32,12 +33,20 @@ pub(super) struct Accepted {
     /// connected.
     pub(super) entry: RosterEntry,
     pub(super) reader: JoinHandle<()>,
+    /// The last second in which the certificates of both sides are valid.
+    pub(super) not_after: UnixTime,
+    /// The connection with older certificates that this one has replaced. The peer closes it when
+    /// its forwarded streams have had time to end.
+    pub(super) predecessor: Option<Box<Accepted>>,
 }
 
 impl Accepted {
     /// Closes the connection and aborts the task that reads it. Await the returned handle to be
     /// sure that no more messages from this connection are delivered.
     pub(super) fn close(self, code: VarInt, reason: &str) -> JoinHandle<()> {
+        if let Some(predecessor) = self.predecessor {
+            let _not_awaited = predecessor.close(code, reason);
+        }
         self.reader.abort();
         close(&self.connection, code, reason);
         self.reader

@@ -71,6 +71,20 @@ impl PeerStreams {
         }
     }
 
+    /// Resolves when the connection to `node` is replaced, after this call, by one with renewed
+    /// certificates. A stream that is to stay open must then be opened again.
+    pub fn renewed(&self, node: NodeId) -> impl Future<Output = ()> + use<> {
+        let renewals = self.context.upgrade().and_then(|context| Some(context.peer(node).ok()?.renewed.subscribe()));
+        async move {
+            if let Some(mut renewals) = renewals
+                && renewals.changed().await.is_ok()
+            {
+                return;
+            }
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// The smoothed round trip to `node`; zero if it is not connected.
     pub(crate) fn round_trip(&self, node: NodeId) -> Duration {
         self.connection(node).map_or(Duration::ZERO, |connection| connection.rtt())

@@ -180,10 +180,19 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         let _aborted = reader.await;
     }
 
-    if let Some(older) = accepted.remove(hello.from, hello.lane) {
-        // Wait for the old connection's reader to end, so that its messages are all delivered
-        // before those of the new connection.
-        let _aborted = older.close(CLOSE_RETIRED, "a newer connection took over").await;
+    let not_after = context.tls.current().not_after_with(&connection);
+    let mut predecessor = None;
+    if let Some(mut older) = accepted.remove(hello.from, hello.lane) {
+        if older.boot == hello.boot && older.not_after < not_after {
+            // The peer is moving to renewed certificates, and has finished neither its messages nor
+            // its forwarded streams on the old connection.
+            let _not_awaited = older.predecessor.take().map(|oldest| oldest.close(CLOSE_RETIRED, TAKEN_OVER));
+            predecessor = Some(Box::new(older));
+        } else {
+            // Wait for the old connection's reader to end, so that its messages are all delivered
+            // before those of the new connection.
+            let _aborted = older.close(CLOSE_RETIRED, TAKEN_OVER).await;
+        }
     }
 
     context.refusals.forget(hello.from, RefusedBy::Us);
@@ -197,7 +206,11 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
 
     let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone());
     let reader = context.runtime.spawn(boxed(reader));
-    accepted.insert(hello.from, hello.lane, Accepted { connection, boot: hello.boot, entry, reader });
+    accepted.insert(
+        hello.from,
+        hello.lane,
+        Accepted { connection, boot: hello.boot, entry, reader, not_after, predecessor },
+    );
     drop(replacing);
 }
 
@@ -312,6 +325,7 @@ impl ReadLaneError {
     }
 }
 
+const TAKEN_OVER: &str = "a newer connection took over";
 /// Handshake limits on the port for peers. 24 concurrent handshakes are enough for six peers with
 /// two connections each to restart twice. A handshake takes about 1 ms on the thread that also
 /// sends heartbeats. The rate limit keeps unauthenticated senders to a few percent of that thread's

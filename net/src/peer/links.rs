@@ -6,7 +6,10 @@ use std::sync::Mutex;
 
 use graven_raft::NodeId;
 use quinn::Connection;
-use tokio::{sync::Notify, task::JoinHandle};
+use tokio::{
+    sync::{Notify, watch},
+    task::JoinHandle,
+};
 
 use super::{
     close::{CLOSE_NORMAL, CLOSE_RETIRED, close},
@@ -24,6 +27,8 @@ pub(super) struct PeerLinks {
     pub(super) control: ControlQueue,
     pub(super) append: AppendQueue,
     pub(super) counters: Counters,
+    /// Notified when a connection with renewed certificates takes over the appends.
+    pub(super) renewed: watch::Sender<()>,
     lanes: Mutex<Lanes>,
     /// The peer's socket address in the most recent dial attempt.
     dialled: Mutex<Option<SocketAddr>>,
@@ -97,6 +102,7 @@ impl PeerLinks {
             control: ControlQueue::default(),
             append: AppendQueue::default(),
             counters: Counters::default(),
+            renewed: watch::Sender::default(),
             lanes: Mutex::default(),
             dialled: Mutex::default(),
             other_address: Mutex::default(),
@@ -223,6 +229,17 @@ impl PeerLinks {
         lanes.feature_level = Some(welcome.feature_level);
         *lanes.lane(lane) = Some(Link { connection: connection.clone(), boot: welcome.boot });
         lanes.both_up()
+    }
+
+    /// Replaces the connection for `lane` by one to the same process. The lane stays up, and keeps
+    /// its queue.
+    pub(super) fn lane_renewed(&self, lane: Lane, connection: &Connection) {
+        if let Some(link) = lock(&self.lanes).lane(lane) {
+            link.connection = connection.clone();
+        }
+        if lane == Lane::Append {
+            self.renewed.send_replace(());
+        }
     }
 
     /// Records that the connection for `lane` is lost, and empties its queue. Returns whether both

@@ -13,6 +13,7 @@
 //!   fills up.
 //! - A lane that is lost discards its queue and sends [`PeerEvent::Down`]. It is dialled again
 //!   until the peer leaves the member list ([`Roster`]).
+//! - Before a certificate expires, a lane moves to a new connection without going down.
 //! - The sender of a message is known from the certificate of its connection, never from the
 //!   message.
 //!
@@ -22,7 +23,7 @@
 //! | file | content |
 //! |---|---|
 //! | `incoming`, `accepted` | accepting connections and reading from them |
-//! | `outgoing`, `links`, `queue` | dialling peers and sending to them |
+//! | `outgoing`, `links`, `queue`, `write` | dialling peers and sending to them |
 //! | `hello`, `refusals` | the first exchange on a connection, and the reasons to refuse it |
 //! | `roster`, `unknown_members` | which nodes may connect |
 //! | `incarnations` | detecting copied or replaced data directories |
@@ -48,6 +49,7 @@ mod refusals;
 mod roster;
 mod stats;
 mod unknown_members;
+mod write;
 
 use std::io;
 use std::net::SocketAddr;
@@ -313,8 +315,8 @@ impl Drop for PeerPlane {
     }
 }
 
-/// Uses renewed certificates for later handshakes. Open connections keep their certificate until it
-/// expires.
+/// Uses renewed certificates for later handshakes. The dialling side replaces open connections
+/// before their certificates expire.
 async fn follow_credentials(context: Arc<PeerContext>, mut renewals: watch::Receiver<Arc<Credentials>>) {
     while renewals.changed().await.is_ok() {
         match server_config(&context.config, &context.tls) {

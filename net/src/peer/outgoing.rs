@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use graven_raft::NodeId;
-use quinn::{Connection, ConnectionError, SendStream, VarInt, WriteError};
+use quinn::{Connection, ConnectionError, WriteError};
+use tokio::sync::oneshot;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::close::{
@@ -23,13 +24,14 @@ use super::events::PeerEvent;
 use super::hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome};
 use super::incarnations::{Disowned, ProcessConnection, check_incarnation};
 use super::links::{AddressSource, MOVED_AFTER, OtherAddress, PeerLinks};
-use super::queue::Next;
 use super::refusals::{Refusal, RefusedBy};
 use super::roster::{Roster, RosterEntry};
-use crate::chunk_writer::ChunkBuffer;
+use super::write::{LaneError, write};
 use crate::lock::lock;
 use crate::task::boxed;
-use crate::tls::{ALPN_PEER, Identity, NodeIdentity, Verified, lapsed, server_name};
+use crate::tls::{
+    ALPN_PEER, Identity, NodeIdentity, UnixTime, Verified, lapsed, next_renewal, retirement, server_name,
+};
 use crate::transport::Profile;
 use crate::wire;
 
@@ -80,7 +82,7 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
         let Some(context) = context.upgrade() else { return };
         let Some(entry) = roster.borrow_and_update().members.get(&peer.node).cloned() else { return };
         let name = peer.address_for(&entry.address, backoff.attempts, unanswered);
-        match dial(&context, &peer, lane, &entry, name, backoff.attempts / 2).await {
+        match dial(&context, &peer, lane, &entry, name, backoff.attempts / 2, None).await {
             Ok(dialled) => {
                 disowned = None;
                 failures = FailedAttempts::default();
@@ -165,52 +167,38 @@ struct Dialled {
     address: String,
     connection: Connection,
     welcome: Welcome,
+    /// The last second in which the certificates of both sides are valid.
+    not_after: UnixTime,
 }
 
 /// Sends queued messages on a newly dialled connection until it ends. Reports to the Raft driver
 /// when the peer becomes reachable and when it is lost.
-async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled: Dialled, entry: &RosterEntry) {
-    let Dialled { address, connection, welcome } = dialled;
-    if lane == Lane::Append {
-        lock(&context.congestion).apply_to(&connection);
-    }
-
-    let trusted = context.tls.trust_peer(&connection);
+async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, mut dialled: Dialled, entry: &RosterEntry) {
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);
-    let both_up = peer.lane_up(lane, &connection, &welcome);
+    let both_up = peer.lane_up(lane, &dialled.connection, &dialled.welcome);
     // The process that answered at the address in the membership is the legitimate one. Close
     // incoming connections from any other process with the same node id.
-    let _not_awaited = context.accepted.close_other_processes(peer.node, welcome.boot);
-    let guard = DownGuard { peer, lane, connection: &connection };
+    let _not_awaited = context.accepted.close_other_processes(peer.node, dialled.welcome.boot);
+    let mut guard = DownGuard { peer, lane, connection: Some(dialled.connection.clone()) };
     if both_up {
         context.send_event(PeerEvent::Up { node: peer.node }).await;
-        if address != entry.address {
-            context.send_event(PeerEvent::ReachedAt { node: peer.node, address: address.clone() }).await;
+        if dialled.address != entry.address {
+            context.send_event(PeerEvent::ReachedAt { node: peer.node, address: dialled.address.clone() }).await;
         }
     }
 
-    let entry_changed = superseded(context, peer, lane, entry, &address, &connection);
-    let reason = tokio::select! {
-        error = connection.closed() => reason_of(&error),
-        error = write(peer, lane, &connection) => {
-            close(&connection, CLOSE_PROTOCOL, "write failed");
-            match error {
-                LaneError::Write(WriteError::ConnectionLost(error)) => reason_of(&error),
-                other => other.to_string(),
-            }
-        }
-        lapse = lapsed(trusted.as_ref()) => {
-            close(&connection, CLOSE_EXPIRED, &format!("certificate {lapse}"));
-            format!("its certificate {lapse}")
-        }
-        () = entry_changed => {
-            close(&connection, CLOSE_NORMAL, "roster changed");
-            "the roster changed".to_owned()
-        }
+    let reason = loop {
+        let successor = match send_on(context, peer, lane, &dialled, entry).await {
+            Ok(successor) => successor,
+            Err(reason) => break reason,
+        };
+        peer.lane_renewed(lane, &successor.connection);
+        guard.connection = Some(successor.connection.clone());
+        retire(context, std::mem::replace(&mut dialled, successor));
     };
 
-    if let Some(reason) = stop_reason(&connection) {
+    if let Some(reason) = stop_reason(&dialled.connection) {
         context.send_event(PeerEvent::Stopped { node: peer.node, reason }).await;
     }
     if guard.down() {
@@ -218,6 +206,86 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
         let reason = format!("{} lane: {reason}", lane.as_str());
         context.send_event(PeerEvent::Down { node: peer.node, reason }).await;
     }
+}
+
+/// Sends queued messages on one connection. Returns the connection with renewed certificates that
+/// takes over, or else why the lane is lost.
+async fn send_on(
+    context: &PeerContext,
+    peer: &PeerLinks,
+    lane: Lane,
+    dialled: &Dialled,
+    entry: &RosterEntry,
+) -> Result<Dialled, String> {
+    let connection = &dialled.connection;
+    let trusted = context.tls.trust_peer(connection);
+    let (offer, successor) = oneshot::channel();
+    let renew = async {
+        let _ = offer.send(dial_successor(context, peer, lane, dialled, entry).await);
+        std::future::pending().await
+    };
+
+    tokio::select! {
+        error = connection.closed() => Err(reason_of(&error)),
+        written = write(peer, lane, connection, successor) => written.map_err(|error| {
+            close(connection, CLOSE_PROTOCOL, "write failed");
+            match error {
+                LaneError::Write(WriteError::ConnectionLost(error)) => reason_of(&error),
+                other => other.to_string(),
+            }
+        }),
+        never = renew => never,
+        lapse = lapsed(trusted.as_ref()) => {
+            close(connection, CLOSE_EXPIRED, &format!("certificate {lapse}"));
+            Err(format!("its certificate {lapse}"))
+        }
+        () = superseded(context, peer, lane, entry, &dialled.address, connection) => {
+            close(connection, CLOSE_NORMAL, "roster changed");
+            Err("the roster changed".to_owned())
+        }
+    }
+}
+
+/// Dials the process of `current` from time to time, until the certificates of the new connection
+/// last longer than those of `current`.
+async fn dial_successor(
+    context: &PeerContext,
+    peer: &PeerLinks,
+    lane: Lane,
+    current: &Dialled,
+    entry: &RosterEntry,
+) -> Dialled {
+    let mut turn = 0;
+    loop {
+        next_renewal(current.not_after).passed().await;
+        if context.tls.current().not_after() <= current.not_after {
+            continue;
+        }
+
+        match dial(context, peer, lane, entry, current.address.clone(), turn, Some(current.not_after)).await {
+            Ok(next) if next.welcome.boot == current.welcome.boot => return next,
+            Ok(other) => close(&other.connection, CLOSE_NORMAL, "another process was expected"),
+            Err(DialError::NotRenewed) => {}
+            Err(cause) => {
+                tracing::debug!(node = peer.node.0, lane = lane.as_str(), "cannot renew the connection: {cause}");
+                turn += 1;
+            }
+        }
+        peer.set_dialled(current.connection.remote_address());
+    }
+}
+
+/// Closes a replaced connection, once its forwarded streams have had time to end.
+fn retire(context: &PeerContext, Dialled { connection, not_after, .. }: Dialled) {
+    let trusted = context.tls.trust_peer(&connection);
+    context.runtime.spawn(boxed(async move {
+        tokio::select! {
+            _ = connection.closed() => {}
+            _ = lapsed(trusted.as_ref()) => {}
+            () = retirement(not_after).passed() => {}
+        }
+        close(&connection, CLOSE_NORMAL, "new certificate");
+    }));
 }
 
 /// Resolves when `connection` must be given up, because the peer's `entry` in the roster has
@@ -243,11 +311,16 @@ async fn superseded(
         let has_moved = current.address != entry.address && current.address != connected_at;
         if has_moved {
             let received = connection.stats().udp_rx.datagrams;
-            match dial(context, peer, lane, &current, current.address.clone(), backoff.attempts).await {
+            match dial(context, peer, lane, &current, current.address.clone(), backoff.attempts, None).await {
                 Ok(probe) => return close(&probe.connection, CLOSE_NORMAL, "roster changed"),
                 // Another node answers there. The next dials find out who has moved where.
                 Err(DialError::Refused { .. } | DialError::Failed { .. }) => return,
-                Err(DialError::TimedOut { .. } | DialError::Resolve { .. } | DialError::Config(_)) => {
+                Err(
+                    DialError::TimedOut { .. }
+                    | DialError::Resolve { .. }
+                    | DialError::Config(_)
+                    | DialError::NotRenewed,
+                ) => {
                     peer.set_dialled(connection.remote_address());
                 }
             }
@@ -276,104 +349,28 @@ async fn superseded(
 struct DownGuard<'a> {
     peer: &'a PeerLinks,
     lane: Lane,
-    connection: &'a Connection,
+    connection: Option<Connection>,
 }
 
 impl DownGuard<'_> {
-    fn down(self) -> bool {
-        let were_up = self.peer.lane_down(self.lane);
-        std::mem::forget(self);
-        were_up
+    /// Marks a lane as down whose connection has ended. Returns whether both lanes were up.
+    fn down(mut self) -> bool {
+        self.connection = None;
+        self.peer.lane_down(self.lane)
     }
 }
 
 impl Drop for DownGuard<'_> {
     fn drop(&mut self) {
-        self.peer.lane_down(self.lane);
-        close(self.connection, CLOSE_NORMAL, "lane is stopping");
-    }
-}
-
-async fn write(peer: &PeerLinks, lane: Lane, connection: &Connection) -> LaneError {
-    let Err(error) = match lane {
-        Lane::Control => write_control(peer, connection).await,
-        Lane::Append => write_appends(peer, connection).await,
-    };
-    error
-}
-
-async fn write_control(peer: &PeerLinks, connection: &Connection) -> Result<std::convert::Infallible, LaneError> {
-    let mut stream = connection.open_uni().await?;
-    loop {
-        let (bytes, messages) = peer.control.next().await;
-        let len = bytes.len() as u64;
-        write_all(connection, &mut stream, &mut [bytes]).await?;
-        peer.counters.messages_sent.add(messages);
-        peer.counters.bytes_sent.add(len);
-    }
-}
-
-async fn write_appends(peer: &PeerLinks, connection: &Connection) -> Result<std::convert::Infallible, LaneError> {
-    let mut buffer = ChunkBuffer::default();
-    let mut current = peer.append.generation();
-    loop {
-        let mut stream = connection.open_uni().await?;
-        current = loop {
-            match peer.append.next(current).await {
-                Next::Reset { generation } => break generation,
-                Next::Write { appends, generation } => {
-                    let bytes: usize = appends.iter().map(|append| append.bytes).sum();
-                    appends.iter().for_each(|append| append.write_to(&mut buffer));
-                    let mut chunks = buffer.take();
-                    tokio::select! {
-                        written = write_all(connection, &mut stream, &mut chunks) => written?,
-                        () = peer.append.outdated(generation) => break peer.append.generation(),
-                    }
-
-                    peer.append.written(generation, bytes);
-                    peer.counters.appends_sent.add(appends.len() as u64);
-                    peer.counters.bytes_sent.add(bytes as u64);
-                }
-            }
-        };
-
-        // The appends on this stream are obsolete. The reset makes both sides discard the data in
-        // flight, and the receiver never delivers a partial append.
-        let _already_closed = stream.reset(STREAM_RESET);
-    }
-}
-
-/// Writes all `chunks`, however long that takes, as long as the peer keeps reading.
-async fn write_all(
-    connection: &Connection,
-    stream: &mut SendStream,
-    mut chunks: &mut [Bytes],
-) -> Result<(), LaneError> {
-    while !chunks.is_empty() {
-        let written = tokio::select! {
-            biased;
-            written = stream.write_chunks(chunks) => written?,
-            () = stalled(connection) => return Err(LaneError::Stalled),
-        };
-        chunks = &mut chunks[written.chunks..];
-    }
-    Ok(())
-}
-
-/// Resolves when a write that waits for flow control should be given up.
-///
-/// The peer grants credit in steps of half a megabyte, which take long on a very slow link. So the
-/// write may wait longer while the connection is still sending earlier data.
-async fn stalled(connection: &Connection) {
-    for _ in 0..WRITE_STALLS_MAX {
-        let frames_before = connection.stats().frame_tx.stream;
-        tokio::time::sleep(WRITE_STALL).await;
-        if connection.stats().frame_tx.stream == frames_before {
-            return;
+        if let Some(connection) = &self.connection {
+            self.peer.lane_down(self.lane);
+            close(connection, CLOSE_NORMAL, "lane is stopping");
         }
     }
 }
 
+/// Connects to the peer at the address `name`. If the connection's certificates do not last longer
+/// than `outlast`, it is given up before the hello, which would displace the present connection.
 async fn dial(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -381,6 +378,7 @@ async fn dial(
     entry: &RosterEntry,
     name: String,
     turn: u32,
+    outlast: Option<UnixTime>,
 ) -> Result<Dialled, DialError> {
     let answered = Arc::new(OnceLock::new());
     let address = resolve(context, &name, turn).await?;
@@ -391,7 +389,8 @@ async fn dial(
         Lane::Control => Profile { mtu, ..Profile::peer_control() }.build(address.ip()),
         Lane::Append => Profile { mtu, ..Profile::peer_append(context.config.window_bytes) }.build_bulk(address.ip()),
     };
-    let crypto = context.tls.current().quic_client_noting(ALPN_PEER, answered.clone());
+    let credentials = context.tls.current();
+    let crypto = credentials.quic_client_noting(ALPN_PEER, answered.clone());
     let crypto = crypto.map_err(|cause| DialError::Config(cause.to_string()))?;
     let mut config = quinn::ClientConfig::new(crypto);
     config.transport_config(transport);
@@ -407,12 +406,20 @@ async fn dial(
         };
 
         let mut half_open = CloseOnDrop(Some(connection.clone()));
-        let hello_timeout = DIAL_TIMEOUT + 2 * connection.rtt();
-        let dialled = timeout(hello_timeout, send_hello(context, peer, lane, entry, name.clone(), connection)).await;
-        if matches!(dialled, Ok(Ok(_))) {
-            half_open.0 = None;
+        let not_after = credentials.not_after_with(&connection);
+        if outlast.is_some_and(|present| not_after <= present) {
+            return Ok(Err(HandshakeError::NotRenewed));
         }
-        dialled
+
+        let hello_timeout = DIAL_TIMEOUT + 2 * connection.rtt();
+        let welcome = timeout(hello_timeout, send_hello(context, peer, lane, entry, &connection)).await?;
+        if welcome.is_ok() {
+            half_open.0 = None;
+            if lane == Lane::Append {
+                lock(&context.congestion).apply_to(&connection);
+            }
+        }
+        Ok::<_, Elapsed>(welcome.map(|welcome| Dialled { address: name.clone(), connection, welcome, not_after }))
     };
     let ended = shake_hands.await;
     if let Some(other) = answered.get() {
@@ -422,6 +429,7 @@ async fn dial(
     match ended {
         Err(_) => Err(DialError::TimedOut { address }),
         Ok(Ok(dialled)) => Ok(dialled),
+        Ok(Err(HandshakeError::NotRenewed)) => Err(DialError::NotRenewed),
         Ok(Err(HandshakeError::Refused(by, refusal))) => Err(DialError::Refused { address, by, refusal }),
         Ok(Err(HandshakeError::Hello(cause))) => {
             Err(match cause.connection_error().and_then(Refusal::of_connection_error) {
@@ -458,15 +466,14 @@ async fn send_hello(
     peer: &PeerLinks,
     lane: Lane,
     entry: &RosterEntry,
-    address: String,
-    connection: Connection,
-) -> Result<Dialled, HandshakeError> {
+    connection: &Connection,
+) -> Result<Welcome, HandshakeError> {
     let refuse = |refusal: Refusal| {
-        close(&connection, CLOSE_REFUSED, &refusal.to_string());
+        close(connection, CLOSE_REFUSED, &refusal.to_string());
         HandshakeError::Refused(RefusedBy::Us, refusal)
     };
 
-    let verified = Verified::of(&connection).map_err(|cause| refuse(Refusal::Certificate(cause.to_string())))?;
+    let verified = Verified::of(connection).map_err(|cause| refuse(Refusal::Certificate(cause.to_string())))?;
     match &verified.identity {
         Identity::Node(identity) if identity.node == peer.node.0 => {}
         Identity::Node(identity) => {
@@ -484,7 +491,7 @@ async fn send_hello(
                 return Err(refuse(Refusal::WrongNode { expected: peer.node.0, seen: welcome.node.0 }));
             }
             check_incarnation(peer.node, entry.incarnation, welcome.incarnation).map_err(&refuse)?;
-            Ok(Dialled { address, welcome, connection: connection.clone() })
+            Ok(welcome)
         }
     }
 }
@@ -574,20 +581,6 @@ impl Backoff {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum LaneError {
-    #[error("{0}")]
-    Write(#[from] WriteError),
-    #[error("the peer read nothing for {} s", WRITE_STALL.as_secs())]
-    Stalled,
-}
-
-impl From<ConnectionError> for LaneError {
-    fn from(error: ConnectionError) -> Self {
-        Self::Write(WriteError::ConnectionLost(error))
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error("{address}: refused: {refusal}")]
     Refused { address: SocketAddr, by: RefusedBy, refusal: Refusal },
@@ -599,11 +592,14 @@ enum DialError {
     Resolve { address: String, what: String },
     #[error("{0}")]
     Config(String),
+    #[error("the certificates are not renewed yet")]
+    NotRenewed,
 }
 
 enum HandshakeError {
     Refused(RefusedBy, Refusal),
     Hello(HelloError),
+    NotRenewed,
 }
 
 impl<E: Into<HelloError>> From<E> for HandshakeError {
@@ -612,19 +608,12 @@ impl<E: Into<HelloError>> From<E> for HandshakeError {
     }
 }
 
-const STREAM_RESET: VarInt = VarInt::from_u32(1);
 /// Limit for the TLS handshake, which takes up to two round trips, and again for the hello.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer must be unreachable for this long before that is reported to the Raft driver.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// Number of failure reasons remembered for a peer: enough for two addresses with two reasons each.
 const REASONS_MAX: usize = 4;
-/// A connection is replaced when a write waits and nothing is sent for this long. This works around
-/// stalls seen in quinn, which only reconnecting could resolve.
-const WRITE_STALL: Duration = Duration::from_secs(15);
-/// Number of [`WRITE_STALL`] periods for which a write may wait while earlier data is being sent.
-/// That allows for links of 5 kB/s.
-const WRITE_STALLS_MAX: u32 = 8;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LONGEST: Duration = Duration::from_secs(2);
 /// Number of retries before the backoff begins to double. A restarting node is usually back by

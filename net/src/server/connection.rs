@@ -44,6 +44,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
         }
     };
     let trusted = context.tls.trust_peer(&connection);
+    let own_not_after = context.tls.current().not_after();
     if !is_admitted(&context, &caller, &connection).await {
         return;
     }
@@ -71,6 +72,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             let sentence = format!("the client's certificate {lapse}; issue a new one with `graven certs client`");
             connection.close(CLOSE_UNAUTHENTICATED.into(), sentence.as_bytes());
         }
+        () = own_not_after.passed() => connection.close(CLOSE_SHUTDOWN.into(), OWN_EXPIRED),
     }
 
     if *draining.borrow_and_update() {
@@ -258,6 +260,8 @@ async fn drain(appends: &AppendContext, tasks: &mut JoinSet<Result<(), Violation
     let _ = tokio::time::timeout(DRAIN, answered).await;
 }
 
+/// The close reason of a connection that has outlasted the certificate that this node presented.
+pub(super) const OWN_EXPIRED: &[u8] = b"the certificate that the node presented has expired";
 /// A client with many protocol violations has its new connections refused after a delay. This is
 /// the maximum of that delay.
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);

@@ -446,6 +446,9 @@ async fn accept<S: Service>(
                         lapse = tls::lapsed(trusted.as_ref()) => {
                             connection.close(CLOSE_UNAUTHENTICATED.into(), format!("the node's certificate {lapse}").as_bytes());
                         }
+                        () = context.tls.current().not_after().passed() => {
+                            connection.close(CLOSE_SHUTDOWN.into(), connection::OWN_EXPIRED);
+                        }
                     }
                 }
                 None => connection::serve(context, connection).await,

@@ -139,7 +139,7 @@ async fn shake_hands<S>(
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
-        let trusted = chain.first().map(|leaf| context.tls.trust(leaf.clone()));
+        let trusted = Some(context.tls.trust_chain(chain));
         Ok::<_, String>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
     };
 
@@ -193,6 +193,7 @@ async fn serve_appends<S: Service>(
     let ended = tokio::select! {
         ended = append::serve_checked(context, caller, &appends, send, recv) => ended,
         _ = lapsed(trusted.as_ref()) => Ok(()),
+        () = context.tls.current().not_after().passed() => Ok(()),
     };
 
     if let Err(Violation { sentence, is_deliberate }) = ended {

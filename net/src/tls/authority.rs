@@ -3,21 +3,18 @@
 use std::{
     fs,
     io::{self, Write},
-    net::IpAddr,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
-};
+use rcgen::{BasicConstraints, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
-    IdentityError, Role, Scope,
+    Holder, IdentityError, Role, Scope,
     credentials::{decrypt, is_encrypted},
-    identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name},
+    holder::parameters,
+    identity::Identity,
 };
 use crate::text_file;
 
@@ -50,13 +47,19 @@ impl Authority {
     /// # Errors
     /// As [`Authority::create`].
     pub fn successor(&self) -> Result<Self, AuthorityError> {
-        Self::create_named(self.cluster, format!("graven {:032x} {:08x}", self.cluster, rand::random::<u32>()))
+        Self::successor_in(self.cluster)
+    }
+
+    pub(super) fn successor_in(cluster: u128) -> Result<Self, AuthorityError> {
+        Self::create_named(cluster, format!("graven {cluster:032x} {:08x}", rand::random::<u32>()))
     }
 
     fn create_named(cluster: u128, name: String) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let validity = Validity::from_now(AUTHORITY_LIFE);
-        let mut params = parameters(Identity::Authority { cluster }.uri(), name, validity)?;
+        let mut params = parameters(&Identity::Authority { cluster }.uri(), &name)?;
+        params.not_before = validity.not_before.into();
+        params.not_after = validity.not_after.into();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let certificate = params.self_signed(&key).map_err(AuthorityError::Generate)?;
@@ -69,16 +72,8 @@ impl Authority {
     /// # Errors
     /// As [`Authority::load_one`].
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, AuthorityError> {
-        let dir = dir.as_ref();
-        let stage = Replacement::of(dir);
-        let second = || Self::load_one(dir.join(Replacement::DIR));
-        let (first, second) = match stage {
-            Replacement::None => return Self::load_one(dir),
-            Replacement::Retired => return second(),
-            Replacement::Renewed | Replacement::Switched => (Self::load_one(dir)?, second()?),
-        };
-        let trusted_pem = format!("{}\n{}", first.certificate_pem.trim_end(), second.certificate_pem);
-        Ok(Self { trusted_pem, ..if stage == Replacement::Switched { second } else { first } })
+        let loaded = Replacement::load(dir.as_ref(), |dir| Self::load_one(dir), Self::certificate_pem);
+        loaded.map(|(authority, trusted_pem)| Self { trusted_pem, ..authority })
     }
 
     /// Reads `ca.crt` and `ca.key` from `dir`.
@@ -171,24 +166,7 @@ impl Authority {
         id: u64,
         addresses: impl IntoIterator<Item = A>,
     ) -> Result<Issued, AuthorityError> {
-        if id == 0 {
-            return Err(AuthorityError::NodeZero);
-        }
-
-        let identity = Identity::Node(NodeIdentity { cluster: self.cluster, node: id, name: name.to_owned() });
-        let mut sans = vec![dns(&server_name(name))?];
-        for address in addresses {
-            let san = match host(address.as_ref()) {
-                Host::Ip(ip) => SanType::IpAddress(ip),
-                Host::Name(host) => dns(&host)?,
-            };
-            if !sans.contains(&san) {
-                sans.push(san);
-            }
-        }
-
-        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(name, identity.uri(), sans, usages)
+        self.issue(&Holder::node(self.cluster, name, id, addresses)?, None)
     }
 
     /// Creates a key and a certificate for a client called `name` with the permissions of `role`.
@@ -196,8 +174,7 @@ impl Authority {
     /// # Errors
     /// When `name` is not a valid name.
     pub fn issue_client(&self, name: &str, role: Role) -> Result<Issued, AuthorityError> {
-        let identity = Identity::Client(ClientIdentity { cluster: self.cluster, name: name.to_owned(), role });
-        self.issue(name, identity.uri(), Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+        self.issue(&Holder::client(self.cluster, name, role, None)?, None)
     }
 
     /// Like [`Authority::issue_client`], but restricts the client to the streams, keys and locks in
@@ -206,25 +183,18 @@ impl Authority {
     /// # Errors
     /// As [`Authority::issue_client`]; [`AuthorityError::Address`] if [`Scope::check`] fails.
     pub fn issue_restricted(&self, name: &str, role: Role, scope: &Scope) -> Result<Issued, AuthorityError> {
-        let identity = Identity::Client(ClientIdentity { cluster: self.cluster, name: name.to_owned(), role });
-        let uri = format!("{}?{}", identity.uri(), scope.to_query());
-        scope.check().map_err(|_| AuthorityError::Address(uri.clone()))?;
-        self.issue(name, uri, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+        self.issue(&Holder::client(self.cluster, name, role, Some(scope))?, None)
     }
 
-    fn issue(
-        &self,
-        name: &str,
-        uri: String,
-        sans: Vec<SanType>,
-        usages: Vec<ExtendedKeyUsagePurpose>,
-    ) -> Result<Issued, AuthorityError> {
-        check_name(name)?;
-        let validity = self.validity.unwrap_or_else(|| Validity::from_now(CERTIFICATE_LIFE));
-        let mut params = parameters(uri, name.to_owned(), validity)?;
-        params.subject_alt_names.extend(sans);
-        params.extended_key_usages = usages;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    /// Creates a key and a certificate for `holder`. `validity` overrides the authority's period.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Generate`] when the system gives no random bytes.
+    pub fn issue(&self, holder: &Holder, validity: Option<Validity>) -> Result<Issued, AuthorityError> {
+        let validity = validity.or(self.validity).unwrap_or_else(|| Validity::from_now(CERTIFICATE_LIFE));
+        let mut params = holder.params.clone();
+        params.not_before = validity.not_before.into();
+        params.not_after = validity.not_after.into();
         params.use_authority_key_identifier_extension = true;
 
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key).map_err(AuthorityError::Generate)?;
@@ -269,6 +239,27 @@ impl Replacement {
         ];
         stages.into_iter().find(|(file, _)| second.join(file).exists()).map_or(Replacement::None, |(_, stage)| stage)
     }
+
+    /// Loads the authority that signs at the present stage of `dir`, and the contents of the `ca`
+    /// file for nodes and clients.
+    pub(super) fn load<T>(
+        dir: &Path,
+        load_one: impl Fn(&Path) -> Result<T, AuthorityError>,
+        certificate_pem: impl Fn(&T) -> &str,
+    ) -> Result<(T, String), AuthorityError> {
+        let stage = Replacement::of(dir);
+        let second = dir.join(Replacement::DIR);
+        if matches!(stage, Replacement::None | Replacement::Retired) {
+            let only = load_one(if stage == Replacement::None { dir } else { &second })?;
+            let trusted_pem = certificate_pem(&only).to_owned();
+            return Ok((only, trusted_pem));
+        }
+
+        let first = load_one(dir)?;
+        let second = load_one(&second)?;
+        let trusted_pem = format!("{}\n{}", certificate_pem(&first).trim_end(), certificate_pem(&second));
+        Ok((if stage == Replacement::Switched { second } else { first }, trusted_pem))
+    }
 }
 
 /// A newly issued certificate and its private key, both in PEM form. They exist only in memory
@@ -307,6 +298,20 @@ impl Validity {
     pub fn from_now(life: Duration) -> Self {
         let now = SystemTime::now();
         Self { not_before: now - CLOCK_SLACK, not_after: now + life }
+    }
+
+    /// The period of a node's certificate, if those of the other nodes end at `others`. It ends a
+    /// week or more from each of them, so that a forgotten renewal first costs one node.
+    #[must_use]
+    pub fn apart_from(others: &[SystemTime]) -> Self {
+        let full = Validity::from_now(CERTIFICATE_LIFE);
+        let distance = |end: SystemTime, other| end.duration_since(other).unwrap_or_else(|before| before.duration());
+        let is_free = |end: &SystemTime| others.iter().all(|other| distance(*end, *other) > NODES_APART);
+
+        // Only if the second year has no free day does a certificate last longer than usual.
+        let shorter = (0..365).map(|days| full.not_after - DAY * days);
+        let longer = (1..u32::from(u16::MAX)).map(|days| full.not_after + DAY * days);
+        Self { not_after: shorter.chain(longer).find(is_free).unwrap_or(full.not_after), ..full }
     }
 }
 
@@ -357,48 +362,15 @@ const AUTHORITY_LIFE: Duration = DAY.saturating_mul(3652);
 /// Default lifetime of a certificate: two years. That is long enough that a renewal is never
 /// urgent, and short enough that operators stay practised in renewing.
 const CERTIFICATE_LIFE: Duration = DAY.saturating_mul(730);
+/// The least time between the expiries of two nodes: a week, and a minute for rounding.
+const NODES_APART: Duration = Duration::from_secs(7 * 86_400 + 60);
 /// New certificates are backdated by this much, so that they are valid at once on hosts whose
 /// clocks run behind.
 const CLOCK_SLACK: Duration = Duration::from_secs(60 * 60);
 
-enum Secrecy {
+pub(super) enum Secrecy {
     Secret,
     Public,
-}
-
-fn parameters(uri: String, common_name: String, validity: Validity) -> Result<CertificateParams, AuthorityError> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
-    params.not_before = validity.not_before.into();
-    params.not_after = validity.not_after.into();
-    let uri = uri.as_str().try_into().map_err(|_| AuthorityError::Address(uri.clone()))?;
-    params.subject_alt_names = vec![SanType::URI(uri)];
-    Ok(params)
-}
-
-fn dns(name: &str) -> Result<SanType, AuthorityError> {
-    let bad = || AuthorityError::Address(name.to_owned());
-    if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
-        return Err(bad());
-    }
-    Ok(SanType::DnsName(name.try_into().map_err(|_| bad())?))
-}
-
-enum Host {
-    Ip(IpAddr),
-    Name(String),
-}
-
-/// The host part of `host`, `host:port`, `1.2.3.4:port`, `::1` or `[::1]:port`.
-fn host(address: &str) -> Host {
-    let bare = match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((inside, _)) => inside,
-        None if address.matches(':').count() == 1 => address.split(':').next().unwrap_or(address),
-        None => address,
-    };
-    // Certificates contain host names without the trailing dot of an absolute name (RFC 6125, 6.4).
-    bare.parse().map_or_else(|_| Host::Name(bare.trim_end_matches('.').to_owned()), Host::Ip)
 }
 
 fn holds_key(der: &CertificateDer<'_>, key: &KeyPair) -> bool {
@@ -407,7 +379,7 @@ fn holds_key(der: &CertificateDer<'_>, key: &KeyPair) -> bool {
         .is_ok_and(|(_, parsed)| parsed.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
 }
 
-fn write_new(file: &Path, bytes: &[u8], secrecy: Secrecy) -> Result<(), AuthorityError> {
+pub(super) fn write_new(file: &Path, bytes: &[u8], secrecy: Secrecy) -> Result<(), AuthorityError> {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]

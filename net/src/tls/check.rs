@@ -2,15 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use rustls::{RootCertStore, pki_types::CertificateDer};
-use x509_parser::{certificate::X509Certificate, prelude::FromDer};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error};
 
-use super::{
-    Identity, Role, TlsError, UnixTime,
-    credentials::{parse_certificates, read_small},
-    identity::{Dates, dates},
-    verifier,
-};
+use super::chain::{self, Chain};
+use super::credentials::{parse_certificates, read_small};
+use super::identity::dates;
+use super::{Dates, Identity, Role, TlsError, UnixTime, verifier};
 
 /// What [`check`] found out about one certificate, as shown by `graven certs check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,9 +23,9 @@ pub struct CertReport {
     pub not_before: UnixTime,
     pub not_after: UnixTime,
     pub expired: bool,
-    /// The result of verifying this node or client certificate against the CA certificates among
-    /// the checked files. `None` if the files contain no CA certificate, or if this is not a node
-    /// or client certificate.
+    /// Whether a node would accept this certificate with the intermediates that follow it, under
+    /// the CA certificates among the checked files. `None` if nothing is wrong and the files contain
+    /// no CA certificate, or if this is not a node or client certificate.
     pub chain: Option<Result<(), String>>,
 }
 
@@ -82,85 +81,147 @@ impl CertReport {
 }
 
 /// Reads every certificate in `files` and reports its identity, its validity, and whether an
-/// authority among the files signed it. Private keys are ignored.
+/// authority among the files vouches for it. Private keys are ignored.
 ///
-/// Like a running node, this function does not build certificate chains. An intermediate authority
-/// is not trusted merely because a root authority signed it, or because it is appended to a
-/// certificate's file.
+/// As for a running node, intermediates count only if they follow the certificate in its file.
 ///
 /// # Errors
 /// When a file cannot be read or contains no certificate. A problem of a certificate is part of its
 /// report.
 pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<CertReport>, CheckError> {
+    Ok(inspect(files, Leaves::Identities)?.into_iter().map(|inspected| inspected.report).collect())
+}
+
+/// What the certificates that are not authorities are for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leaves {
+    /// They identify nodes and clients.
+    Identities,
+    /// The HTTP or Kafka port presents them.
+    Ports,
+}
+
+/// A [`CertReport`], and what is known about certificates without an identity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Inspected {
+    pub report: CertReport,
+    pub subject: String,
+    /// `authority`, `intermediate`, `node`, `client`, `port` or `unknown`.
+    pub kind: &'static str,
+}
+
+impl Inspected {
+    /// Whether this is the certificate of a root or an intermediate.
+    #[must_use]
+    pub fn is_authority(&self) -> bool {
+        matches!(self.kind, "authority" | "intermediate")
+    }
+
+    /// Why the certificate cannot be used at the time `now`; `None` if it can.
+    #[must_use]
+    pub fn flaw(&self, now: UnixTime) -> Option<String> {
+        let report = &self.report;
+        match (&report.identity, &report.chain) {
+            (Err(why), _) if self.kind == "unknown" => Some(why.clone()),
+            _ if report.expired => Some(format!("expired at {}", report.not_after)),
+            _ if now < report.not_before => Some(format!("valid from {} on", report.not_before)),
+            (_, Some(Err(why))) => Some(why.clone()),
+            _ => None,
+        }
+    }
+}
+
+/// Like [`check`], but also understands outside authorities and the chains of ports.
+///
+/// # Errors
+/// As [`check`].
+pub fn inspect<P: AsRef<Path>>(
+    files: impl IntoIterator<Item = P>,
+    leaves: Leaves,
+) -> Result<Vec<Inspected>, CheckError> {
     let now = UnixTime::now();
-    let mut found = Vec::new();
-    let mut authorities = Vec::new();
+    let mut contents = Vec::new();
     for file in files {
         let file = file.as_ref();
-        let first = found.len();
-        for der in parse_certificates(file, &read_small(file)?)? {
-            let identity = Identity::of_certificate(&der).map_err(|cause| cause.to_string());
-            found.push(Certificate { file: file.to_owned(), der, identity });
-        }
-        if matches!(found[first].identity, Ok(Identity::Authority { .. })) {
-            authorities.push(found[first..].iter().map(|certificate| certificate.der.clone()).collect::<Vec<_>>());
-        }
+        contents.push((file.to_owned(), parse_certificates(file, &read_small(file)?)?));
     }
 
-    let roots = std::sync::Arc::new(roots(authorities));
-    Ok(found.into_iter().map(|certificate| report(certificate, &roots, now)).collect())
-}
-
-/// A certificate that was read from `file`, and is not verified yet.
-struct Certificate {
-    file: PathBuf,
-    der: CertificateDer<'static>,
-    identity: Result<Identity, String>,
-}
-
-fn report(certificate: Certificate, roots: &std::sync::Arc<RootCertStore>, now: UnixTime) -> CertReport {
-    let Certificate { file, der, identity } = certificate;
-    let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
-    let Dates { not_before, not_after } = dates(&der).unwrap_or(epoch);
-    let chain = match &identity {
-        Ok(Identity::Node(_) | Identity::Client(_)) if !roots.is_empty() => {
-            // Verifies the signature as of a time within the certificate's validity period,
-            // because expiry is reported separately.
-            let moment = now.clamp(not_before, not_after.max(not_before));
-            Some(vouched(roots, &der, identity.as_ref().map_or(0, Identity::cluster), moment))
-        }
-        _ => None,
-    };
-    CertReport { file, identity, not_before, not_after, expired: now > not_after, chain }
-}
-
-/// Builds the trust store from all certificates in the given CA files. If any file contains a
-/// self-signed root, files with only intermediate authorities are ignored.
-fn roots(mut files: Vec<Vec<CertificateDer<'static>>>) -> RootCertStore {
-    let has_root = |file: &Vec<CertificateDer<'static>>| file.iter().any(is_self_issued);
-    if files.iter().any(has_root) {
-        files.retain(has_root);
+    // If any file has a root, files with only intermediates are not trusted.
+    let mut trusted: Vec<&Chain> = contents.iter().map(|(_, certificates)| &certificates[..]).collect();
+    trusted.retain(|certificates| certificates.iter().all(chain::is_authority));
+    let has_root = |certificates: &&Chain| certificates.iter().any(|der| chain::is_self_issued(der));
+    if trusted.iter().any(has_root) {
+        trusted.retain(has_root);
     }
-    let mut roots = RootCertStore::empty();
-    // CA certificates that rustls rejects as trust anchors are skipped. Certificates signed by such
-    // a CA are then reported as not verifiable.
-    roots.add_parsable_certificates(files.into_iter().flatten());
-    roots
+    let authorities = trusted.concat();
+
+    let mut found = Vec::new();
+    for (file, certificates) in &contents {
+        for (position, der) in certificates.iter().enumerate() {
+            let identity = Identity::of_certificate(der).map_err(|cause| cause.to_string());
+            let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
+            let Dates { not_before, not_after } = dates(der).unwrap_or(epoch);
+            // A certificate that follows another holder's is checked by itself.
+            let is_first = certificates[..position].iter().all(chain::is_authority);
+            let links = if is_first { &certificates[..] } else { &certificates[position..] };
+
+            let (kind, verdict) = match &identity {
+                _ if chain::is_authority(der) && (position == 0 || chain::is_self_issued(der)) => ("authority", None),
+                _ if chain::is_authority(der) => ("intermediate", None),
+                _ if leaves == Leaves::Ports => ("port", Some(check_port_chain(links, &authorities, now).map(drop))),
+                Ok(identity) => (identity.kind(), Some(check_identity_chain(links, identity, &authorities, now))),
+                Err(_) => ("unknown", None),
+            };
+            let chain = verdict.filter(|verdict| verdict.is_err() || !authorities.is_empty());
+            let report =
+                CertReport { file: file.clone(), identity, not_before, not_after, expired: now > not_after, chain };
+            found.push(Inspected { report, subject: chain::subject(der), kind });
+        }
+    }
+    Ok(found)
 }
 
-fn is_self_issued(der: &CertificateDer<'static>) -> bool {
-    X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.subject() == parsed.issuer())
+/// Checks the file of a node or a client, apart from the dates of its first certificate.
+fn check_identity_chain(file: &Chain, identity: &Identity, authorities: &Chain, now: UnixTime) -> Result<(), String> {
+    let links = chain::in_order(file, authorities)?;
+    chain::check_holder(&links[0], identity)?;
+    chain::check_dates(&links[1..], "intermediate", now)?;
+    if authorities.is_empty() { Ok(()) } else { chain::verify_file(links, authorities, chain::not_before(links)) }
+}
+
+/// Checks the certificates in a port's file, and returns those to present. `authorities` may be
+/// empty: a node does not know which roots the port's clients trust.
+pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: UnixTime) -> Result<&'a Chain, String> {
+    let links = chain::in_order(file, authorities)?;
+    let (leaf, intermediates) = links.split_first().ok_or("there is no certificate")?;
+    chain::check_dates(&links[..1], "certificate", now)?;
+    chain::check_dates(intermediates, "intermediate", now)?;
+    if chain::parse(leaf)?.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {
+        return Err("the certificate lacks the extended key usage serverAuth; have it issued with that".to_owned());
+    }
+
+    let last = &links[links.len() - 1..];
+    let roots = chain::store(if authorities.is_empty() { last } else { authorities });
+    let algorithms = verifier::provider().signature_verification_algorithms.all;
+    let verified = ParsedCertificate::try_from(leaf).and_then(|leaf| {
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now.into(), algorithms)
+    });
+    match verified {
+        Ok(()) => Ok(links),
+        Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
+            Err("a certificate was signed by another issuer of the same name; use the right intermediates".to_owned())
+        }
+        // Other programs support more than rustls does, and will judge for themselves.
+        Err(_) if authorities.is_empty() => Ok(links),
+        Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            let issuer = chain::issuer(&last[0])?;
+            Err(format!("the issuer {issuer:?} is not a given root, so an intermediate is missing; {}", chain::ORDER))
+        }
+        Err(cause) => Err(cause.to_string()),
+    }
 }
 
 /// The error of [`check`]: a file cannot be read, or contains no certificate.
 pub type CheckError = TlsError;
-
-pub(super) fn vouched(
-    roots: &std::sync::Arc<RootCertStore>,
-    der: &CertificateDer<'_>,
-    cluster: u128,
-    moment: UnixTime,
-) -> Result<(), String> {
-    let verifier = verifier::of_clients(roots, cluster).map_err(|cause| cause.to_string())?;
-    verifier.verify_client_cert(der, &[], moment.into()).map(|_| ()).map_err(|cause| verifier::reason(&cause))
-}

@@ -11,19 +11,22 @@ use std::{
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    client::{Resumption, verify_server_name},
+    client::Resumption,
     pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName,
+        CertificateDer,
         pem::{self, PemObject},
     },
-    server::{NoServerSessionStorage, ParsedCertificate},
+    server::NoServerSessionStorage,
     sign::CertifiedKey,
 };
 use tokio::sync::watch;
 
 use super::{
-    ClientIdentity, Identity, IdentityError, NodeIdentity, UnixTime,
-    identity::{Dates, dates},
+    ClientIdentity, Dates, Identity, IdentityError, NodeIdentity, UnixTime,
+    chain::{self, Chain},
+    identity::dates,
+    key,
+    reload::{Seen, read_all},
     verifier,
 };
 use crate::lock::lock;
@@ -36,7 +39,7 @@ pub struct TlsFiles {
     /// The PEM file with the certificate of the cluster's authority. The other side of each
     /// connection is verified against it.
     pub ca: PathBuf,
-    /// The certificate of the node or client, signed by the authority.
+    /// The certificate of the node or client, followed by its intermediates.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
@@ -51,22 +54,11 @@ pub struct TlsIdentity {
 struct Shared {
     files: TlsFiles,
     current: watch::Sender<Arc<Credentials>>,
-    seen: Mutex<Seen>,
+    seen: Mutex<Seen<3>>,
+    #[cfg(feature = "peer")]
+    ports: [super::port::PortState; 2],
     #[cfg(feature = "peer")]
     users: Mutex<super::trust::Users>,
-}
-
-/// What the most recent reload found in the certificate and key files.
-struct Seen {
-    /// The latest contents of the certificate and key files, valid or not. They are kept so that
-    /// the same invalid contents are reported only once.
-    contents: Contents,
-    /// Why the latest contents of the certificate and key files were rejected; `None` if those
-    /// contents are in use.
-    invalid: Option<String>,
-    /// Why the certificate and key files could not be read at the last reload; `None` if they were
-    /// read.
-    unreadable: Option<String>,
 }
 
 impl TlsIdentity {
@@ -78,14 +70,15 @@ impl TlsIdentity {
     /// not signed by the authority, carries no identity, or is not valid today. The error names the
     /// file.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
-        let contents = Contents::read(&files)?;
+        let contents = read_all([&files.ca, &files.certificate, &files.key])?;
         let credentials = Credentials::parse(&files, &contents, UnixTime::now())?;
         let current = watch::Sender::new(Arc::new(credentials));
-        let seen = Seen { contents, invalid: None, unreadable: None };
         let shared = Shared {
             files,
             current,
-            seen: Mutex::new(seen),
+            seen: Mutex::new(Seen::new(contents)),
+            #[cfg(feature = "peer")]
+            ports: Default::default(),
             #[cfg(feature = "peer")]
             users: Mutex::default(),
         };
@@ -97,6 +90,11 @@ impl TlsIdentity {
         &self.shared.users
     }
 
+    #[cfg(feature = "peer")]
+    pub(super) fn port(&self, port: super::Port) -> &super::port::PortState {
+        &self.shared.ports[port as usize]
+    }
+
     /// Reloads the certificate, key and CA files if they have changed. This method only reads and
     /// compares three small files, so it may be called every few seconds.
     ///
@@ -104,21 +102,12 @@ impl TlsIdentity {
     /// When the files changed and cannot be used. The previous credentials stay in use; the same
     /// invalid files are reported once. Files that cannot be read are reported each time.
     pub fn reload_if_changed(&self) -> Result<Reload, TlsError> {
-        let contents = Contents::read(&self.shared.files);
-        let mut seen = lock(&self.shared.seen);
-        seen.unreadable = contents.as_ref().err().map(ToString::to_string);
-        let contents = contents?;
-        if seen.contents == contents {
-            return Ok(Reload::Unchanged);
-        }
-
-        let replaced = self.replace(&contents);
-        seen.contents = contents;
-        seen.invalid = replaced.as_ref().err().map(ToString::to_string);
-        replaced.map(|()| Reload::Replaced)
+        let files = &self.shared.files;
+        let read = read_all([&files.ca, &files.certificate, &files.key]);
+        lock(&self.shared.seen).reload(read, |contents| self.replace(contents))
     }
 
-    fn replace(&self, contents: &Contents) -> Result<(), TlsError> {
+    fn replace(&self, contents: &[Vec<u8>; 3]) -> Result<(), TlsError> {
         let credentials = Credentials::parse(&self.shared.files, contents, UnixTime::now())?;
         let ours = self.current();
         if credentials.identity != ours.identity {
@@ -136,8 +125,7 @@ impl TlsIdentity {
     /// `None` if those files are in use.
     #[must_use]
     pub fn reload_error(&self) -> Option<String> {
-        let seen = lock(&self.shared.seen);
-        seen.unreadable.clone().or_else(|| seen.invalid.clone())
+        lock(&self.shared.seen).error()
     }
 
     /// The credentials for new handshakes. A later reload does not change the returned value.
@@ -179,7 +167,9 @@ pub struct Credentials {
     identity: Identity,
     not_after: UnixTime,
     roots: Arc<RootCertStore>,
-    authorities: Vec<CertificateDer<'static>>,
+    pub(super) authorities: Vec<CertificateDer<'static>>,
+    /// The position in `authorities` of the one that vouches for the certificate.
+    anchor: usize,
     pub(super) key: Arc<CertifiedKey>,
 }
 
@@ -190,7 +180,7 @@ impl Credentials {
         &self.identity
     }
 
-    /// When the certificate expires: the last second in which it is valid.
+    /// The last second in which the certificate and its intermediates are valid.
     #[must_use]
     pub fn not_after(&self) -> UnixTime {
         self.not_after
@@ -214,33 +204,35 @@ impl Credentials {
         self.authorities.iter().map(|der| &der[..])
     }
 
-    /// The name of the old authority during a CA rotation; `None` if only one authority is trusted.
-    #[cfg(feature = "peer")]
-    pub(super) fn first_of_two(&self) -> Option<&[u8]> {
-        self.roots.roots.first().filter(|_| self.roots.len() > 1).map(|root| &root.subject[..])
+    /// The intermediates that follow the certificate, in DER.
+    pub fn intermediates(&self) -> impl Iterator<Item = &[u8]> {
+        self.key.cert.iter().skip(1).map(|der| &der[..])
     }
 
-    #[cfg(feature = "peer")]
-    pub(super) fn has_authority(&self, name: &[u8]) -> bool {
-        self.roots.roots.iter().any(|root| &root.subject[..] == name)
+    /// The trusted authority that vouches for the certificate, in DER.
+    #[must_use]
+    pub fn authority(&self) -> &[u8] {
+        &self.authorities[self.anchor]
     }
 
-    /// Whether a trusted authority has signed the certificate `leaf`. It does not matter whether
-    /// `leaf` has expired.
-    #[cfg(feature = "peer")]
-    pub(super) fn vouches_for(&self, leaf: &CertificateDer<'_>) -> bool {
-        dates(leaf).is_ok_and(|dates| {
-            super::check::vouched(&self.roots, leaf, self.identity.cluster(), dates.not_after).is_ok()
-        })
+    /// Whether these credentials differ from `earlier` ones only as a routine renewal makes them:
+    /// the rights and the authorities are the same.
+    pub(crate) fn is_renewal_of(&self, earlier: &Credentials) -> bool {
+        let scope = |credentials: &Credentials| Verified::of_chain(&credentials.key.cert).map(|own| own.scope).ok();
+        self.authorities == earlier.authorities && self.anchor == earlier.anchor && scope(self) == scope(earlier)
+    }
+
+    /// The last second in which both these credentials and the other side's chain on `connection`
+    /// are valid.
+    pub(crate) fn not_after_with(&self, connection: &quinn::Connection) -> UnixTime {
+        Verified::of(connection).map_or(UnixTime(0), |other| other.not_after.min(self.not_after))
     }
 
     /// Whether the certificate is valid for `host`, a host name or an IP address. This matters only
     /// to other programs, which verify host names.
     #[must_use]
     pub fn names_host(&self, host: &str) -> bool {
-        let Some(leaf) = self.key.cert.first() else { return false };
-        let Ok(host) = ServerName::try_from(host.trim_end_matches('.')) else { return false };
-        ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &host).is_ok())
+        self.key.cert.first().is_some_and(|leaf| chain::names_host(leaf, host))
     }
 
     /// The TLS configuration for accepting QUIC connections. It negotiates `alpn` and requires a
@@ -291,12 +283,17 @@ impl Credentials {
     /// As [`Credentials::quic_server`].
     #[cfg(feature = "peer")]
     pub fn https_server(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        self.https_server_with(&self.key)
+    }
+
+    #[cfg(feature = "peer")]
+    pub(super) fn https_server_with(&self, presented: &CertifiedKey) -> Result<Arc<ServerConfig>, TlsError> {
         let verifier = verifier::of_callers(&self.roots, self.identity.cluster()).map_err(TlsError::Config)?;
         let mut config = ServerConfig::builder_with_provider(verifier::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::Config)?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(CertifiedKey::clone(&self.key))));
+            .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(presented.clone())));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -348,48 +345,39 @@ impl Credentials {
         Ok(config)
     }
 
-    fn parse(files: &TlsFiles, contents: &Contents, now: UnixTime) -> Result<Self, TlsError> {
-        let roots = Arc::new(parse_roots(&files.ca, &contents.ca)?);
-        let chain = parse_certificates(&files.certificate, &contents.certificate)?;
-        let leaf = chain.first().ok_or_else(|| TlsError::Empty { file: files.certificate.clone() })?;
-        let identity = Identity::of_certificate(leaf)
-            .map_err(|cause| TlsError::Identity { file: files.certificate.clone(), cause })?;
+    fn parse(files: &TlsFiles, [ca, certificate, key]: &[Vec<u8>; 3], now: UnixTime) -> Result<Self, TlsError> {
+        let file = || files.certificate.clone();
+        let unusable = |why| TlsError::Unusable { file: file(), why };
+        let authorities = parse_authorities(&files.ca, ca)?;
+        let in_file = parse_certificates(&files.certificate, certificate)?;
+        let links = chain::in_order(&in_file, &authorities).map_err(unusable)?;
+        let (leaf, intermediates) = links.split_first().ok_or_else(|| TlsError::Empty { file: file() })?;
+        let identity = Identity::of_certificate(leaf).map_err(|cause| TlsError::Identity { file: file(), cause })?;
 
         let Dates { not_before, not_after } =
-            dates(leaf).map_err(|cause| TlsError::Identity { file: files.certificate.clone(), cause })?;
+            dates(leaf).map_err(|cause| TlsError::Identity { file: file(), cause })?;
         if now < not_before {
-            return Err(TlsError::NotYetValid { file: files.certificate.clone(), not_before });
+            return Err(TlsError::NotYetValid { file: file(), not_before });
         }
         if now > not_after {
-            return Err(TlsError::Expired { file: files.certificate.clone(), identity, not_after });
+            return Err(TlsError::Expired { file: file(), identity, not_after });
         }
+        chain::check_dates(intermediates, "intermediate", now).map_err(unusable)?;
+        chain::check_holder(leaf, &identity).map_err(unusable)?;
 
-        verifier::of_clients(&roots, identity.cluster())
-            .map_err(TlsError::Config)?
-            .verify_client_cert(leaf, &[], now.into())
-            .map_err(|cause| TlsError::NotSigned {
-                certificate: files.certificate.clone(),
-                ca: files.ca.clone(),
-                reason: verifier::reason(&cause),
-            })?;
+        let not_signed = |reason| TlsError::NotSigned { certificate: file(), ca: files.ca.clone(), reason };
+        chain::verify_file(links, &authorities, now).map_err(not_signed)?;
+        let anchor = anchor_of(links, &authorities, now).unwrap_or_default();
 
-        let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|cause| {
-            if is_encrypted(&contents.key) {
-                TlsError::Encrypted { file: files.key.clone() }
-            } else {
-                TlsError::Parse { file: files.key.clone(), what: pem_flaw(&cause, &contents.key) }
-            }
-        })?;
-        let key = CertifiedKey::from_der(chain, key, &verifier::provider()).map_err(|cause| match cause {
-            rustls::Error::InconsistentKeys(_) => {
-                TlsError::KeyMismatch { certificate: files.certificate.clone(), key: files.key.clone() }
-            }
-            other => TlsError::Parse { file: files.key.clone(), what: other.to_string() },
-        })?;
-
-        let authorities = parse_certificates(&files.ca, &contents.ca)?;
-        Ok(Self { identity, not_after, roots, authorities, key: Arc::new(key) })
+        let key = Arc::new(key::pair(links, &files.certificate, &files.key, key)?);
+        let roots = chain::store(&authorities);
+        Ok(Self { identity, not_after: chain::not_after(links), roots, authorities, anchor, key })
     }
+}
+
+/// The position of the newest of `authorities` that vouches for a chain at the time `moment`.
+pub(super) fn anchor_of(links: &Chain, authorities: &Chain, moment: UnixTime) -> Option<usize> {
+    authorities.chunks(1).rposition(|authority| chain::verify(links, authority, moment).is_ok())
 }
 
 /// The application protocol (ALPN name) that a connection has negotiated; `None` if there is none
@@ -405,7 +393,7 @@ pub fn agreed_alpn(connection: &quinn::Connection) -> Option<Vec<u8>> {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Verified {
     pub identity: Identity,
-    /// When the certificate expires: the last second in which it is valid.
+    /// The last second in which the certificate and its intermediates are valid.
     pub not_after: UnixTime,
     /// The streams, keys and locks to which a client is restricted; `None` if the client is not
     /// restricted.
@@ -446,7 +434,7 @@ impl Verified {
     /// As [`Verified::of`].
     pub fn of_chain(chain: &[CertificateDer<'_>]) -> Result<Self, IdentityError> {
         let leaf = chain.first().ok_or(IdentityError::NoUri)?;
-        let not_after = dates(leaf)?.not_after;
+        let not_after = chain::not_after(chain);
         let (identity, scope) = Identity::with_scope(leaf)?;
         Ok(Self { identity, not_after, scope })
     }
@@ -478,10 +466,10 @@ pub enum TlsError {
         #[source]
         cause: IdentityError,
     },
-    #[error("{} is the certificate of a {found}, not of an authority; `ca` must be the ca.crt that `graven init` made", file.display())]
+    #[error("{} is the certificate of a {found}, not of an authority; use the ca.crt that `graven init` made, or the root of an outside authority", file.display())]
     NotAuthority {
         file: PathBuf,
-        /// The kind of holder: `node` or `client`.
+        /// The kind of holder, such as `node` or `client`.
         found: &'static str,
     },
     #[error("{}: the certificate of {identity} expired at {not_after}; issue a new one with `graven certs {}`", file.display(), identity.kind())]
@@ -492,7 +480,7 @@ pub enum TlsError {
     /// signed it.
     #[error("{} cannot be verified with {}: {reason}", certificate.display(), ca.display())]
     NotSigned { certificate: PathBuf, ca: PathBuf, reason: String },
-    #[error("{} is not the key of {}; use the pair `graven certs` made together", key.display(), certificate.display())]
+    #[error("{} is not the key of {}; use the key for which the certificate was issued", key.display(), certificate.display())]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
     /// On a reload, the new certificate identifies a different node or client than the current
     /// certificate.
@@ -504,25 +492,12 @@ pub enum TlsError {
         /// The holder of the rejected new certificate.
         theirs: Box<Identity>,
     },
+    /// A chain is incomplete, out of order or partly expired, or a certificate or key is not of the
+    /// required kind.
+    #[error("{} cannot be used: {why}", file.display())]
+    Unusable { file: PathBuf, why: String },
     #[error("TLS cannot be configured: {0}; please report this")]
     Config(#[source] rustls::Error),
-}
-
-#[derive(PartialEq, Eq)]
-struct Contents {
-    ca: Vec<u8>,
-    certificate: Vec<u8>,
-    key: Vec<u8>,
-}
-
-impl Contents {
-    fn read(files: &TlsFiles) -> Result<Self, TlsError> {
-        Ok(Self {
-            ca: read_small(&files.ca)?,
-            certificate: read_small(&files.certificate)?,
-            key: read_small(&files.key)?,
-        })
-    }
 }
 
 /// Maximum size of a certificate or key file, enough for a chain of several certificates. The limit
@@ -575,7 +550,7 @@ pub(super) fn parse_certificates(file: &Path, pem: &[u8]) -> Result<Vec<Certific
 
 /// Describes the fault in a PEM file. The parser's own error messages are not used, because they
 /// quote the file's text. Even a file that should hold a certificate may hold a private key.
-fn pem_flaw(cause: &pem::Error, text: &[u8]) -> String {
+pub(super) fn pem_flaw(cause: &pem::Error, text: &[u8]) -> String {
     let has = |word: &str| text.windows(word.len()).any(|part| part == word.as_bytes());
     let is_one_line = text.trim_ascii().iter().filter(|byte| **byte == b'\n').count() < 2;
     let flaw = match cause {
@@ -615,17 +590,18 @@ pub fn hide_keys(message: &str) -> String {
 /// longer than this in base64.
 const KEY_CHARS_MIN: usize = 60;
 
-fn parse_roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for der in parse_certificates(file, pem)? {
-        let identity =
-            Identity::of_certificate(&der).map_err(|cause| TlsError::Identity { file: file.to_owned(), cause })?;
-        if !matches!(identity, Identity::Authority { .. }) {
-            return Err(TlsError::NotAuthority { file: file.to_owned(), found: identity.kind() });
+/// Parses a `ca` file, in which every certificate must be that of an authority.
+pub(super) fn parse_authorities(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let authorities = parse_certificates(file, pem)?;
+    for der in &authorities {
+        let unparsed = |what| TlsError::Parse { file: file.to_owned(), what };
+        RootCertStore::empty().add(der.clone()).map_err(|cause| unparsed(cause.to_string()))?;
+        if !chain::is_authority(der) {
+            let found = Identity::of_certificate(der).map_or("server or user", |identity| identity.kind());
+            return Err(TlsError::NotAuthority { file: file.to_owned(), found });
         }
-        roots.add(der).map_err(|cause| TlsError::Parse { file: file.to_owned(), what: cause.to_string() })?;
     }
-    Ok(roots)
+    Ok(authorities)
 }
 
 fn no_initial_suite() -> rustls::Error {

@@ -15,7 +15,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use super::{Scope, UnixTime};
+use super::{Dates, Scope, UnixTime};
 
 /// The holder of a certificate, as named in the certificate that the cluster's authority has
 /// signed.
@@ -99,8 +99,12 @@ impl Identity {
             .subject_alternative_name()
             .map_err(|cause| IdentityError::Certificate(cause.to_string()))?
             .ok_or(IdentityError::NoUri)?;
+        Self::among(&names.value.general_names)
+    }
 
-        let mut uris = names.value.general_names.iter().filter_map(|name| match name {
+    /// Finds the identity and the scope among subject alternative names.
+    pub(super) fn among(names: &[GeneralName<'_>]) -> Result<(Self, Option<Scope>), IdentityError> {
+        let mut uris = names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
             _ => None,
         });
@@ -163,13 +167,6 @@ impl fmt::Display for Identity {
     }
 }
 
-/// The first and the last second in which a certificate is valid.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Dates {
-    pub(super) not_before: UnixTime,
-    pub(super) not_after: UnixTime,
-}
-
 pub(super) fn dates(der: &CertificateDer<'_>) -> Result<Dates, IdentityError> {
     let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(der)
         .map_err(|cause| IdentityError::Certificate(cause.to_string()))?;
@@ -204,15 +201,6 @@ pub fn server_name(node_name: &str) -> String {
 /// The domain of the host names in node certificates. `.internal` is reserved: the public DNS never
 /// resolves it.
 const NODE_DOMAIN: &str = ".node.graven.internal";
-
-/// The issuer name of a certificate, in the form that rustls uses in trust anchors: without the
-/// header of its DER sequence.
-#[cfg(feature = "peer")]
-pub(super) fn issuer_of(der: &[u8]) -> Option<Vec<u8>> {
-    use x509_parser::asn1_rs::{Any, FromDer as _};
-    let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
-    Some(Any::from_der(parsed.issuer().as_raw()).ok()?.1.data.to_vec())
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,12 +1,14 @@
 //! TLS identities: the cluster's authority, the certificates that it signs, and their verification.
 //!
-//! Every connection uses mutually authenticated TLS 1.3 under the cluster's own authority.
+//! Every connection uses mutually authenticated TLS 1.3, under the cluster's own authority or an
+//! outside one. An outside authority signs for others too, so a signature alone gives no rights.
 //! Addresses are not trusted. The certificate names the other side ([`Identity`]), and
 //! [`Verified::of`] reads it once the handshake has verified the signature. When a message claims a
 //! sender, the claim is compared with the certificate.
 //!
 //! - [`Authority`] creates a cluster's authority and issues certificates (`graven init`, `graven
 //!   certs`).
+//! - [`Signer`] is that authority or an outside one, for which a [`Holder`] makes requests.
 //! - [`TlsIdentity`] is the certificate of a node or client, loaded from files and replaced at run
 //!   time.
 //! - [`check`] reports on certificate files (`graven certs check`).
@@ -16,10 +18,18 @@
 
 mod alert;
 mod authority;
+mod chain;
 mod check;
 mod credentials;
+mod holder;
 mod identity;
+mod key;
+mod lifetime;
+#[cfg(feature = "peer")]
+mod port;
+mod reload;
 mod signature;
+mod signer;
 mod time;
 mod token;
 #[cfg(feature = "peer")]
@@ -28,13 +38,21 @@ mod verifier;
 
 pub(crate) use alert::Alert;
 pub use authority::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, AuthorityError, Issued, Replacement, Validity};
-pub use check::{CertReport, CheckError, check};
+pub use chain::{fingerprint, is_own_authority};
+pub use check::{CertReport, CheckError, Inspected, Leaves, check, inspect};
 pub use credentials::{
     Credentials, Reload, TlsError, TlsFiles, TlsIdentity, Verified, agreed_alpn, hide_keys, looks_like_key,
 };
 pub use graven_protocol::access::{Access, IdentityError, Role, SCOPE_QUERY_BYTES_MAX, Scope};
+pub use holder::{Holder, Requested, requested_identity};
 pub use identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name};
-pub use signature::{SignatureError, authorities_in, check_authority, check_signature};
+pub use key::{check_key, is_key_file};
+pub use lifetime::{Dates, Drain};
+pub(crate) use lifetime::{next_renewal, retirement};
+#[cfg(feature = "peer")]
+pub use port::{InUse, Port, PortFiles, PortTls, Purpose};
+pub use signature::{SignatureError, authorities_in, check_authority, check_chain, check_signature};
+pub use signer::{CLUSTER_ID, OutsideRoot, Signer};
 pub use time::UnixTime;
 pub use token::token_digest;
 #[cfg(feature = "peer")]

@@ -2,16 +2,13 @@
 //! SHA-256.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use rustls::SignatureScheme;
 use rustls::pki_types::CertificateDer;
-use rustls::{RootCertStore, SignatureScheme};
 
-use super::check::vouched;
 use super::credentials::{parse_certificates, read_small};
-use super::identity::dates;
-use super::{Credentials, Identity, NodeIdentity, TlsError};
+use super::{Credentials, Identity, NodeIdentity, TlsError, chain};
 
 /// Why a signature cannot be made or is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,13 +53,23 @@ pub fn check_signature(certificate: &[u8], message: &[u8], signature: &[u8]) -> 
 /// # Errors
 /// No authority in the list has signed the certificate.
 pub fn check_authority(certificate: &[u8], authorities: &[Vec<u8>]) -> Result<(), SignatureError> {
-    let certificate = CertificateDer::from(certificate);
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities.iter().map(|der| CertificateDer::from(&der[..])));
+    check_chain(certificate, &[], authorities)
+}
 
-    let cluster = Identity::of_certificate(&certificate).map_err(error)?.cluster();
-    let dates = dates(&certificate).map_err(error)?;
-    vouched(&Arc::new(roots), &certificate, cluster, dates.not_after)
+/// Like [`check_authority`], for a certificate that `intermediates` connect with the authority.
+/// Those are verified, never trusted. All must have been valid at one time.
+///
+/// # Errors
+/// No authority in the list vouches for the chain.
+pub fn check_chain(
+    certificate: &[u8],
+    intermediates: &[Vec<u8>],
+    authorities: &[Vec<u8>],
+) -> Result<(), SignatureError> {
+    let mut links = vec![CertificateDer::from(certificate.to_vec())];
+    links.extend(intermediates.iter().cloned().map(CertificateDer::from));
+    let authorities: Vec<_> = authorities.iter().cloned().map(CertificateDer::from).collect();
+    chain::verify(&links, &authorities, chain::not_before(&links))
         .map_err(|_| error("the signer's authority is unknown"))
 }
 

@@ -8,6 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub struct UnixTime(pub i64);
 
 impl UnixTime {
+    /// A time that never passes.
+    pub const NEVER: UnixTime = UnixTime(i64::MAX);
+
     /// The current time by this host's clock, rounded down to whole seconds.
     #[must_use]
     pub fn now() -> Self {
@@ -16,13 +19,16 @@ impl UnixTime {
     }
 
     /// Waits until this time has passed, by this host's clock.
-    #[cfg(feature = "peer")]
     pub async fn passed(self) {
-        while UnixTime::now() <= self {
-            let left = u64::try_from(self.0.saturating_sub(UnixTime::now().0)).unwrap_or(0);
+        let over = Duration::from_secs(u64::try_from(self.0).map_or(0, |seconds| seconds + 1));
+        loop {
+            let left = over.saturating_sub(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+            if left.is_zero() {
+                return;
+            }
             // Sleep for at most a minute, then read the wall clock again: a timer does not notice
             // when the clock is changed.
-            tokio::time::sleep(Duration::from_secs(left.saturating_add(1).min(60))).await;
+            tokio::time::sleep(left.min(Duration::from_secs(60))).await;
         }
     }
 }

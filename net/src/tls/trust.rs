@@ -12,7 +12,8 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use super::identity::{dates, issuer_of};
+use super::chain::{self, Chain};
+use super::credentials::anchor_of;
 use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
 use crate::rate_limit::LogLimiter;
@@ -29,8 +30,10 @@ const REFUSAL_SECONDS: i64 = 3600;
 pub struct Trusted {
     tls: TlsIdentity,
     changes: watch::Receiver<Arc<Credentials>>,
-    leaf: CertificateDer<'static>,
-    issuer: Vec<u8>,
+    chain: Vec<CertificateDer<'static>>,
+    not_after: UnixTime,
+    /// The fingerprint of the authority that vouched for the chain when the connection began.
+    authority: Option<String>,
     /// The name of the client that presented the certificate; `None` if a node presented it.
     client: Option<String>,
 }
@@ -55,11 +58,11 @@ pub(super) struct Users {
     lines: LogLimiter,
 }
 
-/// A client, and the name of the CA that issued its certificate.
+/// A client, and the fingerprint of the CA that vouches for its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientKey {
     name: String,
-    issuer: Vec<u8>,
+    authority: Option<String>,
 }
 
 #[derive(Debug)]
@@ -98,7 +101,7 @@ impl Users {
 
     /// The entries of the client `name`, one for each CA.
     fn of_client(&self, name: &str) -> impl Iterator<Item = (&ClientKey, &Usage)> {
-        let first = ClientKey { name: name.to_owned(), issuer: Vec::new() };
+        let first = ClientKey { name: name.to_owned(), authority: None };
         self.clients.range(first..).take_while(move |(key, _)| key.name == name)
     }
 }
@@ -108,27 +111,40 @@ impl TlsIdentity {
     /// the connection can be closed once the certificate is no longer valid.
     #[must_use]
     pub fn trust(&self, leaf: CertificateDer<'static>) -> Trusted {
-        let issuer = issuer_of(&leaf).unwrap_or_default();
-        let client =
-            if let Ok(Identity::Client(client)) = Identity::of_certificate(&leaf) { Some(client.name) } else { None };
+        self.trust_chain(&[leaf])
+    }
+
+    /// Like [`TlsIdentity::trust`], for a certificate with the intermediates that came with it.
+    #[must_use]
+    pub fn trust_chain(&self, chain: &[CertificateDer<'static>]) -> Trusted {
+        // The CA file may have been reloaded since the handshake, so the authority is looked up
+        // again, after subscribing to later changes.
+        let changes = self.watch();
+        let not_after = chain::not_after(chain);
+        let authority = self.current().authority_of(chain, not_after);
+
+        let client = match chain.first().map(Identity::of_certificate) {
+            Some(Ok(Identity::Client(client))) => Some(client.name),
+            _ => None,
+        };
         if let Some(name) = &client {
-            lock(self.users()).on_connect(ClientKey { name: name.clone(), issuer: issuer.clone() });
+            lock(self.users()).on_connect(ClientKey { name: name.clone(), authority: authority.clone() });
         }
-        Trusted { tls: self.clone(), changes: self.watch(), leaf, issuer, client }
+        Trusted { tls: self.clone(), changes, chain: chain.to_vec(), not_after, authority, client }
     }
 
     /// [`TlsIdentity::trust`] for a QUIC connection; `None` if the other side presented no
     /// certificate.
     pub(crate) fn trust_peer(&self, connection: &quinn::Connection) -> Option<Trusted> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-        Some(self.trust(chain.into_iter().next()?))
+        Some(self.trust_chain(&chain))
     }
 
     /// Records that a caller at `address` aborted a handshake. If this node's certificate is from
     /// the new CA, the caller is assumed to trust only the old CA.
     pub fn note_refusal(&self, address: IpAddr) {
         let current = self.current();
-        if current.first_of_two().is_some_and(|first| Some(first) != issuer_of(current.certificate()).as_deref()) {
+        if current.first_of_two().is_some_and(|first| first != current.authority()) {
             let refusals = &mut lock(self.users()).refusals;
             let now = UnixTime::now();
             if refusals.len() >= USERS_MAX {
@@ -163,9 +179,9 @@ impl TlsIdentity {
     /// fail to reconnect, and so are noticed while the CA rotation can still be cancelled.
     pub fn authority_changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.watch();
-        let issuer = issuer_of(changes.borrow().certificate());
+        let authority = changes.borrow().authority().to_vec();
         async move {
-            if changes.wait_for(|now| issuer_of(now.certificate()) != issuer).await.is_err() {
+            if changes.wait_for(|now| now.authority() != authority).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
@@ -176,18 +192,37 @@ impl TlsIdentity {
     pub fn users_of_first_authority(&self) -> Vec<String> {
         let current = self.current();
         let now = UnixTime::now();
-        let Some(first) = current.first_of_two() else { return Vec::new() };
+        let Some(first) = current.first_of_two().map(chain::fingerprint) else { return Vec::new() };
 
         let Users { clients, refusals, .. } = &*lock(self.users());
-        let clients = clients.iter().filter(|(key, _)| key.issuer == first).filter_map(|(key, usage)| {
-            if usage.connections > 0 {
-                return Some(format!("{} (connected)", key.name));
-            }
-            let is_recent = now.0 - usage.last_used.0 < USE_SECONDS;
-            is_recent.then(|| format!("{} (last at {})", key.name, usage.last_used))
-        });
+        let clients =
+            clients.iter().filter(|(key, _)| key.authority.as_ref() == Some(&first)).filter_map(|(key, usage)| {
+                if usage.connections > 0 {
+                    return Some(format!("{} (connected)", key.name));
+                }
+                let is_recent = now.0 - usage.last_used.0 < USE_SECONDS;
+                is_recent.then(|| format!("{} (last at {})", key.name, usage.last_used))
+            });
         let refusals = refusals.iter().filter(|(_, last)| now.0 - last.0 < REFUSAL_SECONDS);
         clients.chain(refusals.map(|(at, last)| format!("{at} (refused this node's certificate at {last})"))).collect()
+    }
+}
+
+impl Credentials {
+    /// The old authority during a CA rotation; `None` if only one authority is trusted.
+    fn first_of_two(&self) -> Option<&[u8]> {
+        self.authorities().next().filter(|_| self.authorities.len() > 1)
+    }
+
+    /// The fingerprint of the trusted authority of a chain that a handshake has verified.
+    fn authority_of(&self, links: &Chain, not_after: UnixTime) -> Option<String> {
+        // graven's own authorities have unique names, which saves verifying the signature again.
+        let is_own_issuer = |authority: &CertificateDer<'_>| {
+            matches!(links, [leaf] if chain::names_issuer(leaf, authority)) && chain::is_own_authority(authority)
+        };
+        let anchor = self.authorities.iter().position(is_own_issuer);
+        let anchor = anchor.or_else(|| anchor_of(links, &self.authorities, not_after.min(UnixTime::now())))?;
+        Some(chain::fingerprint(&self.authorities[anchor]))
     }
 }
 
@@ -195,23 +230,25 @@ impl Trusted {
     /// The certificate in DER.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {
-        &self.leaf
+        self.chain.first().map_or(&[], |leaf| leaf)
     }
 
-    /// Resolves when the certificate expires or its authority is no longer trusted. The connection
-    /// must then be closed.
+    /// Resolves when the certificate or an intermediate expires, or its authority is no longer
+    /// trusted. The connection must then be closed.
     pub async fn lapsed(&self) -> Lapse {
-        let not_after = dates(&self.leaf).map_or(UnixTime(0), |dates| dates.not_after);
+        let not_after = self.not_after;
         let mut changes = self.changes.clone();
         let distrusted = async {
-            // Checks the authority once before waiting for changes, because the CA file may have
-            // been reloaded between the handshake and the call of `trust`.
-            let mut is_trusted = self.tls.current().has_authority(&self.issuer);
+            let mut is_trusted = self.authority.is_some();
             while is_trusted && changes.changed().await.is_ok() {
-                is_trusted = self.tls.current().vouches_for(&self.leaf);
+                // A routine renewal leaves the authority in place, and costs no verification.
+                let current = self.tls.current();
+                is_trusted = current.authorities().any(|der| Some(chain::fingerprint(der)) == self.authority)
+                    || chain::verify(&self.chain, &current.authorities, not_after.min(UnixTime::now())).is_ok();
             }
         };
         tokio::select! {
+            biased;
             () = not_after.passed() => Lapse::Expired(not_after),
             () = distrusted => Lapse::Distrusted,
         }
@@ -235,7 +272,7 @@ impl fmt::Debug for Trusted {
 impl Drop for Trusted {
     fn drop(&mut self) {
         let Some(name) = self.client.take() else { return };
-        lock(self.tls.users()).on_disconnect(&ClientKey { name, issuer: std::mem::take(&mut self.issuer) });
+        lock(self.tls.users()).on_disconnect(&ClientKey { name, authority: self.authority.take() });
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! When rustls refuses a certificate, its error becomes the close reason of the connection. That is
 //! all that an operator of the other side sees, and it is terse ("UnknownIssuer"). These wrappers
-//! add the certificate's holder, readable dates and advice. They add only one check: the
-//! certificate must carry an identity of this cluster.
+//! add the certificate's holder, readable dates and advice. They add the checks that an
+//! authority with other customers makes necessary: the certificate must carry an identity of this
+//! cluster, state its usage, and on the accepting side be that of the dialled node.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,10 +22,7 @@ use rustls::{
     },
 };
 
-use super::{
-    Identity, NodeIdentity,
-    identity::{Dates, dates},
-};
+use super::{Dates, Identity, NodeIdentity, chain, identity::dates};
 
 /// Builds the verifier for incoming connections. The dialling client or node must present a
 /// currently valid client-auth certificate of `cluster`, signed by one of `roots`.
@@ -123,8 +121,8 @@ impl ClientCertVerifier for Clients {
         let verified = self
             .inner
             .verify_client_cert(end_entity, intermediates, now)
-            .map_err(|cause| explain(cause, end_entity, self.cluster))?;
-        check_cluster(end_entity, self.cluster)?;
+            .map_err(|cause| explain(cause, end_entity, intermediates, self.cluster))?;
+        check_identity(end_entity, self.cluster)?;
         Ok(verified)
     }
 
@@ -209,10 +207,18 @@ impl ServerCertVerifier for Servers {
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
             .map_err(|cause| {
                 self.note_other_node(&cause, end_entity);
-                self.unknown_authority(&cause, end_entity).unwrap_or_else(|| explain(cause, end_entity, self.cluster))
+                self.unknown_authority(&cause, end_entity)
+                    .unwrap_or_else(|| explain(cause, end_entity, intermediates, self.cluster))
             })?;
-        check_cluster(end_entity, self.cluster)?;
-        Ok(verified)
+
+        // The host name is not enough. An outside authority may put it, or a wildcard, into the
+        // certificate of a client or of another node.
+        match check_identity(end_entity, self.cluster)? {
+            Identity::Node(node) if super::server_name(&node.name).eq_ignore_ascii_case(&server_name.to_str()) => {
+                Ok(verified)
+            }
+            other => Err(refused(of_unexpected(&other))),
+        }
     }
 
     fn verify_tls12_signature(
@@ -238,20 +244,24 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-/// Checks that a certificate belongs to `cluster`. A valid signature is not enough, because the
-/// `ca` file may hold authorities of several clusters.
-fn check_cluster(der: &CertificateDer<'_>, cluster: u128) -> Result<(), Error> {
-    match Identity::of_certificate(der) {
-        Ok(identity) if identity.cluster() == cluster => Ok(()),
-        Ok(identity) => Err(refused(of_another(&identity, cluster))),
-        Err(cause) => Err(refused(cause.to_string())),
+/// Checks that a certificate belongs to `cluster`, and returns its holder. A valid signature is not
+/// enough, because the authority may also sign for other clusters and other programs.
+fn check_identity(der: &CertificateDer<'_>, cluster: u128) -> Result<Identity, Error> {
+    let identity = Identity::of_certificate(der).map_err(|cause| refused(cause.to_string()))?;
+    if identity.cluster() != cluster {
+        return Err(refused(of_another(&identity, cluster)));
     }
+    // rustls checks the extended key usage only if there is one.
+    if !chain::parse(der).is_ok_and(|parsed| matches!(parsed.extended_key_usage(), Ok(Some(_)))) {
+        return Err(refused(format!("certificate of {identity} has no extended key usage")));
+    }
+    Ok(identity)
 }
 
 /// Turns rustls' error `cause` into a message that names the certificate's holder, the relevant
 /// date and a remedy. The certificate is unverified, so its content must be used for nothing but
 /// this message.
-fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
+fn explain(cause: Error, der: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], cluster: u128) -> Error {
     let Error::InvalidCertificate(kind) = &cause else { return cause };
     let identity = match Identity::of_certificate(der) {
         Ok(identity) => identity,
@@ -260,6 +270,15 @@ fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
 
     let dates = dates(der).ok();
     match (kind, dates) {
+        (CertificateError::ExpiredContext { time, not_after }, Some(own)) if *time <= own.not_after.into() => {
+            let not_after = super::UnixTime(i64::try_from(not_after.as_secs()).unwrap_or(i64::MAX));
+            refused(format!("an intermediate of the certificate of {identity} expired at {not_after}; renew it"))
+        }
+        (CertificateError::NotValidYetContext { time, .. }, Some(own)) if *time >= own.not_before.into() => {
+            refused(format!(
+                "an intermediate of the certificate of {identity} is not valid yet; compare the clocks of both hosts"
+            ))
+        }
         (CertificateError::Expired | CertificateError::ExpiredContext { .. }, Some(Dates { not_after, .. })) => {
             refused(format!(
                 "certificate of {identity} expired at {not_after}; issue a new one with `graven certs {}`",
@@ -273,18 +292,26 @@ fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
             "certificate of {identity} is valid from {not_before} on; compare the clocks of both hosts"
         )),
         _ if identity.cluster() != cluster => refused(of_another(&identity, cluster)),
-        (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => refused(format!(
-            "certificate of {identity} was not signed by this cluster's authority; use one that its ca.key signed, or \
-             update an outdated ca.crt"
-        )),
+        (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => {
+            let issuer = chain::issuer(intermediates.last().unwrap_or(der)).unwrap_or_default();
+            refused(format!(
+                "certificate of {identity} was not signed by this cluster's authority, or an intermediate is missing; \
+                 add that, or update an outdated ca.crt (issuer {issuer:?})"
+            ))
+        }
         (CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }, _) => refused(format!(
-            "certificate of {identity} is not valid for this purpose: a client's certificate cannot identify a node"
+            "certificate of {identity} is not valid for this purpose: it or an intermediate lacks the extended key \
+             usage, and a client's certificate cannot identify a node"
         )),
         (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, _) => {
-            refused(format!("certificate is of {identity}, another one was expected at this address"))
+            refused(of_unexpected(&identity))
         }
         (other, _) => refused(format!("certificate of {identity} is refused: {other}")),
     }
+}
+
+fn of_unexpected(identity: &Identity) -> String {
+    format!("certificate is of {identity}, another one was expected at this address")
 }
 
 fn of_another(identity: &Identity, cluster: u128) -> String {

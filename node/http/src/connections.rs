@@ -3,25 +3,27 @@
 //! Beyond the limit `http.connections` there are a few reserved connections, on which health
 //! checks, metrics and renewals of sessions are served. Otherwise monitoring would report a node
 //! with many callers as dead, and holders would lose their locks.
+//!
+//! No connection outlives a certificate that it rests on: it follows a [`Drain`].
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use graven_net::server::{Credential, Origin};
-use graven_net::tls::{Credentials, Verified, lapsed};
+use graven_net::tls::{Drain, Port, UnixTime, Verified, lapsed};
 use graven_net::{open_files, task};
 use graven_node::config::HttpSection;
-use graven_node::handle::{Charge, is_refusal};
+use graven_node::handle::{Charge, is_refusal, keep_reloading};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use hyper::Version;
 use hyper::body::Body as _;
-use hyper::header::{AUTHORIZATION, HeaderMap};
+use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
+use hyper::{Response, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -34,7 +36,7 @@ use tracing::{debug, info, warn};
 use super::body::{Body, keeping};
 use super::stall_guard::{StallGuard, Unfinished};
 use super::tokens::digest_of;
-use super::{HttpPort, routes};
+use super::{HttpPort, events, routes};
 
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
@@ -63,10 +65,11 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
         info!(%address, plain = port.config.plain, "HTTP port open");
     }
 
+    task::spawn(reload_until_started(Arc::clone(&port)));
+
     let limit = connections_max(&port.config);
     let connections = Arc::new(Semaphore::new(limit));
     let mut reserved = VecDeque::new();
-    let acceptor = Acceptor::default();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -88,7 +91,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
         let is_beyond_limit = permit.is_none();
         let _ = stream.set_nodelay(true);
         let peer = Peer { is_beyond_limit, origin: Some(Origin::new(Credential::None, address)), ..Peer::default() };
-        let serving = task::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
+        let serving = task::spawn(serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
 
         if is_beyond_limit {
             reserved.push_back(serving);
@@ -100,6 +103,15 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     port.live.stop();
     let all = u32::try_from(limit).unwrap_or(u32::MAX);
     let _ = timeout(SHUTDOWN_GRACE, connections.acquire_many(all)).await;
+}
+
+/// Keeps the port's certificate current until the node has started, and does that itself.
+async fn reload_until_started(port: Arc<HttpPort>) {
+    let Some(tls) = port.tls.clone() else { return };
+    tokio::select! {
+        _ = port.node.wait() => {}
+        _ = keep_reloading(tls) => {}
+    }
 }
 
 /// `http.connections`, or less if the other ports would otherwise have too few file descriptors.
@@ -119,86 +131,56 @@ async fn make_room(reserved: &mut VecDeque<task::JoinHandle<()>>) {
     }
 }
 
-/// Accepts TLS connections with the node's current certificate.
-#[derive(Clone, Default)]
-struct Acceptor(Arc<Mutex<Option<CachedAcceptor>>>);
+/// Serves one connection, from its TLS handshake on.
+async fn serve(
+    port: Arc<HttpPort>,
+    stream: TcpStream,
+    mut peer: Peer,
+    _permit: Option<OwnedSemaphorePermit>,
+    stop: watch::Receiver<bool>,
+) {
+    let stream = StallGuard::new(stream, Arc::clone(&peer.unfinished));
+    let Some(tls) = port.tls() else { return serve_http(port, stream, peer, Drain::NEVER, stop).await };
+    let presented = match tls.port_tls(Port::Http) {
+        Ok(presented) => presented,
+        Err(cause) => return warn!("cannot use the certificate for HTTPS: {cause}"),
+    };
 
-struct CachedAcceptor {
-    credentials: Arc<Credentials>,
-    acceptor: TlsAcceptor,
-}
-
-impl Acceptor {
-    async fn serve(
-        self,
-        port: Arc<HttpPort>,
-        stream: TcpStream,
-        mut peer: Peer,
-        _permit: Option<OwnedSemaphorePermit>,
-        stop: watch::Receiver<bool>,
-    ) {
-        let stream = StallGuard::new(stream, Arc::clone(&peer.unfinished));
-        if port.tls().is_none() {
-            return serve_http(port, stream, peer, stop).await;
-        }
-
-        let Some(acceptor) = self.with_certificate_of(&port) else { return };
-        let stream = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(cause)) => {
-                if let (Some(tls), Some(origin)) = (port.tls(), peer.origin) {
-                    tls.log_failed_handshake("HTTP", origin.address.into(), &cause);
-                    if is_refusal(&cause) {
-                        tls.note_refusal(origin.address.0);
-                    }
+    let stream = match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(presented.config.clone()).accept(stream)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(cause)) => {
+            if let Some(origin) = peer.origin {
+                tls.log_failed_handshake("HTTP", origin.address.into(), &cause);
+                if is_refusal(&cause) && !tls.has_own_chain(Port::Http) {
+                    tls.note_refusal(origin.address.0);
                 }
-                return debug!("TLS handshake failed: {cause}");
             }
-            Err(_) => return,
-        };
-
-        let (_, connection) = stream.get_ref();
-        let chain = connection.peer_certificates();
-        peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
-        let leaf = chain.and_then(|chain| chain.first()).cloned();
-        peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
-
-        // Wait for the node to start, and use the node's TLS identity. That identity picks up
-        // renewed certificates, unlike the identity that the HTTP port loaded at its own start.
-        let lapse = async {
-            let tls = port.node.wait().await.tls();
-            lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
-        };
-        tokio::select! {
-            () = serve_http(Arc::clone(&port), stream, peer, stop) => {}
-            _ = lapse => {}
+            return debug!("TLS handshake failed: {cause}");
         }
-    }
+        Err(_) => return,
+    };
 
-    fn with_certificate_of(&self, port: &HttpPort) -> Option<TlsAcceptor> {
-        let credentials = port.tls()?.current();
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(cached) = &*cached
-            && Arc::ptr_eq(&cached.credentials, &credentials)
-        {
-            return Some(cached.acceptor.clone());
-        }
+    let (_, connection) = stream.get_ref();
+    let chain = connection.peer_certificates().map(<[_]>::to_vec);
+    peer.certificate = chain.as_ref().and_then(|chain| Verified::of_chain(chain).ok());
+    let leaf = chain.as_ref().and_then(|chain| chain.first()).map(|leaf| &leaf[..]);
+    peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf, origin.address.into()));
+    let drain = presented.drain(peer.certificate.as_ref().map(|certificate| certificate.not_after));
 
-        match credentials.https_server() {
-            Ok(config) => {
-                let acceptor = TlsAcceptor::from(config);
-                *cached = Some(CachedAcceptor { credentials, acceptor: acceptor.clone() });
-                Some(acceptor)
-            }
-            Err(cause) => {
-                warn!("cannot use the certificate for HTTPS: {cause}");
-                None
-            }
-        }
+    // Wait for the node to start, and use the node's TLS identity. That identity picks up renewed
+    // certificates, unlike the identity that the HTTP port loaded at its own start.
+    let lapse = async {
+        let tls = port.node.wait().await.tls();
+        lapsed(chain.map(|chain| tls.trust_chain(&chain)).as_ref()).await
+    };
+    tokio::select! {
+        () = serve_http(Arc::clone(&port), stream, peer, drain, stop) => {}
+        _ = lapse => {}
+        () = drain.ends.passed() => {}
     }
 }
 
-async fn serve_http<S>(port: Arc<HttpPort>, stream: S, peer: Peer, mut stop: watch::Receiver<bool>)
+async fn serve_http<S>(port: Arc<HttpPort>, stream: S, peer: Peer, drain: Drain, mut stop: watch::Receiver<bool>)
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
@@ -212,7 +194,8 @@ where
             let active = ActiveRequest::begin(requests);
             let version = request.version();
             let origin = origin_of(&port, &peer, request.headers());
-            let mut response = Origin::scope(origin, routes::answer(&port, &peer, request)).await;
+            let response = Origin::scope(origin, routes::answer(&port, &peer, request)).await;
+            let mut response = draining(response, version, drain);
             if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
                 response = response.map(|body| ends_with_connection(body, Arc::clone(&peer.unfinished)));
             }
@@ -234,24 +217,48 @@ where
     tokio::pin!(connection);
 
     let authority_changed = async { port.node.wait().await.tls().authority_changed().await };
+    let presents_node = port.tls().is_some_and(|tls| !tls.has_own_chain(Port::Http));
     let should_close = async {
         tokio::select! {
-            () = authority_changed, if !port.config.plain => {}
+            () = authority_changed, if presents_node => {}
             _ = stop.wait_for(|stop| *stop) => {}
             () = requests.idle() => {}
         }
     };
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = peer.eviction.notified() => return debug!("closed an HTTP connection that reads too slowly"),
-        () = should_close => {
-            connection.as_mut().graceful_shutdown();
-            timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+    tokio::pin!(should_close);
+
+    // Once the connection takes no new requests, those in flight have until the drain ends.
+    let mut takes_requests = true;
+    let ended = loop {
+        tokio::select! {
+            ended = connection.as_mut() => break ended,
+            () = peer.eviction.notified() => return debug!("closed an HTTP connection that reads too slowly"),
+            () = drain.closes.passed(), if takes_requests => {
+                takes_requests = false;
+                connection.as_mut().graceful_shutdown();
+            }
+            () = &mut should_close => {
+                connection.as_mut().graceful_shutdown();
+                break timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()));
+            }
         }
     };
     if let Err(cause) = ended {
         debug!("HTTP connection ended: {cause}");
     }
+}
+
+/// Makes a response help to drain its connection. Events end, and their reader resumes. HTTP/1
+/// announces the close, since closing an idle connection could cross the client's next request.
+fn draining(mut response: Response<Body>, version: Version, drain: Drain) -> Response<Body> {
+    if drain == Drain::NEVER {
+        return response;
+    }
+    if version < Version::HTTP_2 && UnixTime::now() > drain.begins {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    let is_open_ended = events::has_events(&response) && response.body().size_hint().exact().is_none();
+    if is_open_ended { events::cut_off(response, drain.closes.passed()) } else { response }
 }
 
 fn origin_of(port: &HttpPort, peer: &Peer, headers: &HeaderMap) -> Option<Origin> {

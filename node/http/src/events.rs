@@ -79,7 +79,7 @@ fn wants_events(parts: &Parts) -> bool {
         && (query.take("live").as_deref() == Some("sse") || (watches_keys() && query.take("watch").is_some()))
 }
 
-fn has_events(response: &Response<Body>) -> bool {
+pub(crate) fn has_events(response: &Response<Body>) -> bool {
     response.headers().get(CONTENT_TYPE).is_some_and(|content_type| content_type == EVENTS)
 }
 

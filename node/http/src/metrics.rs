@@ -9,6 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_net::task;
+use graven_net::tls::Dates;
+use graven_node::handle::certificate_label;
 use graven_node::handle::{NodeHandle, open_files, process_usage};
 use graven_protocol::tables::TableUsage;
 use graven_protocol::topic_info::{GroupInfo, TopicInfo};
@@ -268,7 +270,25 @@ impl NodeMetrics {
             "certificate_expiry_timestamp_seconds",
             "Expiry of the node's certificate, in seconds since 1970.",
             ends,
-        )
+        )?;
+        self.certificates(out)
+    }
+
+    /// Writes the dates of every certificate that the node presents or trusts.
+    fn certificates(&self, out: &mut Out<'_>) -> fmt::Result {
+        let all = self.node.tls().in_use();
+        let labels: Vec<String> = all.iter().map(certificate_label).collect();
+        let samples = |seconds: fn(Dates) -> i64| {
+            let labelled = all.iter().zip(&labels);
+            labelled.map(|(one, label)| ("certificate", &**label, seconds(one.dates) as f64)).collect::<Vec<_>>()
+        };
+        out.labelled(
+            "chain_expiry_timestamp_seconds",
+            "Expiry of each certificate that the node presents or trusts, in seconds since 1970.",
+            &samples(|dates| dates.not_after.0),
+        )?;
+        let help = "Lifetime of each certificate that the node presents or trusts.";
+        out.labelled("chain_lifetime_seconds", help, &samples(Dates::seconds))
     }
 
     /// Writes the metrics for peer connectivity and replication lag.

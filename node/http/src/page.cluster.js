@@ -80,7 +80,12 @@ const NODE_ALARMS = [
       ? `The backup in the bucket ${bucketLag(node)}${known(node.bucket_problem, (problem) => `: ${problem}`)}.`
       : `${node.name} cannot read old records: ${node.bucket_problem}.`,
     "Appends go on. Read “Trouble” in docs/bucket.md, and see:", "graven bucket status"],
-  (node) => Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
+  (node) => node.certificate_warning && [
+    `Renew a certificate: ${node.certificate_warning}.`,
+    "Get a new one from its authority, or make one:", `graven certs node ${node.name} --address HOST --dir DIR`],
+  // Nodes of earlier versions do not judge their certificates.
+  (node) => !node.first_certificate_expires &&
+    Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
     `The certificate of ${node.name} is valid until ${node.certificate_expires.slice(0, 10)} only.`,
     "Make a new one:", `graven certs node ${node.name} --address HOST --dir DIR`],
 ];

@@ -2,17 +2,20 @@
 //!
 //! Produce requests are pipelined, so that a client's batches share a sync. Any other request runs
 //! alone, as in Kafka: it waits for all earlier requests, and all later requests wait for it.
+//!
+//! Before a certificate expires, the connection is closed between two requests: see [`Drain`].
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::FutureExt as _;
 use graven_net::server::Origin;
-use graven_net::tls::Verified;
+use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
 use graven_node::handle::{Charge, is_refusal};
 use graven_protocol::topics::KAFKA_LEVEL;
@@ -48,8 +51,6 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     }
 
     let login_slots = Arc::new(Semaphore::new(port.node.config().limits.connections));
-    let mut credentials = port.node.tls().watch();
-    let mut acceptor = None;
     let mut has_logged_level = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
@@ -79,12 +80,8 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             continue;
         };
 
-        if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
-            acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
-        }
         let accepted = port.end_order.accept(led_term(&port.node));
         let port = Arc::clone(&port);
-        let acceptor = acceptor.clone();
         task::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
@@ -92,7 +89,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
                 biased;
                 () = port.brokers.unfit(), if !is_unfit => return,
                 () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
-                ended = serve(&port, &mut stream, address, accepted, acceptor, login_slot, is_unfit) => ended,
+                ended = serve(&port, &mut stream, address, accepted, login_slot, is_unfit) => ended,
             };
 
             let is_busy =
@@ -132,31 +129,13 @@ async fn serve(
     stream: &mut TcpStream,
     address: SocketAddr,
     accepted: Accepted,
-    acceptor: Option<TlsAcceptor>,
     login_slot: impl Send,
     is_unfit: bool,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let greet = async {
-        let (socket, certificate): (Box<dyn Socket + '_>, _) = match acceptor {
-            None if port.node.config().http.plain => (Box::new(stream), None),
-            None => return Err(io::Error::other("the node's certificate cannot be used")),
-            Some(acceptor) => {
-                let report_failure = |cause: &io::Error| {
-                    port.node.tls().log_failed_handshake("Kafka", address, cause);
-                    if is_refusal(cause) {
-                        port.node.tls().note_refusal(address.ip());
-                    }
-                };
-                let stream = acceptor.accept(stream).await.inspect_err(report_failure)?;
-                let (_, tls) = stream.get_ref();
-                let chain = tls.peer_certificates().unwrap_or_default();
-                let certificate =
-                    Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls().trust(leaf.clone())));
-                (Box::new(stream), certificate)
-            }
-        };
-        let mut link = Link { socket, buffer: BytesMut::new() };
+        let Secured { mut link, certificate, presented } = secure(port, stream, address).await?;
+        let caller_not_after = certificate.as_ref().map(|(verified, _)| verified.not_after);
 
         // Most clients begin with `ApiVersions`, and try another node if the connection is then
         // reset. kafkajs skips that request when it reconnects, and keeps asking the same node
@@ -167,18 +146,21 @@ async fn serve(
 
         let mut login = Login::new(port, certificate);
         // A client with a certificate may connect long before it sends its first request.
-        if login.is_known() {
-            return Ok((link, login));
+        if !login.is_known() {
+            log_in(&mut link, &mut login).await?;
         }
-        log_in(&mut link, &mut login).await?;
-        Ok((link, login))
+        let drain = presented.map_or(Drain::NEVER, |presented| presented.drain(caller_not_after));
+        Ok((link, login, drain))
     };
-    let (mut link, mut login) = timeout(LOGIN_TIMEOUT, greet).await??;
+    let (mut link, mut login, drain) = timeout(LOGIN_TIMEOUT, greet).await??;
 
     let mut counted = login.count()?;
     drop(login_slot);
     if login.may_begin_sasl() {
-        timeout(IDLE_TIMEOUT, log_in(&mut link, &mut login)).await??;
+        tokio::select! {
+            ended = timeout(IDLE_TIMEOUT, log_in(&mut link, &mut login)) => ended??,
+            () = drain.closes.passed() => return Ok(()),
+        }
         drop(counted);
         counted = login.count()?;
     }
@@ -188,18 +170,55 @@ async fn serve(
     let mut connection = Connection {
         link,
         session,
+        drain,
         writers: Writers::default(),
         failover: Failover::default(),
         readers: Readers::default(),
     };
 
+    let tls = port.node.tls();
+    let presents_node = !port.node.config().http.plain && !tls.has_own_chain(Port::Kafka);
     let ended = tokio::select! {
-        ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
+        // The credentials come first: they may have lapsed while the connection waited for its
+        // first request.
+        biased;
         () = login.ended() => Ok(()),
-        () = port.node.tls().authority_changed(), if !port.node.config().http.plain => Ok(()),
+        () = drain.ends.passed() => Ok(()),
+        () = tls.authority_changed(), if presents_node => Ok(()),
+        ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
     };
     drop(counted);
     ended
+}
+
+/// A connection after its TLS handshake, if the port has TLS.
+struct Secured<'a> {
+    link: Link<'a>,
+    /// The client's certificate, if it has presented one.
+    certificate: Option<(Verified, Trusted)>,
+    presented: Option<PortTls>,
+}
+
+async fn secure<'a>(port: &KafkaPort, stream: &'a mut TcpStream, address: SocketAddr) -> io::Result<Secured<'a>> {
+    if port.node.config().http.plain {
+        let link = Link { socket: Box::new(stream), buffer: BytesMut::new() };
+        return Ok(Secured { link, certificate: None, presented: None });
+    }
+
+    let tls = port.node.tls();
+    let presented = tls.port_tls(Port::Kafka).map_err(io::Error::other)?;
+    let report_failure = |cause: &io::Error| {
+        tls.log_failed_handshake("Kafka", address, cause);
+        if is_refusal(cause) && !tls.has_own_chain(Port::Kafka) {
+            tls.note_refusal(address.ip());
+        }
+    };
+    let stream = TlsAcceptor::from(presented.config.clone()).accept(stream).await.inspect_err(report_failure)?;
+
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificate = Verified::of_chain(chain).ok().map(|verified| (verified, tls.trust_chain(chain)));
+    let link = Link { socket: Box::new(stream), buffer: BytesMut::new() };
+    Ok(Secured { link, certificate, presented: Some(presented) })
 }
 
 /// Answers requests until SASL has succeeded, or until a request arrives that is not part of a
@@ -256,6 +275,16 @@ impl Link<'_> {
         Ok((&self.buffer[4..]).get_i16())
     }
 
+    /// Closes the connection, and discards the requests that cross the close. Leaving them unread
+    /// would cause a TCP reset, which may destroy the last responses.
+    async fn close(&mut self) -> io::Result<()> {
+        let close = async {
+            self.socket.shutdown().await?;
+            tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await
+        };
+        timeout(LOGIN_TIMEOUT, close).await?.map(drop)
+    }
+
     async fn write(&mut self, response: &[u8]) -> io::Result<()> {
         self.write_vectored(&mut [IoSlice::new(response)]).await
     }
@@ -277,6 +306,7 @@ impl Link<'_> {
 struct Connection<'a> {
     link: Link<'a>,
     session: Session,
+    drain: Drain,
     writers: Writers,
     failover: Failover,
     readers: Readers,
@@ -287,31 +317,46 @@ impl Connection<'_> {
         let mut produced = VecDeque::<Produced>::new();
         loop {
             let ended = match self.step(&mut produced).await {
-                Ok(()) => continue,
-                Err(ended) => ended,
+                Ok(ControlFlow::Continue(())) if UnixTime::now() <= self.drain.closes => continue,
+                ended => ended,
             };
             // Finish the pending produce requests: a client may half-close its socket and still
             // read, and a client with `acks=0` disconnects without waiting.
             while !produced.is_empty() {
                 self.respond(&mut produced).await?;
             }
-            return Err(ended);
+            return match ended {
+                Ok(_) => self.link.close().await,
+                Err(cause) => Err(cause),
+            };
         }
     }
 
     /// Answers the oldest produce request, or handles the next request, whichever is ready first.
-    async fn step(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<()> {
+    /// Breaks if the connection is idle while it is drained.
+    async fn step(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<ControlFlow<()>> {
         let has_room = produced.len() < PIPELINE_MAX;
         let len = match produced.front_mut() {
-            None => Some(timeout(IDLE_TIMEOUT, self.link.next_len()).await??),
+            None => tokio::select! {
+                biased;
+                len = timeout(IDLE_TIMEOUT, self.link.next_len()) => Some(len??),
+                () = self.drain.begins.passed() => return Ok(ControlFlow::Break(())),
+            },
             Some(oldest) => tokio::select! {
                 biased;
                 () = oldest.finished() => None,
                 len = self.link.next_len(), if has_room => Some(len?),
             },
         };
-        let Some(len) = len else { return self.respond(produced).await };
+        match len {
+            Some(len) => self.handle(len, produced).await?,
+            None => self.respond(produced).await?,
+        }
+        Ok(ControlFlow::Continue(()))
+    }
 
+    /// Handles the next request, which has `len` bytes.
+    async fn handle(&mut self, len: usize, produced: &mut VecDeque<Produced>) -> io::Result<()> {
         let (frame, charge) = self.receive(len).await?;
         let mut request = Request::parse(&frame).map_err(|_| apis::unsupported(&frame))?;
         if request.api == Api::Produce {

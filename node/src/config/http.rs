@@ -1,10 +1,12 @@
 //! The settings of the HTTP port.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
+use graven_net::tls::PortFiles;
 use serde::Deserialize;
 
-use super::InvalidValue;
+use super::{InvalidValue, port_files};
 
 /// `listen.http` and `[http]`: the HTTP port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,6 +21,8 @@ pub struct HttpSection {
     pub origins: Vec<String>,
     /// Maximum number of open HTTP connections, from 1 to 1,000,000. The default is 10,000.
     pub connections: usize,
+    /// `http.certificate` and `http.key`: the chain that the port presents instead of the node's.
+    pub chain: Option<PortFiles>,
 }
 
 impl HttpSection {
@@ -57,17 +61,22 @@ pub(super) struct RawHttp {
     plain: bool,
     origins: Vec<String>,
     connections: usize,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
 }
 
 impl Default for RawHttp {
     fn default() -> RawHttp {
-        RawHttp { plain: false, origins: Vec::new(), connections: 10_000 }
+        RawHttp { plain: false, origins: Vec::new(), connections: 10_000, certificate: None, key: None }
     }
 }
 
 impl RawHttp {
-    pub(super) fn listening_on(self, listen: Option<SocketAddr>) -> HttpSection {
-        HttpSection { listen, plain: self.plain, origins: self.origins, connections: self.connections }
+    /// Resolves the section. Paths are relative to `dir`.
+    pub(super) fn listening_on(self, listen: Option<SocketAddr>, dir: &Path) -> Result<HttpSection, InvalidValue> {
+        let paths = [self.certificate.as_ref(), self.key.as_ref()];
+        let chain = port_files::resolve(["http.certificate", "http.key"], paths, dir, self.plain)?;
+        Ok(HttpSection { listen, plain: self.plain, origins: self.origins, connections: self.connections, chain })
     }
 }
 
@@ -76,7 +85,7 @@ mod tests {
     use super::*;
 
     fn section(listen: &str) -> HttpSection {
-        RawHttp::default().listening_on(Some(listen.parse().expect("an address")))
+        RawHttp::default().listening_on(Some(listen.parse().expect("an address")), Path::new(".")).expect("valid")
     }
 
     #[test]

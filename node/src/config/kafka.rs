@@ -1,12 +1,14 @@
 //! The settings of the Kafka port.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use graven_net::tls::PortFiles;
 use graven_protocol::topics::PARTITIONS_MAX;
 use serde::Deserialize;
 
-use super::{InvalidValue, parse_duration, split_address};
+use super::{InvalidValue, parse_duration, port_files, split_address};
 
 /// `listen.kafka` and `advertise.kafka`: the port for Kafka's clients. The port uses TLS and checks
 /// credentials unless `http.plain` is set.
@@ -20,6 +22,8 @@ pub struct KafkaSection {
     pub advertise: Option<String>,
     /// The section `[kafka]`.
     pub rules: KafkaRules,
+    /// `kafka.certificate` and `kafka.key`: the chain that the port presents instead of the node's.
+    pub chain: Option<PortFiles>,
 }
 
 /// `[kafka]`: the rules that Kafka has as settings of its brokers.
@@ -58,9 +62,17 @@ pub(super) struct RawKafka {
     group_initial_delay: Option<String>,
     group_min_session: Option<String>,
     group_max_session: Option<String>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
 }
 
 impl RawKafka {
+    /// The files of the port's own chain, relative to `dir`.
+    pub(super) fn chain(&self, dir: &Path, is_plain: bool) -> Result<Option<PortFiles>, InvalidValue> {
+        let paths = [self.certificate.as_ref(), self.key.as_ref()];
+        port_files::resolve(["kafka.certificate", "kafka.key"], paths, dir, is_plain)
+    }
+
     /// Validates the section.
     pub(super) fn checked(self) -> Result<KafkaRules, InvalidValue> {
         let duration = |key, text: Option<String>, default| {
@@ -106,11 +118,13 @@ impl KafkaSection {
         advertise: Option<String>,
         client: &str,
         rules: KafkaRules,
+        chain: Option<PortFiles>,
     ) -> KafkaSection {
         let host = client.rsplit_once(':').map_or(client, |(host, _)| host);
         KafkaSection {
             listen,
             rules,
+            chain,
             advertise: listen.map(|at| advertise.unwrap_or_else(|| format!("{host}:{}", at.port()))),
         }
     }

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use graven_net::tls::{self, Authority, CertReport};
+use graven_net::tls::{self, CertReport, Signer};
 use graven_wal::Identity;
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
@@ -44,6 +44,7 @@ pub struct JoinFiles {
 
 impl JoiningNode {
     /// Creates the joining node's directory inside the cluster directory, named after the node.
+    /// Under an outside authority, it has the request `node.csr` in place of a certificate.
     ///
     /// # Errors
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
@@ -59,19 +60,19 @@ impl JoiningNode {
             return Err(InitError::NoAuthority { dir: self.dir.clone() });
         }
 
-        let authority = Authority::load(&ca)?;
+        let signer = Signer::load(&ca)?;
         let id = self.take_id(&ca)?;
         let staging = self.dir.join(format!(".graven-join-{}", self.node.name));
         remove(&staging, fs::remove_dir_all)?;
 
-        let identity = Identity { cluster: authority.cluster(), node: id, incarnation: rand::random() };
+        let identity = Identity { cluster: signer.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
         // A node that other hosts can reach needs TLS, even if the nodes on this machine run
         // without TLS.
         settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());
         settings.extend(self.settings.iter().cloned());
 
-        stage_node(&staging, &authority, &self.node, identity, &settings, &[])?;
+        stage_node(&staging, &signer, &self.node, identity, &settings, &[])?;
         sync_tree(&staging)?;
         move_into_place(&staging, &home)?;
         sync_dir(&self.dir)?;

@@ -6,6 +6,7 @@
 //! starts over. If it is interrupted during the moves, the next run is refused, because the moved
 //! files may already be in use.
 
+mod certify;
 pub mod cold_copy;
 pub mod join;
 pub mod recover;
@@ -21,11 +22,15 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
-use graven_net::tls::{Authority, AuthorityError, Role};
+pub use graven_net::tls::OutsideRoot;
+use graven_net::tls::{Authority, AuthorityError, Holder, Role, Signer};
 use graven_protocol::zones::check_zone;
 use graven_replica::membership::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
+use self::certify::certify;
+#[doc(hidden)]
+pub use self::certify::node_validity;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
 use crate::range::now_ms;
 
@@ -299,7 +304,17 @@ impl NewCluster {
     /// # Errors
     /// [`InitError`]; no existing file was changed.
     pub fn create(&self) -> Result<Created, InitError> {
-        self.create_with(|staging, cluster| self.stage(staging, cluster))
+        self.create_with(|staging, cluster| self.stage(staging, &Signer::create(cluster, None)?))
+    }
+
+    /// Like [`NewCluster::create`], for a cluster under an outside authority. In place of each
+    /// `node.crt` and of `client.crt`, it writes a request for that authority: `node.csr` and
+    /// `client.csr`.
+    ///
+    /// # Errors
+    /// As [`NewCluster::create`].
+    pub fn create_under(&self, root: &OutsideRoot) -> Result<Created, InitError> {
+        self.create_with(|staging, cluster| self.stage(staging, &Signer::create(cluster, Some(root))?))
     }
 
     /// Creates a cluster with a new random id. `stage` writes its files into the staging directory,
@@ -325,7 +340,8 @@ impl NewCluster {
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
 
-        for name in self.entries() {
+        // There is either a certificate or a request for the admin.
+        for name in self.entries().into_iter().filter(|name| staging.join(name).exists()) {
             move_into_place(&staging.join(&name), &self.dir.join(&name))?;
         }
         sync_dir(&self.dir)?;
@@ -342,7 +358,7 @@ impl NewCluster {
     /// The names of the files and subdirectories of a new cluster, in the order in which they are
     /// moved out of the staging directory.
     fn entries(&self) -> Vec<String> {
-        let fixed = ["ca", "ca.crt", "client.crt", "client.key"].map(str::to_owned);
+        let fixed = ["ca", "ca.crt", "client.crt", "client.csr", "client.key"].map(str::to_owned);
         let nodes = self.nodes.iter().map(|node| node.name.clone());
         fixed.into_iter().chain(nodes).chain([CLIENT_FILE.to_owned()]).collect()
     }
@@ -389,26 +405,32 @@ impl NewCluster {
         Ok(staging)
     }
 
-    fn stage(&self, staging: &Path, cluster: u128) -> Result<(), InitError> {
+    fn stage(&self, staging: &Path, signer: &Signer) -> Result<(), InitError> {
         let members = self.members(1, NEWEST_LEVEL);
         // The first log entry has the same bytes in every node's log.
         let first = next_entry(&LogBase::default(), 1, Kind::Membership, members.encode()?, now_ms());
-        self.stage_nodes(staging, cluster, &members, &[first])
+        self.stage_nodes(staging, signer, &members, &[first])
     }
 
     /// Creates the certificate authority, the client files, and each node's directory. Each node's
     /// log starts with the entries `first`.
-    fn stage_nodes(&self, staging: &Path, cluster: u128, members: &Members, first: &[Frame]) -> Result<(), InitError> {
-        let authority = Authority::create(cluster)?;
+    fn stage_nodes(
+        &self,
+        staging: &Path,
+        signer: &Signer,
+        members: &Members,
+        first: &[Frame],
+    ) -> Result<(), InitError> {
+        let cluster = signer.cluster();
         make_dir(&staging.join("ca"), 0o700)?;
-        authority.save(staging.join("ca"))?;
-        write_client_files(staging, &authority, &self.nodes)?;
+        signer.save(staging.join("ca"))?;
+        write_client_files(staging, signer, &self.nodes)?;
 
         write_file(&staging.join("ca").join(join::NEWEST_FILE), members.newest_id().to_string().as_bytes())?;
         for (node, member) in self.nodes.iter().zip(&members.nodes) {
             let identity = Identity { cluster, node: member.id, incarnation: member.incarnation() };
             let dir = staging.join(&node.name);
-            stage_node(&dir, &authority, node, identity, &self.settings, first)?;
+            stage_node(&dir, signer, node, identity, &self.settings, first)?;
         }
         Ok(())
     }
@@ -433,14 +455,14 @@ impl NewCluster {
 /// entries `first`.
 fn stage_node(
     dir: &Path,
-    authority: &Authority,
+    signer: &Signer,
     node: &NewNode,
     identity: Identity,
     settings: &[Setting],
     first: &[Frame],
 ) -> Result<(), InitError> {
     make_dir(dir, 0o700)?;
-    write_node_certificates(dir, authority, &node.name, identity.node, &node.host)?;
+    write_node_certificates(dir, signer, &node.name, identity.node, &node.host)?;
 
     let text = node.toml(settings);
     let config = NodeConfig::parse(&text, &dir.join("graven.toml")).map_err(InitError::Setting)?;
@@ -452,17 +474,21 @@ fn stage_node(
         .map_err(|cause| InitError::Data { name: node.name.clone(), cause })
 }
 
-/// Writes the CA certificate and a newly issued node certificate and key into `dir`.
-fn write_node_certificates(dir: &Path, ca: &Authority, name: &str, id: u64, host: &str) -> Result<(), InitError> {
-    write_file(&dir.join("ca.crt"), ca.trusted_pem().as_bytes())?;
-    Ok(ca.issue_node(name, id, [host])?.save(dir.join("node.crt"), dir.join("node.key"))?)
+/// Writes the CA certificate, a key, and a certificate or a request into a node's directory `dir`,
+/// which is in that of its cluster.
+fn write_node_certificates(dir: &Path, signer: &Signer, name: &str, id: u64, host: &str) -> Result<(), InitError> {
+    write_file(&dir.join("ca.crt"), signer.trusted_pem().as_bytes())?;
+    let holder = Holder::node(signer.cluster(), name, id, [host])?;
+    let cluster_dir = dir.parent().filter(|_| signer.authority().is_some());
+    let validity = cluster_dir.map(|cluster_dir| node_validity(cluster_dir, name)).transpose()?;
+    certify(dir, "node", signer, &holder, validity)
 }
 
-/// Writes `client.toml` for an administrator, with the CA certificate and a new admin certificate
-/// and key.
-fn write_client_files(dir: &Path, ca: &Authority, nodes: &[NewNode]) -> Result<(), InitError> {
-    write_file(&dir.join("ca.crt"), ca.trusted_pem().as_bytes())?;
-    ca.issue_client("admin", Role::Admin)?.save(dir.join("client.crt"), dir.join("client.key"))?;
+/// Writes `client.toml` for an administrator, with the CA certificate, a key, and a certificate or
+/// a request.
+fn write_client_files(dir: &Path, signer: &Signer, nodes: &[NewNode]) -> Result<(), InitError> {
+    write_file(&dir.join("ca.crt"), signer.trusted_pem().as_bytes())?;
+    certify(dir, "client", signer, &Holder::client(signer.cluster(), "admin", Role::Admin, None)?, None)?;
     write_file(&dir.join(CLIENT_FILE), client_toml(nodes).as_bytes())
 }
 

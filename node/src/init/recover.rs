@@ -1,14 +1,14 @@
 //! Turns one surviving node into the first node of a new cluster, after the loss of a majority.
 //!
 //! The node keeps all entries, even those not known to be committed. The new cluster has its own id
-//! and certificate authority, so it refuses the old cluster's nodes and clients. A new membership
+//! in all certificates, so it refuses the old cluster's nodes and clients. A new membership
 //! entry makes the node the only member and ends all client sessions. A retried append therefore
 //! fails with an expired session, because nobody can tell whether the lost nodes had acknowledged
 //! it.
 //!
 //! After a crash at any point, the next run completes the recovery. The steps:
 //!
-//! 1. Create the new authority and certificates in a staging directory.
+//! 1. Create the new authority and certificates, or requests, in a staging directory.
 //! 2. Change the identity of the log ([`graven_wal::change_identity`]). The journal of this change
 //!    prevents any other use of the log until the last step.
 //! 3. Rewrite the checkpoints and snapshots for the new cluster.
@@ -20,7 +20,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use graven_net::tls::Authority;
+use graven_net::tls::{self, OutsideRoot, Signer};
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::histories::HISTORIES_LEVEL;
@@ -116,6 +116,11 @@ pub enum RecoverError {
         /// Free space on the disk, in bytes.
         free: u64,
     },
+    /// An interrupted recovery was begun with another authority.
+    #[error(
+        "the interrupted recovery did not use this authority; complete it without naming one, then replace its authority"
+    )]
+    OtherAuthority,
     /// The cluster uses features that this version does not support.
     #[error(
         "the cluster is at feature level {in_force}, this software knows levels up to {FEATURE_LEVEL}; use a newer graven"
@@ -198,6 +203,19 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
 /// # Errors
 /// As [`recover`].
 pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredCluster, Vec<String>), RecoverError> {
+    recover_under(config, tokens, None)
+}
+
+/// Like [`recover_with`], but the new cluster may be under an `outside` authority. The node then
+/// has no certificate, but a request for one with the ending `.csr`.
+///
+/// # Errors
+/// As [`recover`].
+pub fn recover_under(
+    config: &NodeConfig,
+    tokens: Tokens,
+    outside: Option<&OutsideRoot>,
+) -> Result<(RecoveredCluster, Vec<String>), RecoverError> {
     let disk = RealDisk::open(&config.data_dir);
     let home = config.file.parent().unwrap_or(Path::new(".")).to_owned();
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
@@ -206,12 +224,12 @@ pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredClu
         None => survivor::new_identity(&disk, &options, rand::random())?,
     };
 
-    let place = RecoveryDir::prepare(&home, config, wanted)?;
+    let place = RecoveryDir::prepare(&home, config, wanted, outside)?;
     let (log, voided) =
         SurvivorLog::adopt_with(disk, options, (wanted, tokens), |identity| member_of(config, identity), now_ms())?;
     place.note_newest(log.newest_id)?;
     log.forget_lost_end()?;
-    place.install(config)?;
+    place.install(config, wanted.cluster)?;
     let dir = place.settle()?;
     let index = log.settle()?;
 
@@ -250,25 +268,30 @@ struct RecoveryDir {
 impl RecoveryDir {
     /// Durably creates the new certificate authority and certificates in a staging directory.
     /// Reuses the files of an interrupted run with the same cluster id.
-    fn prepare(home: &Path, config: &NodeConfig, identity: Identity) -> Result<RecoveryDir, RecoverError> {
+    fn prepare(
+        home: &Path,
+        config: &NodeConfig,
+        identity: Identity,
+        outside: Option<&OutsideRoot>,
+    ) -> Result<RecoveryDir, RecoverError> {
         let staging = home.join(STAGING);
         let made = places(home).into_iter().map(|(_, path)| path).chain([staging.clone()]);
         // The certificate authority is written last, so a directory that contains the authority is
         // complete.
-        let is_ours =
-            |path: &PathBuf| Authority::load(path.join("ca")).is_ok_and(|ca| ca.cluster() == identity.cluster);
+        let mut complete = made.into_iter().filter_map(|at| Some((Signer::load(at.join("ca")).ok()?, at)));
         let home = home.to_owned();
-        if let Some(at) = made.into_iter().find(is_ours) {
-            return Ok(RecoveryDir { home, at });
+        if let Some((signer, at)) = complete.find(|(signer, _)| signer.cluster() == identity.cluster) {
+            let is_other = outside.is_some_and(|root| !signer.is(root));
+            return if is_other { Err(RecoverError::OtherAuthority) } else { Ok(RecoveryDir { home, at }) };
         }
 
         remove(&staging, fs::remove_dir_all)?;
         let place = RecoveryDir { home, at: staging };
-        place.fill(config, identity)?;
+        place.fill(config, identity, outside)?;
         Ok(place)
     }
 
-    fn fill(&self, config: &NodeConfig, identity: Identity) -> Result<(), InitError> {
+    fn fill(&self, config: &NodeConfig, identity: Identity, outside: Option<&OutsideRoot>) -> Result<(), InitError> {
         let at = &self.at;
         let before = at.join(OLD_CERTIFICATES);
         let node = at.join(&config.name);
@@ -276,10 +299,10 @@ impl RecoveryDir {
             make_dir(dir, 0o700)?;
         }
 
-        let authority = Authority::create(identity.cluster)?;
-        write_client_files(at, &authority, &[new_node(config)?])?;
+        let signer = Signer::create(identity.cluster, outside)?;
+        write_client_files(at, &signer, &[new_node(config)?])?;
         let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
-        write_node_certificates(&node, &authority, &config.name, identity.node, host)?;
+        write_node_certificates(&node, &signer, &config.name, identity.node, host)?;
 
         // Keep a copy of the node's configuration next to its certificate. Nodes that join later
         // take their settings from this copy, and reissuing this node's certificate needs the
@@ -293,7 +316,7 @@ impl RecoveryDir {
         }
 
         sync_tree(at)?;
-        authority.save(at.join("ca"))?;
+        signer.save(at.join("ca"))?;
         sync_tree(at)?;
         sync_dir(&self.home)
     }
@@ -316,12 +339,28 @@ impl RecoveryDir {
         self.at.file_name().is_some_and(|name| name == STAGING)
     }
 
-    /// Copies the new certificates to the paths in the node's configuration.
-    fn install(&self, config: &NodeConfig) -> Result<(), InitError> {
-        for (name, path) in files(config) {
+    /// Copies the new certificates to the paths in the node's configuration. A request goes beside
+    /// the old certificate, which is removed.
+    fn install(&self, config: &NodeConfig, cluster: u128) -> Result<(), InitError> {
+        let node = self.at.join(&config.name);
+        let certificate = &config.tls.certificate;
+        let request = certificate.with_extension("csr");
+        let mut files = files(config);
+        if node.join("node.csr").exists() {
+            files[1] = ("node.csr", &request);
+            let reports = tls::check([certificate]).unwrap_or_default();
+            if reports.iter().all(|report| report.cluster() != Some(cluster)) {
+                remove(certificate, fs::remove_file)?;
+            }
+        } else {
+            // A request from before the recovery names the old cluster.
+            remove(&request, fs::remove_file)?;
+        }
+
+        for (name, path) in files {
             let fresh = path.with_extension("recover-new");
             remove(&fresh, fs::remove_file)?;
-            copy(&self.at.join(&config.name).join(name), &fresh)?;
+            copy(&node.join(name), &fresh)?;
             fs::rename(&fresh, path).map_err(InitError::io("replace", path))?;
             if let Some(dir) = path.parent() {
                 sync_dir(dir)?;

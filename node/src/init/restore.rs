@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use graven_frame::Frame;
+use graven_net::tls::Signer;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::archive::file::store;
 use graven_replica::archive::remote::store_index;
@@ -37,7 +38,7 @@ use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, OpenError, Options, RealDisk};
 
 use super::restored::{End, RestoredLog};
-use super::{Created, InitError, NewCluster, STAGING, now_ms};
+use super::{Created, InitError, NewCluster, OutsideRoot, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 
@@ -119,6 +120,7 @@ pub struct Restoration {
     /// Whether the target directory existed before the restore. If it did not, a failed restore
     /// removes the directory.
     dir_existed: bool,
+    outside: Option<OutsideRoot>,
 }
 
 impl Restoration {
@@ -140,7 +142,13 @@ impl Restoration {
             }
         };
         cluster.check()?;
-        Ok(Restoration { cluster, dir_existed })
+        Ok(Restoration { cluster, dir_existed, outside: None })
+    }
+
+    /// Puts the new cluster under an outside authority, as [`NewCluster::create_under`] does.
+    #[must_use]
+    pub fn under(self, root: OutsideRoot) -> Restoration {
+        Restoration { outside: Some(root), ..self }
     }
 
     /// The directory for the files from a bucket. An earlier run may have left some in it.
@@ -188,7 +196,8 @@ impl Restoration {
         let members = self.cluster.members(before.newest_id() + 1, FEATURE_LEVEL);
 
         let made = self.cluster.create_with(|staging, cluster| {
-            self.cluster.stage_nodes(staging, cluster, &members, &[])?;
+            let signer = Signer::create(cluster, self.outside.as_ref()).map_err(InitError::from)?;
+            self.cluster.stage_nodes(staging, &signer, &members, &[])?;
 
             let manifest = backup.manifest();
             let named: BTreeSet<u64> = replayed.snapshots().iter().map(|(_, meta)| meta.id).collect();

@@ -2,9 +2,11 @@
 //!
 //! Each caller has one network stream to the leader, on which its appends are pipelined. The stream
 //! ends when it is idle, when the leader changes, or when the connection breaks. Appends that were
-//! sent but not answered then have an unknown outcome.
+//! sent but not answered then have an unknown outcome. When the connection is replaced for its
+//! certificates, the stream moves to the new one after its appends are answered.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -122,11 +124,23 @@ impl ForwardedCallers {
 }
 
 async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue: mpsc::Receiver<Forwarded>) {
-    let Some(streams) = node.log.peer_streams.get() else { return };
-    let ForwardedAppends { mut groups, mut answers } = match ForwardedAppends::open(streams, leader, &caller).await {
+    while serve_stream(&node, leader, &caller, &mut queue).await.is_continue() {}
+}
+
+/// Forwards appends on one network stream. Returns whether to go on with another.
+async fn serve_stream(
+    node: &NodeContext,
+    leader: NodeId,
+    caller: &Caller,
+    queue: &mut mpsc::Receiver<Forwarded>,
+) -> ControlFlow<()> {
+    let Some(streams) = node.log.peer_streams.get() else { return ControlFlow::Break(()) };
+    let renewed = streams.renewed(leader);
+    let ForwardedAppends { mut groups, mut answers } = match ForwardedAppends::open(streams, leader, caller).await {
         Ok(opened) => opened,
         Err(cause) => {
-            return tracing::debug!(leader = leader.0, "cannot open a stream for appends to the leader: {cause}");
+            tracing::debug!(leader = leader.0, "cannot open a stream for appends to the leader: {cause}");
+            return ControlFlow::Break(());
         }
     };
 
@@ -148,18 +162,36 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
 
     tokio::select! {
         () = read => {}
-        () = write(&mut groups, &mut queue, &sent) => {}
+        next = write(&mut groups, queue, &sent, renewed) => return next,
         // Stops forwarding when the leader changes. Unanswered appends then have an unknown
         // outcome.
         _ = leadership.wait_for(|_| node.log.view.borrow().leader.is_some_and(|other| other != leader)) => {}
     }
+    ControlFlow::Break(())
 }
 
-async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, sent: &Sent) {
+async fn write(
+    groups: &mut GroupSender,
+    queue: &mut mpsc::Receiver<Forwarded>,
+    sent: &Sent,
+    renewed: impl Future<Output = ()>,
+) -> ControlFlow<()> {
     let mut next = Vec::new();
+    tokio::pin!(renewed);
     loop {
-        match tokio::time::timeout(IDLE_TIMEOUT, queue.recv_many(&mut next, BATCH_MAX)).await {
-            Ok(0) => return sent.answered().await,
+        let received = tokio::select! {
+            biased;
+            () = &mut renewed => {
+                sent.answered().await;
+                return ControlFlow::Continue(());
+            }
+            received = tokio::time::timeout(IDLE_TIMEOUT, queue.recv_many(&mut next, BATCH_MAX)) => received,
+        };
+        match received {
+            Ok(0) => {
+                sent.answered().await;
+                return ControlFlow::Break(());
+            }
             Ok(_) => {}
             Err(_) if sent.is_empty() => {
                 // The network stream to the leader is idle, so close its queue. Appends that were
@@ -172,7 +204,7 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
 
         let batch: Vec<Group> = next.drain(..).flat_map(|forwarded| sent.add(forwarded)).collect();
         if groups.send(&batch).await.is_err() {
-            return;
+            return ControlFlow::Break(());
         }
     }
 }

@@ -42,6 +42,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<graven_protocol::positions::CheckPosition>(),
     entry::<receipts::FindEvidence>(),
     entry::<receipts::IssueReceipt>(),
+    entry::<receipts::ListChains>(),
     entry::<receipts::StoreAuthorities>(),
     entry::<scheduled::DescribeScheduled>(),
     entry::<graven_protocol::space::DescribeSpace>(),

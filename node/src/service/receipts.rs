@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure};
-use graven_net::tls::{Access, Role};
+use graven_net::tls::{Access, Credentials, Role, is_own_authority};
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::receipts::{
-    Evidence, FindEvidence, Finding, IssueReceipt, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
+    Chain, Evidence, FindEvidence, Finding, IssueReceipt, ListChains, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
 };
 use graven_protocol::streams::StreamStart;
 use graven_replica::archive::{RecordReadError, RecordReader};
@@ -79,7 +79,8 @@ impl Execute for IssueReceipt {
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());
         }
 
-        store_authorities(&context.log, caller).await?;
+        let credentials = context.local.tls.current();
+        store_authorities(&context.log, &credentials, caller).await?;
         let end = read_index(&context.log).await?;
         let stream = if let Some(name) = &stream { Some(named(&context.log, name).await?) } else { None };
         if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
@@ -94,7 +95,6 @@ impl Execute for IssueReceipt {
         let mut receipt = found.map_err(|error| unread(&context.storage, &error))?.ok_or_else(gone)?.receipt;
 
         let index = receipt.index;
-        let credentials = context.local.tls.current();
         let not_leader = Rejection::NotLeader { leader: None };
         receipt.synced = look(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
         receipt.cluster_id = format!("{:032x}", context.local.identity.cluster);
@@ -116,23 +116,42 @@ fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
 }
 
-/// Adds the certificate authorities that this node trusts to the replicated state, skipping those
-/// that are already stored.
-async fn store_authorities(log: &ReplicatedLog, caller: &Caller) -> Result<(), Refused> {
-    let mut missing: Vec<Vec<u8>> = log.local.tls.current().authorities().map(<[u8]>::to_vec).collect();
+/// Adds the authorities that `credentials` trust, and their chain, to the replicated state. Skips
+/// what is already stored.
+async fn store_authorities(log: &ReplicatedLog, credentials: &Credentials, caller: &Caller) -> Result<(), Refused> {
+    let mut authorities: Vec<Vec<u8>> = credentials.authorities().map(<[u8]>::to_vec).collect();
+    let chain = chain_of(credentials);
     let missing = look(log, move |replica| {
-        missing.retain(|own| replica.audit().authorities().all(|known| known != own));
-        missing
+        authorities.retain(|own| replica.audit().authorities().all(|known| known != own));
+        let chain = chain.filter(|own| replica.audit().chains().all(|known| known != own));
+        authorities.into_iter().map(AuditCommand::Authority).chain(chain.map(AuditCommand::Chain)).collect::<Vec<_>>()
     });
-    for authority in missing.await? {
-        submit(log, caller, AuditCommand::Authority(authority)).await?;
+    for command in missing.await? {
+        submit(log, caller, command).await?;
     }
     Ok(())
 }
 
+/// The chain of a node under an outside authority; `None` under the cluster's own.
+fn chain_of(credentials: &Credentials) -> Option<Chain> {
+    let intermediates = credentials.intermediates().map(<[u8]>::to_vec).collect();
+    let chain = Chain { cluster: credentials.identity().cluster(), intermediates };
+    (!is_own_authority(credentials.authority())).then_some(chain)
+}
+
 impl Execute for StoreAuthorities {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
-        store_authorities(&context.log, caller).await
+        store_authorities(&context.log, &context.local.tls.current(), caller).await
+    }
+}
+
+impl Execute for ListChains {
+    // Certificates are public, and restricted callers verify receipts too.
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<Chain>, Refused> {
+        let own = chain_of(&context.local.tls.current());
+        Ok(look(&context.log, move |replica| replica.audit().chains().cloned().chain(own).collect()).await?)
     }
 }
 

@@ -7,6 +7,7 @@
 //! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.
 
 use graven_net::server::Response;
+use graven_net::tls::fingerprint;
 use graven_protocol::zones::{LEADER_ZONES, PEER_ZONES, ZONE};
 use graven_protocol::{NodeValue, NodeValues, VALUES_MAX, space};
 
@@ -50,6 +51,14 @@ pub const COMMIT_PROBLEM: &str = "commit_problem";
 /// authority. This applies while a node trusts both an old and a new authority.
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
+/// The name of the status field with the earliest expiry of all certificates that a node presents.
+pub const FIRST_CERTIFICATE_EXPIRES: &str = "first_certificate_expires";
+/// The name of the status field that names those of them whose renewal is overdue.
+pub const CERTIFICATE_WARNING: &str = "certificate_warning";
+/// The name of the status field with the fingerprints of the authorities that a node trusts.
+pub const TRUSTED_AUTHORITIES: &str = "trusted_authorities";
+/// The name of the status field with the fingerprint of the authority of a node's own certificate.
+pub const CERTIFICATE_AUTHORITY: &str = "certificate_authority";
 
 /// The status fields with statistics of a node's archive.
 pub const ARCHIVE_FIELDS: [&str; 5] =
@@ -169,6 +178,35 @@ pub const FIELDS: &[StatusField] = &[
         // Why HTTP clients reject this node's certificate, or why new certificate files are not in
         // use.
         read: |context| certificate::problem(&context.local.config, &context.local.tls).map(NodeValue::Text),
+    },
+    StatusField {
+        name: FIRST_CERTIFICATE_EXPIRES,
+        heading: None,
+        read: |context| {
+            let first = certificate::presented(&context.local.tls).map(|presented| presented.dates.not_after).min()?;
+            Some(NodeValue::Text(first.to_string()))
+        },
+    },
+    StatusField {
+        name: CERTIFICATE_WARNING,
+        heading: None,
+        read: |context| {
+            certificate::warning(&context.local.config, certificate::presented(&context.local.tls)).map(NodeValue::Text)
+        },
+    },
+    StatusField {
+        name: TRUSTED_AUTHORITIES,
+        heading: None,
+        read: |context| {
+            let trusted: Vec<_> =
+                context.local.tls.current().authorities().take(USERS_SHOWN).map(fingerprint).collect();
+            Some(NodeValue::Text(trusted.join(" ")))
+        },
+    },
+    StatusField {
+        name: CERTIFICATE_AUTHORITY,
+        heading: None,
+        read: |context| Some(NodeValue::Text(fingerprint(context.local.tls.current().authority()))),
     },
     StatusField {
         name: OLD_AUTHORITY_CLIENTS,

@@ -114,8 +114,12 @@ pub(crate) async fn repair_log(
     let peers = peers_file::read(config);
     let health = LogHealth { state: NodeState::Recovering, range: None };
     let phase = watch::Sender::new(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: 0 });
+    let reloading = crate::certificate::keep_reloading(tls.clone());
     let mut startup_repair = StartupRepair { config, until, tls, me, peers, phase, server: None, announce };
-    let result = startup_repair.run().await;
+    let result = tokio::select! {
+        result = startup_repair.run() => result,
+        never = reloading => match never {},
+    };
 
     if let Err(cause @ StartError::Unmendable { .. }) = &result
         && startup_repair.server.is_some()

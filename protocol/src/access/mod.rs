@@ -60,7 +60,7 @@ pub enum IdentityError {
     #[error("certificate cannot be parsed: {0}")]
     Certificate(String),
     /// The certificate has no `graven://` URI among its subject alternative names.
-    #[error("certificate was not made by graven: it carries no {SCHEME} name; make one with `graven certs`")]
+    #[error("certificate was not made by graven: it carries no {SCHEME} name (a URI); make one with `graven certs`")]
     NoUri,
     /// The certificate has several `graven://` URIs. Picking one could let a client pass as a node.
     #[error("certificate carries several {SCHEME} names; make one for each with `graven certs`")]

@@ -108,9 +108,9 @@ pub(super) struct ClockOffset {
 /// The expiry dates and key permissions of a client's or a node's TLS files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Credentials {
-    /// When the client's or node's own certificate expires, in RFC 3339 format.
+    /// When the client's or node's own chain expires, in RFC 3339 format, if that is soon.
     pub(super) certificate_expires: Option<String>,
-    /// When the certificate authority's certificate expires, in RFC 3339 format.
+    /// When the certificate authority's certificate expires, likewise.
     pub(super) ca_expires: Option<String>,
     /// The private key files that are readable by every user of the host.
     pub(super) readable_keys: Vec<String>,

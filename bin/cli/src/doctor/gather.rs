@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use graven_net::client::{Client, ClientConfig, ClusterStatus};
-use graven_net::tls::{TlsError, TlsFiles, TlsIdentity};
+use graven_net::tls::{Purpose, TlsError};
 use graven_node::config::NodeConfig;
 use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
@@ -37,8 +37,8 @@ pub(super) fn cluster(global: &Global) -> CliResult<Facts> {
 
 async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<ClusterFacts> {
     let credentials = Credentials {
-        certificate_expires: health::expires(&config.certificate),
-        ca_expires: health::expires(&config.ca),
+        certificate_expires: health::expires_soon(&config.certificate),
+        ca_expires: health::expires_soon(&config.ca),
         readable_keys: health::readable_keys([config.key.as_path()]),
     };
 
@@ -139,8 +139,8 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
         place: health::place(&config),
         syncs,
         credentials: Credentials {
-            certificate_expires: health::expires(&config.tls.certificate),
-            ca_expires: health::expires(&config.tls.ca),
+            certificate_expires: health::expires_soon(&config.tls.certificate),
+            ca_expires: health::expires_soon(&config.tls.ca),
             // Leave this list empty, because `health::place` already checks the permissions of the
             // node's private key.
             readable_keys: Vec::new(),
@@ -154,10 +154,12 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
 }
 
 fn certificate_of(config: &NodeConfig) -> CertificateIs {
-    let tls = &config.tls;
-    let files = TlsFiles { ca: tls.ca.clone(), certificate: tls.certificate.clone(), key: tls.key.clone() };
-    match TlsIdentity::load(files) {
-        Ok(tls) => certificate::problem(config, &tls).map_or(CertificateIs::Usable, CertificateIs::Incomplete),
+    match certificate::load(config) {
+        Ok(tls) => {
+            let of_ports = certificate::presented(&tls).filter(|presented| presented.purpose != Purpose::Node);
+            let problem = certificate::problem(config, &tls).or_else(|| certificate::warning(config, of_ports));
+            problem.map_or(CertificateIs::Usable, CertificateIs::Incomplete)
+        }
         // An expired certificate is reported separately, from its expiry date.
         Err(TlsError::Expired { .. }) => CertificateIs::Usable,
         Err(cause) => CertificateIs::Unusable(cause.to_string()),

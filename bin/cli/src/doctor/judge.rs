@@ -17,7 +17,7 @@
 //! | `data_directory`, `newer_format`, `unreadable` | error | the node cannot start |
 //! | `memory_disk`, `no_sync` | error | a power failure loses the log |
 //! | `certificate` | error | it has expired or is not usable |
-//! | `certificate` | warning | it expires within 30 days, or lacks the node's address |
+//! | `certificate` | warning | it is near its expiry, or lacks the node's address |
 //! | `certificate` | note | the authority's certificate expires, which stops nothing |
 //! | `clock` | error from 5 s, warning from 0.5 s | the clocks of a node and this host differ |
 //! | `disk_space` | error below the reserve, warning below 5 % or a day of writing | |
@@ -283,8 +283,7 @@ impl Found {
 /// Tells the user how to install a new node certificate.
 const COPY_CERTIFICATE: &str = "copy the new node.key and then node.crt to the node's directory; it loads them without a restart (docs/certificates.md)";
 const DAY_SECONDS: i64 = 86_400;
-/// A certificate is reported this many days before it expires. Nodes warn in their logs at the same
-/// threshold.
+/// A certificate is reported at most this many days before it expires.
 const NEAR_DAYS: i64 = 30;
 /// Minimum uptime before a node's write rate is used to predict when its disk will be full.
 const GROWTH_SEEN_MS: u64 = 600_000;

@@ -3,8 +3,9 @@
 
 use graven_protocol::ErrorCode;
 use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 
-use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, EVENT_BYTES_MAX, FAIR_EVENTS_LEVEL};
+use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, CHAIN_BYTES_MAX, EVENT_BYTES_MAX, FAIR_EVENTS_LEVEL};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;
@@ -17,11 +18,15 @@ impl Command for AuditCommand {
     type Queue = AuditQueue;
 
     fn level(&self) -> u32 {
-        AUDIT_LEVEL
+        if matches!(self, AuditCommand::Chain(_)) { OUTSIDE_AUTHORITY_LEVEL } else { AUDIT_LEVEL }
     }
 
     fn enqueue(self, queue: &mut AuditQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
-        let limit = if matches!(self, AuditCommand::Authority(_)) { AUTHORITY_BYTES_MAX } else { EVENT_BYTES_MAX };
+        let limit = match self {
+            AuditCommand::Event(_) | AuditCommand::FairEvent(_) => EVENT_BYTES_MAX,
+            AuditCommand::Authority(_) => AUTHORITY_BYTES_MAX,
+            AuditCommand::Chain(_) => CHAIN_BYTES_MAX,
+        };
         if self.encode().len() > limit {
             return Err(Rejection::refused(
                 ErrorCode::TooLarge,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::audit::AuditEvent;
+use graven_protocol::receipts::Chain;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
@@ -26,10 +27,14 @@ const AUTHORITIES_MAX: usize = 64;
 /// stream name.
 pub(crate) const EVENT_BYTES_MAX: usize = 900;
 pub(crate) const AUTHORITY_BYTES_MAX: usize = 4096;
+/// Maximum number of chains. Adding one more evicts the oldest.
+const CHAINS_MAX: usize = 64;
+/// Maximum encoded size of a chain: four intermediates with RSA keys of 4,096 bits.
+pub(crate) const CHAIN_BYTES_MAX: usize = 8192;
 /// Upper bound on the audit table's size in a checkpoint, which stores each event together with its
 /// log index.
 pub(crate) const AUDIT_BYTES_MAX: usize =
-    EVENTS_MAX * (EVENT_BYTES_MAX + 9) + AUTHORITIES_MAX * AUTHORITY_BYTES_MAX + 16;
+    EVENTS_MAX * (EVENT_BYTES_MAX + 9) + AUTHORITIES_MAX * AUTHORITY_BYTES_MAX + CHAINS_MAX * CHAIN_BYTES_MAX + 16;
 /// Memory limit for decoding the audit table. Bincode counts each integer at its size in memory,
 /// which can exceed its encoded size.
 const DECODED_BYTES_MAX: usize = 4 * AUDIT_BYTES_MAX;
@@ -46,6 +51,8 @@ pub enum AuditCommand {
     /// client that has the most events. From feature level 9 on, the leader logs every `Event` in
     /// this form.
     FairEvent(AuditEvent),
+    /// Adds a chain to an outside authority. From feature level 14 on.
+    Chain(Chain),
 }
 
 impl AuditCommand {
@@ -65,6 +72,7 @@ pub struct Audit {
     /// Number of stored audit events for each client that caused any.
     counts: BTreeMap<String, usize>,
     authorities: VecDeque<Vec<u8>>,
+    chains: VecDeque<Chain>,
 }
 
 impl Audit {
@@ -78,6 +86,11 @@ impl Audit {
         self.authorities.iter()
     }
 
+    /// The current and past chains to outside authorities.
+    pub fn chains(&self) -> impl Iterator<Item = &Chain> {
+        self.chains.iter()
+    }
+
     /// Whether `command` is a duplicate of a command that the audit table already contains.
     pub(crate) fn has(&self, command: &AuditCommand) -> bool {
         match command {
@@ -85,6 +98,7 @@ impl Audit {
                 .after(0)
                 .any(|event| event.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..event.clone() }),
             AuditCommand::Authority(der) => self.authorities.contains(der),
+            AuditCommand::Chain(chain) => self.chains.contains(chain),
         }
     }
 
@@ -130,25 +144,37 @@ impl Table for Audit {
         match command {
             AuditCommand::Event(event) | AuditCommand::FairEvent(event) => self.push(event.clone()),
             AuditCommand::Authority(der) => self.authorities.push_back(der.clone()),
+            AuditCommand::Chain(chain) => self.chains.push_back(chain.clone()),
         }
         while self.events.len() > EVENTS_MAX {
             self.forget(if matches!(command, AuditCommand::FairEvent(_)) { self.oldest_of_busiest() } else { 0 });
         }
         self.authorities.drain(..self.authorities.len().saturating_sub(AUTHORITIES_MAX));
+        self.chains.drain(..self.chains.len().saturating_sub(CHAINS_MAX));
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
         let events: Vec<&AuditEvent> = self.after(0).collect();
+        if !self.chains.is_empty() {
+            let all = (events, &self.authorities, &self.chains);
+            return Some(wire::encode::<DECODED_BYTES_MAX>(&all).expect("the table is bounded"));
+        }
         let is_used = !events.is_empty() || !self.authorities.is_empty();
         is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(events, &self.authorities)).expect("the table is bounded"))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Audit> {
         let bytes = from.bytes(from.rest().len())?;
-        let (events, authorities) = wire::decode::<DECODED_BYTES_MAX, (Vec<AuditEvent>, _)>(bytes).ok()?;
+        let (events, authorities, chains) = match wire::decode::<DECODED_BYTES_MAX, (Vec<AuditEvent>, _)>(bytes) {
+            Ok((events, authorities)) => (events, authorities, VecDeque::new()),
+            Err(_) => {
+                let all = wire::decode::<DECODED_BYTES_MAX, (_, _, VecDeque<Chain>)>(bytes).ok();
+                all.filter(|(_, _, chains)| !chains.is_empty())?
+            }
+        };
         let is_ordered = events.first().is_none_or(|first| first.index > 0)
             && events.is_sorted_by(|one, next| one.index < next.index);
-        let mut audit = Audit { authorities, ..Audit::default() };
+        let mut audit = Audit { authorities, chains, ..Audit::default() };
         for event in events {
             audit.push(event);
         }
@@ -170,6 +196,17 @@ mod tests {
         audit.apply(&AuditCommand::FairEvent(event(20_000, "app")));
         audit.apply(&AuditCommand::FairEvent(event(20_001, "admin")));
         assert_eq!(Vec::from_iter(audit.after(0).take(2).map(|event| event.index)), [1, 4]);
+    }
+
+    #[test]
+    fn the_newest_chains_survive_a_checkpoint_and_are_no_authorities() {
+        let chain = |cluster| Chain { cluster, intermediates: vec![vec![1, 2]] };
+        let mut audit = Audit::default();
+        audit.apply(&AuditCommand::Authority(vec![9]));
+        (0..=CHAINS_MAX as u128).for_each(|cluster| audit.apply(&AuditCommand::Chain(chain(cluster))));
+        let audit = Audit::decode(&mut Fields::new(&audit.encode().expect("not empty"))).expect("valid");
+        assert_eq!((audit.chains().count(), audit.chains().next()), (CHAINS_MAX, Some(&chain(1))));
+        assert_eq!(Vec::from_iter(audit.authorities()), [&vec![9]]);
     }
 
     #[test]

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
+use graven_net::tls::UnixTime;
+use graven_node::certificate::RENEW;
+use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES};
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::topic_info::GroupInfo;
 
@@ -356,8 +359,26 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     if let Some(problem) = text_of(node, CERTIFICATE_PROBLEM) {
         found.add(Level::Warning, "certificate", name, problem, super::COPY_CERTIFICATE);
     }
-    let certificate = format!("the certificate of {}", node.name);
-    found.certificate(name, &certificate, node.certificate_expires.as_deref(), super::NEAR_DAYS, now_ms, &renew);
+    match (text_of(node, FIRST_CERTIFICATE_EXPIRES), text_of(node, CERTIFICATE_WARNING)) {
+        (Some(first), Some(warning)) => {
+            // Times in this format sort as text.
+            let now = UnixTime(i64::try_from(now_ms / 1000).unwrap_or(i64::MAX)).to_string();
+            found.add(if first < &*now { Level::Error } else { Level::Warning }, "certificate", name, warning, RENEW);
+        }
+        (Some(_), None) => {}
+        // Nodes of earlier versions do not judge their certificates.
+        (None, _) => {
+            let certificate = format!("the certificate of {}", node.name);
+            found.certificate(
+                name,
+                &certificate,
+                node.certificate_expires.as_deref(),
+                super::NEAR_DAYS,
+                now_ms,
+                &renew,
+            );
+        }
+    }
 
     lag(cluster, node, found);
     if let Some(how) = node.behind.as_ref().and_then(describe_lag) {

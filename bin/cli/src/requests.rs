@@ -1,0 +1,64 @@
+//! Requests for certificates from an outside authority: the option `--authority`, and the files.
+
+use std::path::{Path, PathBuf};
+
+use graven_net::tls::{self, Holder, Identity, NodeIdentity, OutsideRoot};
+
+use super::Global;
+use super::client_file::replace_file;
+use super::error::{CliResult, Failure};
+use super::out::note;
+
+/// Loads the file that `--authority` names.
+pub(crate) fn load_root(file: Option<&Path>) -> CliResult<Option<OutsideRoot>> {
+    file.map(OutsideRoot::load).transpose().map_err(|cause| Failure::usage(format!("--authority: {cause}")))
+}
+
+/// Writes a new key and the request for it beside the file `certificate`, and returns the request's
+/// path. The key of a present certificate stays in the key file, after the new one.
+pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<PathBuf> {
+    let key = certificate.with_extension("key");
+    let request = certificate.with_extension("csr");
+    let requested = holder.request().map_err(Failure::internal)?.keeping_key_of(certificate, &key);
+    for (path, pem, mode) in [(&key, &requested.key_pem, 0o600), (&request, &requested.request_pem, 0o644)] {
+        replace_file(path, pem.as_bytes(), mode)
+            .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
+    }
+    Ok(request)
+}
+
+/// The node whose directory is `home`, by its certificate or else by its request.
+pub(crate) fn node_in(home: &Path) -> CliResult<NodeIdentity> {
+    let certificate = home.join("node.crt");
+    let reports = tls::check([&certificate]);
+    let mut certified = reports.iter().flatten().filter_map(|report| report.identity.clone().ok());
+    match (certified.next().or_else(|| tls::requested_identity(&home.join("node.csr"))), &reports) {
+        (Some(Identity::Node(node)), _) => Ok(node),
+        (_, Ok(_)) => Err(Failure::usage(format!("{} is not the certificate of a node", certificate.display()))),
+        (_, Err(error)) => Err(Failure::usage(format!(
+            "{error}; the node's id is read from its present certificate; copy it here from the node's host"
+        ))),
+    }
+}
+
+/// The requests that exist beside the configuration files of `nodes` and `client`.
+pub(crate) fn beside(nodes: &[PathBuf], client: Option<&Path>) -> Vec<String> {
+    let nodes = nodes.iter().map(|file| file.with_file_name("node.csr"));
+    let requests = nodes.chain(client.map(|file| file.with_file_name("client.csr")));
+    requests.filter(|request| request.exists()).map(|request| request.display().to_string()).collect()
+}
+
+/// Tells the user what to do with `requests`, if there are any.
+pub(crate) fn note_signing(requests: &[String], global: &Global) {
+    if !requests.is_empty() {
+        note(global, format_args!("first {}", signing(requests)));
+    }
+}
+
+pub(crate) fn signing(requests: &[String]) -> String {
+    format!(
+        "have the authority sign {}, with the extensions that they ask for; save each certificate, followed by its \
+         intermediates, beside its request as .crt",
+        requests.join(", ")
+    )
+}

@@ -1,0 +1,72 @@
+//! The HTTP and Kafka ports with chains of their own, and uploads over HTTP/2.
+
+use std::os::unix::fs::symlink;
+
+use super::company::{CURRENT, Company, ISSUING, P256, POLICY, RSA, extensions};
+use super::{Site, curl, has, kcat_login, reload, text, write};
+use crate::common::{finish, isolated, run, wait_for};
+
+const SETTINGS: [&str; 4] = [
+    "http.certificate=public/tls.crt",
+    "http.key=public/tls.key",
+    "kafka.certificate=public/tls.crt",
+    "kafka.key=public/tls.key",
+];
+
+/// Puts a pair into a new directory, and points the link `public` at it, as Kubernetes does.
+fn publish(site: &Site, version: &str, chain: &str, key: &str) {
+    let dir = site.bare.path(1, version);
+    std::fs::create_dir(&dir).expect("a directory");
+    write(&dir.join("tls.crt"), chain);
+    write(&dir.join("tls.key"), key);
+    let link = site.bare.path(1, "public.new");
+    symlink(version, &link).and_then(|()| std::fs::rename(&link, site.bare.path(1, "public"))).expect("swapped");
+}
+
+#[test]
+fn both_ports_present_and_reload_a_chain_of_another_authority() {
+    let Some(mut site) = Site::made(1, &SETTINGS) else { return };
+    let Some(public) = Company::new().filter(|_| has("kcat")) else { return };
+    let server = extensions("IP:127.0.0.1", "serverAuth");
+    public.issue("rsa", ISSUING, RSA, &server, CURRENT);
+    public.issue("p256", ISSUING, P256, &server, CURRENT);
+    public.issue("p384", ISSUING, &P256.replace("256", "384"), &server, CURRENT);
+    let chain = |name| public.chain(&[name, ISSUING, POLICY]);
+
+    let config = site.bare.path(1, "graven.toml");
+    publish(&site, "misordered", &public.chain(&["rsa", POLICY, ISSUING]), &public.key("rsa"));
+    let said = run(["start", "--config", text(&config)]).expect(2).stderr;
+    assert!(said.contains("tls.crt") && said.contains("wrong order"), "{said}");
+    publish(&site, "pkcs8", &chain("rsa"), &public.key("rsa"));
+    site.bare.start(1, &[]);
+
+    let root = public.root();
+    let url = format!("https://{}/v1/log", site.address(1, 2));
+    let [certificate, key] = ["client.crt", "client.key"].map(|file| site.bare.dir.join(file));
+    let admin = ["-fv", "--cert", text(&certificate), "--key", text(&key), "-d", "hello", &url];
+    let presents = |name: &str| curl(&root, &admin).expect(0).stderr.contains(&format!("CN={name}\n"));
+    assert!(presents("rsa"));
+    assert!(!curl(&site.company.root(), &admin).status.success(), "the node's own chain is not presented");
+
+    let login = kcat_login(&site.address(1, 3), &root, &site.token());
+    let traditional = |name| public.openssl(&format!("pkey -traditional -in {name}.key"));
+    let parameters = public.openssl("ecparam -name prime256v1");
+    let forms =
+        [("p256", parameters + &traditional("p256")), ("rsa", traditional("rsa")), ("p384", public.key("p384"))];
+    for (name, key) in forms {
+        publish(&site, name, &chain(name).replace('\n', "\r\n"), &key.replace('\n', "\r\n"));
+        reload(&site.bare, 1);
+        wait_for(name, || presents(name).then_some(()));
+        finish(isolated("kcat").args(&login).args(["-L", "-m", "60"]), b"").expect(0);
+    }
+
+    publish(&site, "lone", &public.chain(&["p256"]), &public.key("p256"));
+    reload(&site.bare, 1);
+    wait_for("the problem", || site.bare.says(1, "certificate_problem").as_str()?.contains("is missing").then_some(()));
+    assert!(presents("p384"));
+    let check = |version: &str| {
+        run(["certs", "check", "--port", text(&root), text(&site.bare.path(1, version).join("tls.crt"))])
+    };
+    check("p384").expect(0);
+    assert!(check("lone").expect(5).stderr.contains("an intermediate is missing"));
+}

@@ -1,0 +1,34 @@
+//! Replaces a connection before the client's or the node's certificate expires.
+//!
+//! The new connection is made first, and takes all new requests. The old one stays open for a
+//! while, so that requests in flight get their answers.
+
+use std::sync::{Arc, Weak};
+
+use graven_protocol::CLOSE_DONE;
+
+use super::connection_pool::ConnectionPool;
+use super::dial::Link;
+use crate::tls::{next_renewal, retirement};
+
+/// Runs until the connection of `link` has ended, at the latest with one of its certificates.
+pub(super) async fn keep_renewed(pool: Weak<ConnectionPool>, link: Arc<Link>) {
+    let retired = async {
+        loop {
+            next_renewal(link.not_after).passed().await;
+            let Some(pool) = pool.upgrade() else { return std::future::pending().await };
+            if pool.renew(&link).await {
+                break;
+            }
+        }
+        link.is_replaced.send_replace(true);
+        retirement(link.not_after).passed().await;
+    };
+
+    let reason = tokio::select! {
+        _ = link.connection.closed() => return,
+        () = retired => "new certificate",
+        () = link.not_after.passed() => "a certificate has expired",
+    };
+    link.connection.close(CLOSE_DONE.into(), reason.as_bytes());
+}

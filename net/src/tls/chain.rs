@@ -1,0 +1,209 @@
+//! Certificate chains: a holder's certificate, followed by the intermediates that lead to a trusted
+//! authority.
+//!
+//! rustls decides whether a chain is trusted. The checks here are for the files of this side: they
+//! find what the other side would refuse, and say what is wrong with the file.
+
+use std::sync::Arc;
+
+use rustls::RootCertStore;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::OID_EC_P256;
+use x509_parser::x509::X509Version;
+
+use super::identity::dates;
+use super::{Dates, Identity, UnixTime, server_name, verifier};
+
+/// Certificates in DER, the holder's first.
+pub(super) type Chain = [CertificateDer<'static>];
+
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+    let parsed = x509_parser::parse_x509_certificate(der);
+    parsed.map(|(_, certificate)| certificate).map_err(|cause| format!("a certificate cannot be parsed: {cause}"))
+}
+
+/// The subject of a certificate, for messages.
+pub(super) fn subject(der: &[u8]) -> String {
+    parse(der).map(|certificate| certificate.subject().to_string()).unwrap_or_default()
+}
+
+pub(super) fn is_self_issued(der: &[u8]) -> bool {
+    names_issuer(der, der)
+}
+
+/// Whether the certificate `der` names `issuer` as its issuer. No signature is checked.
+pub(super) fn names_issuer(der: &[u8], issuer: &[u8]) -> bool {
+    matches!((parse(der), parse(issuer)), (Ok(issued), Ok(issuer)) if issued.issuer().as_raw() == issuer.subject().as_raw())
+}
+
+/// Whether a certificate is that of an authority: graven's own, or an outside root or intermediate.
+pub(super) fn is_authority(der: &CertificateDer<'_>) -> bool {
+    // Certificates of version 1 have no extensions, and some old roots are of that version.
+    let is_old_root = |parsed: &X509Certificate<'_>| parsed.version() == X509Version::V1 && is_self_issued(der);
+    match Identity::of_certificate(der) {
+        Ok(identity) => matches!(identity, Identity::Authority { .. }),
+        Err(_) => parse(der).is_ok_and(|parsed| parsed.is_ca() || is_old_root(&parsed)),
+    }
+}
+
+/// Whether a certificate in DER is that of an authority that graven has created. Such an authority
+/// signs for one cluster only.
+#[must_use]
+pub fn is_own_authority(der: &[u8]) -> bool {
+    matches!(Identity::of_certificate(&CertificateDer::from(der)), Ok(Identity::Authority { .. }))
+}
+
+/// The SHA-256 of a certificate in DER, in hexadecimal.
+#[must_use]
+pub fn fingerprint(der: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, der);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}
+
+/// Whether a certificate is valid for `host`, a host name or an IP address.
+pub(super) fn names_host(leaf: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(host) = ServerName::try_from(host.trim_end_matches('.')) else { return false };
+    ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &host).is_ok())
+}
+
+/// The last second in which a verified chain is valid.
+///
+/// Roots do not count, since their dates are not verified. Neither does a certificate that had
+/// expired before the handshake: the chain was verified without it.
+pub(super) fn not_after(chain: &[CertificateDer<'_>]) -> UnixTime {
+    let Some((leaf, intermediates)) = chain.split_first() else { return UnixTime(0) };
+    let handshake = UnixTime(UnixTime::now().0 - HANDSHAKE_SECONDS_MAX);
+    let ends = |der: &CertificateDer<'_>| dates(der).map_or(UnixTime(0), |dates| dates.not_after);
+
+    let links = intermediates.iter().filter(|der| !is_self_issued(der)).map(ends);
+    links.filter(|end| *end >= handshake).fold(ends(leaf), UnixTime::min)
+}
+
+/// The first second in which all certificates of a chain are valid.
+pub(super) fn not_before(chain: &Chain) -> UnixTime {
+    chain.iter().filter_map(|der| dates(der).ok()).map(|dates| dates.not_before).max().unwrap_or(UnixTime(0))
+}
+
+/// Checks the order of the certificates in a file, and returns those to present. Left out are a
+/// final root, and whatever follows a chain that is complete under `authorities`.
+pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a Chain, String> {
+    let Some(first) = file.first() else { return Ok(file) };
+    if is_authority(first) && !file.iter().all(is_authority) {
+        return Err(format!("the certificates are in the wrong order: {:?} is an authority; {ORDER}", subject(first)));
+    }
+
+    let is_link = |pair: &&Chain| !is_self_issued(&pair[0]) && names_issuer(&pair[0], &pair[1]);
+    let (linked, rest) = file.split_at(1 + file.windows(2).take_while(is_link).count());
+    let last = &linked[linked.len() - 1];
+    let is_complete = linked.iter().any(|link| authorities.iter().any(|root| names_issuer(link, root)));
+    if !rest.is_empty() && !is_complete {
+        let issuer = issuer(last)?;
+        if is_self_issued(last) || rest.iter().any(|later| names_issuer(last, later)) {
+            let misplaced = subject(&rest[0]);
+            return Err(format!("the intermediates are in the wrong order: {misplaced:?} is misplaced; {ORDER}"));
+        }
+        return Err(format!("the intermediate {issuer:?} is missing; {ORDER}"));
+    }
+
+    let has_root = linked.len() > 1 && is_self_issued(last);
+    Ok(&linked[..linked.len() - usize::from(has_root)])
+}
+
+/// The name of a certificate's issuer, for messages.
+pub(super) fn issuer(der: &[u8]) -> Result<String, String> {
+    Ok(parse(der)?.issuer().to_string())
+}
+
+/// Checks that each of `links` is valid at `now`. `kind` is what messages call them.
+pub(super) fn check_dates(links: &Chain, kind: &str, now: UnixTime) -> Result<(), String> {
+    for link in links {
+        let Dates { not_before, not_after } = dates(link).map_err(|cause| cause.to_string())?;
+        if now > not_after {
+            return Err(format!("the {kind} {:?} expired at {not_after}; get a current one", subject(link)));
+        }
+        if now < not_before {
+            return Err(format!("the {kind} {:?} is valid from {not_before} on; check the clock", subject(link)));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a certificate has what `net/PROTOCOL.md` requires of its holder, besides the URI.
+pub(super) fn check_holder(leaf: &CertificateDer<'_>, identity: &Identity) -> Result<(), String> {
+    let parsed = parse(leaf)?;
+    let lacks = |what: &str| Err(format!("the certificate of {identity} lacks {what}; have it issued with that"));
+    if matches!(identity, Identity::Authority { .. }) || parsed.is_ca() {
+        return Err("it is the certificate of an authority (CA:TRUE), not of a node or a client".to_owned());
+    }
+
+    let usages = parsed.extended_key_usage().ok().flatten().map(|extension| extension.value);
+    if !usages.is_some_and(|usages| usages.client_auth) {
+        return lacks("the extended key usage clientAuth");
+    }
+    if parsed.key_usage().ok().flatten().is_some_and(|usage| !usage.value.digital_signature()) {
+        return lacks("the key usage digitalSignature");
+    }
+
+    let Identity::Node(node) = identity else { return Ok(()) };
+    if !usages.is_some_and(|usages| usages.server_auth) {
+        return lacks("the extended key usage serverAuth");
+    }
+    let curve = parsed.public_key().algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
+    if curve != Some(OID_EC_P256) {
+        return Err(format!(
+            "the key of {identity} is not for ECDSA with P-256, which receipts need; `graven certs node --request` \
+             makes one"
+        ));
+    }
+    let name = server_name(&node.name);
+    if names_host(leaf, &name) { Ok(()) } else { lacks(&format!("the DNS name {name}")) }
+}
+
+/// Checks that one of `authorities` vouches for a chain at the time `moment`, as a handshake does.
+pub(super) fn verify(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), String> {
+    let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+    let cluster = Identity::of_certificate(leaf).map_err(|cause| cause.to_string())?.cluster();
+    let verifier = verifier::of_clients(&store(authorities), cluster).map_err(|cause| cause.to_string())?;
+    verifier.verify_client_cert(leaf, intermediates, moment.into()).map(drop).map_err(|cause| verifier::reason(&cause))
+}
+
+/// Like [`verify`], for the ordered chain of a file. Also checks that a node's chain is good for a
+/// server, and the authority's limit on intermediates, which rustls ignores and curl does not.
+pub(super) fn verify_file(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), String> {
+    let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+    verify(chain, authorities, moment)?;
+
+    if let Ok(Identity::Node(node)) = Identity::of_certificate(leaf) {
+        let name = ServerName::try_from(server_name(&node.name)).map_err(|cause| cause.to_string())?;
+        let verifier = verifier::of_servers(&store(authorities), node.cluster, Arc::default());
+        let verified =
+            verifier.and_then(|verifier| verifier.verify_server_cert(leaf, intermediates, &name, &[], moment.into()));
+        verified.map_err(|cause| verifier::reason(&cause))?;
+    }
+
+    let anchor = chain.iter().enumerate().find_map(|(below, link)| {
+        authorities.iter().find(|authority| names_issuer(link, authority)).map(|authority| (below, authority))
+    });
+    let Some((below, authority)) = anchor else { return Ok(()) };
+    let parsed = parse(authority)?;
+    match parsed.basic_constraints().ok().flatten().and_then(|constraints| constraints.value.path_len_constraint) {
+        Some(allowed) if below > allowed as usize => {
+            Err(format!("the authority {:?} allows {allowed} intermediates, and there are {below}", subject(authority)))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A trust store of `authorities`. Those that rustls rejects are skipped, and vouch for nothing.
+pub(super) fn store(authorities: &Chain) -> Arc<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities.iter().cloned());
+    Arc::new(roots)
+}
+
+pub(super) const ORDER: &str = "put the holder's certificate first, and after each certificate that of its issuer";
+/// Longer than any port waits for a handshake.
+const HANDSHAKE_SECONDS_MAX: i64 = 60;
