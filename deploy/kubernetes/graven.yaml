@@ -171,7 +171,7 @@ spec:
             requests: {cpu: "1", memory: 1Gi}
             # The sum of a node's default limits, with a bucket: see docs/deployment.md. No CPU limit:
             # throttling delays heartbeats.
-            limits: {memory: 9Gi}
+            limits: {memory: 23Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

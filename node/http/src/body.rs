@@ -23,6 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::errors::HttpError;
+use super::unread_bodies;
 
 /// A response body. An error while sending the body aborts the connection, so that the caller
 /// notices the truncation.
@@ -162,6 +163,7 @@ impl BodyBudget {
         let is_gzip = is_gzip(parts)?;
         let mut reservation = Reservation { caller: &by.caller.name, charge: None };
         let bytes = self.receive_encoded(body, limit, &mut reservation).await?;
+        unread_bodies::release(parts);
         let bytes =
             if is_gzip && !bytes.is_empty() { self.decompress(&bytes, limit, &mut reservation).await? } else { bytes };
         Ok(Received { bytes, _reservation: reservation.charge })

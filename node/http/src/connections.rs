@@ -36,6 +36,7 @@ use tracing::{debug, info, warn};
 use super::body::{Body, keeping};
 use super::stall_guard::{StallGuard, Unfinished};
 use super::tokens::digest_of;
+use super::unread_bodies::{Allowance, STREAM_WINDOW_BYTES};
 use super::{HttpPort, events, routes};
 
 #[derive(Debug, Default)]
@@ -48,6 +49,7 @@ pub(crate) struct Peer {
     pub(crate) charge: OnceLock<Charge>,
     /// Closes the connection when it is notified.
     pub(crate) eviction: Arc<Notify>,
+    pub(crate) unread: Allowance,
     unfinished: Unfinished,
     /// The request origin that is written to the audit log for this connection's requests without
     /// an access token.
@@ -209,6 +211,8 @@ where
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(HTTP2_STREAMS)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size((HTTP2_STREAMS + 1) * STREAM_WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES)
         .max_send_buf_size(BUFFER_BYTES)
         .keep_alive_interval(IDLE_TIMEOUT)

@@ -24,7 +24,7 @@
 //!
 //! The port has its own threads and passes requests to its [`NodeHandle`]. So a slow
 //! HTTP caller cannot delay the log. `connections` and `caller_limits` bound connections, `body`
-//! bounds uploads, and `response_memory` bounds unread responses.
+//! and `unread_bodies` bound uploads, and `response_memory` bounds unread responses.
 
 mod access;
 mod append;
@@ -58,6 +58,7 @@ mod streams;
 mod tokens;
 mod topics;
 mod transactions;
+mod unread_bodies;
 mod work;
 mod work_target;
 
@@ -78,6 +79,7 @@ use self::live::LiveEvents;
 use self::response_memory::ResponseMemory;
 use self::routes::RequestCounts;
 use self::tokens::TokenCache;
+use self::unread_bodies::UnreadBodies;
 
 /// A running HTTP port. Dropping this value starts the port's shutdown, without waiting for the
 /// shutdown to finish.
@@ -96,6 +98,7 @@ struct HttpPort {
     /// The handle of the node. It is empty until the node has started.
     node: SetOnce<NodeHandle>,
     bodies: BodyBudget,
+    unread: UnreadBodies,
     responses: Arc<ResponseMemory>,
     callers: CallerLimits,
     live: Arc<LiveEvents>,
@@ -129,6 +132,7 @@ impl HttpServer {
             tls,
             node: SetOnce::new(),
             bodies: BodyBudget::new(config.limits.queue_bytes),
+            unread: UnreadBodies::new(config.limits.queue_bytes),
             responses: ResponseMemory::new(config.limits.queue_bytes),
             callers: CallerLimits::new(&config.http),
             live: Arc::default(),

@@ -22,20 +22,21 @@ use super::response_memory::Recipient;
 use super::tokens::{Resource, digest_of};
 use super::{
     HttpPort, append, append_sessions, events, health, keys, metrics, openapi, read, request_headers, status, streams,
-    topics, transactions, work,
+    topics, transactions, unread_bodies, work,
 };
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.
 pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    let admitted = port.unread.admit(peer, &mut parts, &body);
     let mut body = Some(body);
 
     let origin = access::origin(&port.config, &parts);
     let mut response = if parts.method == Method::OPTIONS {
         preflight()
     } else {
-        let checked = access::check_host(&port.config, &parts).and_then(|()| origin.check());
+        let checked = access::check_host(&port.config, &parts).and_then(|()| origin.check()).and(admitted);
         let answered = match checked {
             Ok(()) => route(port, peer, &parts, &mut body).await,
             Err(error) => Err(error),
@@ -43,6 +44,7 @@ pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<I
         answered.map_or_else(|error| events::refusal(&parts, error), |response| until_revoked(port, &parts, response))
     };
 
+    unread_bodies::release(&parts);
     // With `Expect: 100-continue` the caller sends the body only after the server's `100 Continue`,
     // so there is no body to drain.
     if let Some(unread) = body.filter(|_| !parts.headers.contains_key(header::EXPECT)) {

@@ -3,6 +3,8 @@
 //! Without this timeout, a peer that stops reading would hold its connection and the buffered data
 //! for ever.
 //!
+//! Reads are limited too: see [`TURN_BYTES`].
+//!
 //! This module also makes truncation visible to HTTP/1.0 clients, such as nginx with its default
 //! settings. In HTTP/1.0 a body without `Content-Length` ends with the connection, so a normal
 //! close would make a truncated body look complete. While such a response is [`Unfinished`], the
@@ -21,6 +23,10 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// How long a write may be blocked because the HTTP client reads nothing.
 const STALL_MAX: Duration = Duration::from_secs(30);
+
+/// A connection lets other tasks run after reading this much. HTTP/2 buffers what it reads, and a
+/// new request must get to [account](super::unread_bodies) for its body before more arrives.
+const TURN_BYTES: usize = 128 << 10;
 
 /// A flag that is set while an HTTP/1.0 response without `Content-Length` is being sent. Closing
 /// the connection normally at that time would make the truncated body look complete.
@@ -49,13 +55,15 @@ pub(crate) struct StallGuard<S: Reset> {
     /// The last value passed to [`Reset::reset_on_close`].
     is_reset: bool,
     limit: Duration,
+    /// The bytes read since the connection last let other tasks run.
+    turn_bytes: usize,
     /// The timeout of the write that is currently blocked, if any.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: Reset> StallGuard<S> {
     pub(crate) fn new(stream: S, unfinished: Unfinished) -> StallGuard<S> {
-        StallGuard { stream, unfinished, is_reset: false, limit: STALL_MAX, stalled: None }
+        StallGuard { stream, unfinished, is_reset: false, limit: STALL_MAX, turn_bytes: 0, stalled: None }
     }
 
     /// Makes closing the socket send a TCP reset if and only if the flag `unfinished` is set. This
@@ -84,7 +92,16 @@ impl<S: Reset> StallGuard<S> {
 
 impl<S: AsyncRead + Reset + Unpin> AsyncRead for StallGuard<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
+        let before = into.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, into);
+        self.turn_bytes = if read.is_ready() { self.turn_bytes + into.filled().len() - before } else { 0 };
+        read
     }
 }
 

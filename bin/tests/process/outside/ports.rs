@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 
 use super::company::{CURRENT, Company, ISSUING, P256, POLICY, RSA, extensions};
 use super::{Site, curl, has, kcat_login, reload, text, write};
+use crate::bare::lines;
 use crate::common::{finish, isolated, run, wait_for};
 
 const SETTINGS: [&str; 4] = [
@@ -69,4 +70,25 @@ fn both_ports_present_and_reload_a_chain_of_another_authority() {
     };
     check("p384").expect(0);
     assert!(check("lone").expect(5).stderr.contains("an intermediate is missing"));
+}
+
+/// The uploads need more memory than there is, so most of them wait without reading.
+#[test]
+fn uploads_that_wait_for_memory_do_not_block_the_others_on_their_connection() {
+    const UPLOADS: usize = 12;
+    let Some(mut site) = Site::made(1, &["limits.queue_bytes=16M"]) else { return };
+    site.bare.start(1, &[]);
+    let body = site.company.path("body");
+    // The last line is too large for a record, so that nothing needs to be synced.
+    std::fs::write(&body, [lines(0, 10), vec![b'x'; 8 << 20]].concat()).expect("written");
+
+    let authorization = format!("authorization: Bearer {}", site.token());
+    let data = format!("@{}", text(&body));
+    let urls = format!("https://{}/v1/log#[1-{UPLOADS}]", site.address(1, 2));
+    let lines = "content-type: application/x-ndjson";
+    let report = "\n%{http_code} %{size_upload} %{http_version}\n";
+    let args = ["-Z", "--http2", "-H", &authorization, "-H", lines, "--data-binary", &data, "-w", report, &urls];
+    let answers = curl(&site.company.root(), &args).expect(0).text();
+    assert_eq!(answers.matches(&format!("\n413 {} 2\n", 2000 + (8 << 20))).count(), UPLOADS, "{answers}");
+    assert!(!answers.contains("the body has more than"), "the bodies were received: {answers}");
 }

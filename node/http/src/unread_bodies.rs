@@ -1,0 +1,91 @@
+//! Bounds the request bodies that HTTP/2 has received and no request has read yet.
+//!
+//! A request that waits for memory does not read its body. Its bytes must not use up the window of
+//! the connection, or the requests that have memory would get nothing. So that window is as large
+//! as the windows of all streams together, and bounds nothing. Instead, each request sets aside
+//! what its stream may buffer, before it first waits, or is refused.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use graven_node::handle::{Budget, Charge};
+use hyper::Version;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::AUTHORIZATION;
+use hyper::http::request::Parts;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::connections::Peer;
+use super::errors::HttpError;
+use super::tokens::digest_of;
+
+/// The receive window of one stream, which allows 50 MB/s at a round trip of 20 ms.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// What each connection may leave unread by itself, so that small requests depend on nobody else.
+const OWN_BYTES: usize = 128 << 10;
+
+/// The memory for unread bodies that all connections share.
+#[derive(Debug)]
+pub(crate) struct UnreadBodies(Budget);
+
+/// The memory for unread bodies that one connection has to itself.
+#[derive(Debug)]
+pub(crate) struct Allowance(Arc<Semaphore>);
+
+impl Default for Allowance {
+    fn default() -> Allowance {
+        Allowance(Arc::new(Semaphore::new(OWN_BYTES)))
+    }
+}
+
+/// The memory that a request has set aside, as an extension of the request.
+#[derive(Debug, Clone)]
+struct SetAside(Arc<Mutex<Option<Memory>>>);
+
+#[derive(Debug)]
+#[expect(dead_code, reason = "kept for their drop")]
+enum Memory {
+    Own(OwnedSemaphorePermit),
+    Shared(Charge),
+}
+
+impl UnreadBodies {
+    /// With the default `queue_bytes`, one caller can fill the windows of 192 streams.
+    pub(crate) fn new(queue_bytes: usize) -> UnreadBodies {
+        UnreadBodies(Budget::new(queue_bytes.saturating_mul(4).max(16 * STREAM_WINDOW_BYTES as usize)))
+    }
+
+    /// Sets aside memory for the unread body of a new request, until [`release`].
+    pub(crate) fn admit(&self, peer: &Peer, parts: &mut Parts, body: &Incoming) -> Result<(), HttpError> {
+        if parts.version != Version::HTTP_2 || body.is_end_stream() {
+            return Ok(());
+        }
+        let declared = body.size_hint().upper().and_then(|bytes| u32::try_from(bytes).ok());
+        let bytes = declared.unwrap_or(u32::MAX).min(STREAM_WINDOW_BYTES);
+
+        let own = Arc::clone(&peer.unread.0).try_acquire_many_owned(bytes).ok().map(Memory::Own);
+        let memory =
+            own.or_else(|| self.0.try_charge(&claimed_caller(peer, parts), bytes as usize).map(Memory::Shared));
+        if memory.is_none() {
+            return Err(HttpError::too_many("too many uploads are waiting over HTTP/2; try again soon", 1));
+        }
+        parts.extensions.insert(SetAside(Arc::new(Mutex::new(memory))));
+        Ok(())
+    }
+}
+
+/// Returns the memory that a request has set aside, once it has read its body or will discard it.
+pub(crate) fn release(parts: &Parts) {
+    if let Some(SetAside(memory)) = parts.extensions.get() {
+        *memory.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+}
+
+/// Tells callers apart before their tokens are verified. A request with a wrong token is refused at
+/// once, and so holds no memory for long.
+fn claimed_caller(peer: &Peer, parts: &Parts) -> Arc<str> {
+    match (parts.headers.get(AUTHORIZATION).and_then(|header| digest_of(header).ok()), &peer.certificate) {
+        (Some(digest), _) => format!("{digest:x?}").into(),
+        (None, Some(certificate)) => certificate.identity.uri().into(),
+        (None, None) => "".into(),
+    }
+}
