@@ -181,17 +181,21 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     }
 
     let not_after = context.tls.current().not_after_with(&connection);
-    let mut predecessor = None;
-    if let Some(mut older) = accepted.remove(hello.from, hello.lane) {
-        if older.boot == hello.boot && older.not_after < not_after {
-            // The peer is moving to renewed certificates, and has finished neither its messages nor
-            // its forwarded streams on the old connection.
-            let _not_awaited = older.predecessor.take().map(|oldest| oldest.close(CLOSE_RETIRED, TAKEN_OVER));
-            predecessor = Some(Box::new(older));
-        } else {
-            // Wait for the old connection's reader to end, so that its messages are all delivered
-            // before those of the new connection.
-            let _aborted = older.close(CLOSE_RETIRED, TAKEN_OVER).await;
+    let mut older = accepted.remove(hello.from, hello.lane).map(Box::new);
+    let mut oldest = older.as_mut().and_then(|older| older.predecessor.take());
+
+    // A peer that moves to renewed certificates has finished neither its messages nor its forwarded
+    // streams on the old connection. That is the oldest one, if an earlier attempt was given up.
+    let is_in_use = |other: &mut Box<Accepted>| {
+        other.boot == hello.boot && other.not_after < not_after && other.connection.close_reason().is_none()
+    };
+    let predecessor = older.take_if(is_in_use).or_else(|| oldest.take_if(is_in_use));
+    let readers = [older, oldest].map(|other| other.map(|other| other.close(CLOSE_RETIRED, TAKEN_OVER)));
+    if predecessor.is_none() {
+        // Wait for the old readers to end, so that their messages are all delivered before those of
+        // the new connection.
+        for reader in readers.into_iter().flatten() {
+            let _aborted = reader.await;
         }
     }
 
