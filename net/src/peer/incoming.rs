@@ -180,10 +180,23 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         let _aborted = reader.await;
     }
 
-    if let Some(older) = accepted.remove(hello.from, hello.lane) {
-        // Wait for the old connection's reader to end, so that its messages are all delivered
-        // before those of the new connection.
-        let _aborted = older.close(CLOSE_RETIRED, "a newer connection took over").await;
+    let not_after = context.tls.current().not_after_with(&connection);
+    let mut older = accepted.remove(hello.from, hello.lane).map(Box::new);
+    let mut oldest = older.as_mut().and_then(|older| older.predecessor.take());
+
+    // A peer that moves to renewed certificates has finished neither its messages nor its forwarded
+    // streams on the old connection. That is the oldest one, if an earlier attempt was given up.
+    let is_in_use = |other: &mut Box<Accepted>| {
+        other.boot == hello.boot && other.not_after < not_after && other.connection.close_reason().is_none()
+    };
+    let predecessor = older.take_if(is_in_use).or_else(|| oldest.take_if(is_in_use));
+    let readers = [older, oldest].map(|other| other.map(|other| other.close(CLOSE_RETIRED, TAKEN_OVER)));
+    if predecessor.is_none() {
+        // Wait for the old readers to end, so that their messages are all delivered before those of
+        // the new connection.
+        for reader in readers.into_iter().flatten() {
+            let _aborted = reader.await;
+        }
     }
 
     context.refusals.forget(hello.from, RefusedBy::Us);
@@ -197,7 +210,11 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
 
     let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone());
     let reader = context.runtime.spawn(boxed(reader));
-    accepted.insert(hello.from, hello.lane, Accepted { connection, boot: hello.boot, entry, reader });
+    accepted.insert(
+        hello.from,
+        hello.lane,
+        Accepted { connection, boot: hello.boot, entry, reader, not_after, predecessor },
+    );
     drop(replacing);
 }
 
@@ -312,6 +329,7 @@ impl ReadLaneError {
     }
 }
 
+const TAKEN_OVER: &str = "a newer connection took over";
 /// Handshake limits on the port for peers. 24 concurrent handshakes are enough for six peers with
 /// two connections each to restart twice. A handshake takes about 1 ms on the thread that also
 /// sends heartbeats. The rate limit keeps unauthenticated senders to a few percent of that thread's
