@@ -173,16 +173,14 @@ const checks = {
     });
     await once(proxy.listen(0, "127.0.0.1"), "listening");
 
-    const proxied = new Client(`http://127.0.0.1:${proxy.address().port}`, { timeout });
-    for (const source of [proxied.stream(name), proxied.topic(name)]) {
-      for (cut of [(body) => body.indexOf("\n") + 1, () => -5, () => 0]) {
-        assert.deepEqual((await all(source.read())).map(({ text }) => text), ["a", "b", "c"]);
-      }
-    }
-
     for (const key of "abc") await client.put(name + key, key);
-    for (cut of [(body) => body.indexOf("\n") + 1, () => -5, () => 0]) {
-      assert.deepEqual((await proxied.keys(name)).entries.map(({ text }) => text), ["a", "b", "c"]);
+    const cuts = [(body) => body.indexOf("\n") + 1, () => -5, () => 0];
+    for (const options of [{ timeout }, { timeout, fetch }]) {
+      const proxied = new Client(`http://127.0.0.1:${proxy.address().port}`, options);
+      for (const source of [proxied.stream(name), proxied.topic(name)]) {
+        for (cut of cuts) assert.deepEqual((await all(source.read())).map(({ text }) => text), ["a", "b", "c"]);
+      }
+      for (cut of cuts) assert.deepEqual((await proxied.keys(name)).entries.map(({ text }) => text), ["a", "b", "c"]);
     }
     proxy.close();
   },
@@ -207,6 +205,19 @@ const checks = {
     assert.deepEqual(records.map(({ offset }) => offset), [0, 8]);
   },
 
+  async aSlowReaderGetsALargeResponse(name) {
+    const stream = client.stream(name);
+    await stream.append(Array(40).fill(new Uint8Array(50_000)));
+
+    let count = 0;
+    for await (const record of stream.read()) {
+      assert.equal(record.offset, count++);
+      // The response goes on arriving during this request, until it is paused.
+      if (count < 10) await client.get(name);
+    }
+    assert.equal(count, 40);
+  },
+
   async errorsAreThoseOfTheClient(name) {
     // The node refuses these requests while their bodies are being sent.
     const large = new Uint8Array(14 << 20);
@@ -215,6 +226,7 @@ const checks = {
 
     await assert.rejects(async () => client.stream(name).append({ data: "a", Key: "k" }), /"Key" is none of/);
     await assert.rejects(async () => client.stream(name).append("a", { delay: -1 }), { code: "usage", message: /delay/ });
+    await assert.rejects(client.stream(name).create({ contentType: "a\r\nb" }), { code: "usage" });
     assert.throws(() => new Client(secureUrl, { ca: `${ca}.missing` }), { code: "usage" });
     const misled = new Client(url, { fetch: async () => new Response("<html>") });
     await assert.rejects(misled.stream(name).append("a"), { code: "internal", outcome: "unknown" });

@@ -1,21 +1,13 @@
 import type { Abortable } from "./aborts.js";
 import { CursorReader } from "./cursors.js";
 import { GravenError, malformed } from "./errors.js";
+import { type Fetch, type ResponseHeaders, sendWithFetch } from "./exchanges.js";
 import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
+import { sendWithNode } from "./node.js";
 import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
 import { StoredRecord, toText } from "./records.js";
-import {
-  checkLastLine,
-  checkOptions,
-  delayText,
-  type Fetch,
-  Nodes,
-  position,
-  type Query,
-  segment,
-} from "./requests.js";
-import { fetchTrusting } from "./tls.js";
+import { checkLastLine, checkOptions, delayText, Nodes, position, type Query, segment } from "./requests.js";
 import { type Committed, type Schedule, Transaction } from "./transactions.js";
 import { Task, type WorkOptions } from "./work.js";
 import { type Ack, type WriteOptions, Writer } from "./writer.js";
@@ -26,7 +18,7 @@ export interface ClientOptions {
   ca?: string | Uint8Array;
   /** How long a request is retried at one node after the other; 30 seconds by default. */
   timeout?: number;
-  /** Replaces the global `fetch`, for example to present a client certificate. */
+  /** Sends all requests with this function, for example to present a client certificate. */
   fetch?: Fetch;
 }
 
@@ -73,7 +65,8 @@ export class Client {
       throw new GravenError("usage", "the token is not one that `graven certs token` has printed");
     }
     if (!(timeout > 0)) throw new GravenError("usage", "the timeout must be positive");
-    const send = options.fetch ?? (ca === undefined ? (url, init) => fetch(url, init) : fetchTrusting(ca));
+    const native = options.fetch ? undefined : sendWithNode(ca);
+    const send = native ?? sendWithFetch(options.fetch ?? ((url, init) => fetch(url, init)));
     const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token.trim()}` };
     this.#nodes = new Nodes(typeof nodes === "string" ? [nodes] : nodes, headers, timeout, send);
     this.#writer = new Writer(this.#nodes);
@@ -283,7 +276,7 @@ function parseEntry({ key, revision, value: text, base64 = "", deleted = false }
   return { key, value, text: text ?? toText(value), revision, deleted };
 }
 
-function revisionOf(headers: Headers): number {
+function revisionOf(headers: ResponseHeaders): number {
   if (!headers.has("graven-revision")) throw malformed();
   return Number(headers.get("graven-revision"));
 }

@@ -1,6 +1,7 @@
 /** Long responses with records or changes of keys, which resume at any node. */
 
 import { GravenError, hasCode, malformed, parseError } from "./errors.js";
+import type { ResponseHeaders } from "./exchanges.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
 import { TombstoneCheck } from "./tombstones.js";
 
@@ -113,16 +114,16 @@ function overtaken(end: number): GravenError {
 }
 
 /** Whether `fetch` of Node.js would take a broken connection for the end of this body. */
-export function mayHideCut(headers: Headers): boolean {
+export function mayHideCut(headers: ResponseHeaders): boolean {
   return /\bclose\b/i.test(headers.get("connection") ?? "") && !headers.has("content-length");
 }
 
 /** A time just after the start of a response, whose `Date` is rounded down to seconds. */
-function timeAfter(headers: Headers): Date {
+function timeAfter(headers: ResponseHeaders): Date {
   return new Date((Date.parse(headers.get("date") ?? "") || Date.now()) + 1000);
 }
 
-function checkedSource(known: string | undefined, headers: Headers): string | undefined {
+function checkedSource(known: string | undefined, headers: ResponseHeaders): string | undefined {
   const source = headers.get("graven-source") ?? known;
   if (known === undefined || source === known) return source;
   throw new GravenError("conflict", "the topic was dropped, or the cluster restored, during the read");

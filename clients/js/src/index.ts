@@ -1,4 +1,4 @@
-/** A client for graven, the replicated log, on `fetch`. Durations are in milliseconds. */
+/** A client for graven, the replicated log. Durations are in milliseconds. */
 
 export type { Abortable } from "./aborts.js";
 export { Client, Stream } from "./client.js";

@@ -1,7 +1,8 @@
 /** Requests, and the choice of the node for each attempt. */
 
-import { abortable, onAbort, sleep } from "./aborts.js";
+import { onAbort, sleep } from "./aborts.js";
 import { GravenError, malformed, parseError } from "./errors.js";
+import type { Exchange, Head, ResponseHeaders, Send } from "./exchanges.js";
 import { toText } from "./records.js";
 
 /** A node gets this long to answer before the next one is tried. It doubles after each round. */
@@ -19,7 +20,6 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE/;
 
 export type Query = Record<string, string | number | boolean | null | undefined>;
 export type Line = Record<string, unknown>;
-export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
 
 /** A request that is safe to repeat at any node. */
 export interface Request {
@@ -47,7 +47,7 @@ export interface Request {
 /** A successful response with its whole body. */
 export class Answer {
   constructor(
-    readonly headers: Headers,
+    readonly headers: ResponseHeaders,
     readonly bytes: Uint8Array,
     private readonly writes = false,
   ) {}
@@ -89,7 +89,7 @@ export class Nodes {
     urls: readonly string[],
     readonly headers: Record<string, string>,
     readonly timeoutMs: number,
-    readonly fetch: Fetch,
+    readonly exchange: Send,
   ) {
     const wrong = urls.length ? urls.find((url) => !/^https?:\/\/[^/]/.test(url) || !URL.canParse(url)) : "";
     if (wrong !== undefined) {
@@ -159,10 +159,8 @@ export class Attempts {
     const rounds = Math.min(Math.floor(this.#failures / this.nodes.urls.length), 4);
     const waitMs = Math.max(this.#waitEnd - performance.now(), 0);
     const patience = attemptMs * 2 ** rounds + body.length / UPLOAD_BYTES_PER_MS + waitMs;
-    const parameters: Query = { ...query, wait: duration(waitMs || undefined) };
-    const pairs = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null);
-    const search = new URLSearchParams(pairs.map(([name, value]) => [name, String(value)])).toString();
-    const url = `${this.nodes.urls[this.#node]}${path}${search && "?"}${search}`;
+    const search = searchOf(waitMs ? { ...query, wait: duration(waitMs) } : query);
+    const url = `${this.nodes.urls[this.#node]}${path}${search}`;
     return new Connection(this.nodes, url, this.request, Math.min(patience, left));
   }
 
@@ -186,6 +184,8 @@ export class Attempts {
     const { cause = failure } = Object(failure) as { cause?: unknown };
     const { code = "", message: why, syscall } = Object(cause) as { code?: string; message: string; syscall?: string };
     const message = `${this.nodes.urls[this.#node]}: ${why || code}`;
+    if (code === "ERR_INVALID_CHAR") return new GravenError("usage", message);
+
     const isUntrusted = UNTRUSTED.test(code);
     if (isUntrusted && this.#untrusted.add(this.#node).size === this.nodes.urls.length) {
       return new GravenError("unauthenticated", `${message}; check \`ca\` and the node's address`);
@@ -209,10 +209,10 @@ export class Attempts {
 
 /** One attempt. Each wait for the node is limited; time that the caller spends does not count. */
 export class Connection {
-  readonly #stop = new AbortController();
-  readonly #abort = () => this.#stop.abort();
   readonly #unsubscribe: () => void;
-  #body?: ReadableStreamDefaultReader<Uint8Array>;
+  #exchange?: Exchange;
+  /** Ends the current wait with an error. */
+  #interrupt?: (reason: unknown) => void;
   #hasEnded = false;
 
   constructor(
@@ -221,19 +221,18 @@ export class Connection {
     private readonly request: Request,
     private readonly patienceMs: number,
   ) {
-    this.#unsubscribe = onAbort(request.signal, this.#abort);
+    this.#unsubscribe = onAbort(request.signal, () => this.#abort(request.signal?.reason));
   }
 
   /** Sends the request. Throws unless the status is a success. */
-  async open(): Promise<Response> {
+  async open(): Promise<Head> {
     const { method, body } = this.request;
     const headers = { ...this.nodes.headers, ...this.request.headers };
-    const { fetch } = this.nodes;
-    const sent = fetch(this.url, { method, body, headers, redirect: "manual", signal: this.#stop.signal });
-    const response = await this.#within(this.patienceMs, sent);
-    this.#body = response.body?.getReader();
+    this.#exchange = this.nodes.exchange(this.url, { method, headers, body });
+    const response = await this.#within(this.patienceMs, this.#exchange.head);
     this.nodes.warn(response.headers.get("graven-warning"));
-    if (response.ok) return response;
+    if (response.status >= 200 && response.status < 300) return response;
+
     const text = toText(await this.readAll());
     let error;
     try {
@@ -249,7 +248,7 @@ export class Connection {
 
   /** The next piece of the body; `undefined` at its end. */
   async read(patienceMs = this.patienceMs): Promise<Uint8Array | undefined> {
-    const chunk = this.#body && (await this.#within(patienceMs, this.#body.read())).value;
+    const chunk = this.#exchange && (await this.#within(patienceMs, this.#exchange.read()));
     this.#hasEnded = !chunk;
     return chunk;
   }
@@ -268,29 +267,45 @@ export class Connection {
 
   close(): void {
     this.#unsubscribe();
-    if (!this.#hasEnded) this.#abort();
+    if (!this.#hasEnded) this.#exchange?.abort();
+  }
+
+  #abort(reason: unknown): void {
+    this.#interrupt?.(reason);
+    this.#exchange?.abort();
   }
 
   async #within<T>(ms: number, waiting: Promise<T>): Promise<T> {
-    let isLate = false;
+    const { signal } = this.request;
     const timer = setTimeout(() => {
-      isLate = true;
-      this.#abort();
+      this.#abort(new GravenError("timeout", `${new URL(this.url).origin}: no answer in time`, "unknown"));
     }, ms);
+
     try {
-      // Some implementations of `fetch` leave a read pending after an abort.
-      return await abortable(waiting, this.#stop.signal);
-    } catch (error) {
-      throw isLate ? new GravenError("timeout", `${new URL(this.url).origin}: no answer in time`, "unknown") : error;
+      return await new Promise((resolve, reject) => {
+        this.#interrupt = reject;
+        waiting.then(resolve, reject);
+        if (signal?.aborted) this.#abort(signal.reason);
+      });
     } finally {
       clearTimeout(timer);
     }
   }
 }
 
+/** Encodes the parameters that have a value, with a leading `?`. */
+function searchOf(query: Query): string {
+  const search = new URLSearchParams();
+  for (const [name, value] of Object.entries(query)) {
+    if (value !== undefined && value !== null) search.append(name, String(value));
+  }
+  const text = search.toString();
+  return text && `?${text}`;
+}
+
 /** Encodes a name for the path of a URL. */
 export function segment(name: string): string {
-  // `fetch` resolves these two in a path, however they are encoded.
+  // A URL resolves these two in its path, however they are encoded.
   if (["", ".", ".."].includes(name)) throw new GravenError("usage", `"${name}" cannot be a name in a URL`);
   if (/\p{Surrogate}/u.test(name)) throw new GravenError("usage", "the name is not valid Unicode");
   return encodeURIComponent(name);

@@ -1,6 +1,7 @@
 /** Notices that compaction has removed a tombstone before a read has reached it. */
 
 import { GravenError } from "./errors.js";
+import type { ResponseHeaders } from "./exchanges.js";
 import type { Nodes, Query } from "./requests.js";
 
 const MISSED = "compaction has removed an unread tombstone, so a deletion may be missing; read again from the start";
@@ -23,7 +24,7 @@ export class TombstoneCheck {
   }
 
   /** A node cuts a response that has missed a tombstone. The headers of the next one tell why. */
-  onResponse(headers: Headers): void {
+  onResponse(headers: ResponseHeaders): void {
     const earlier = this.#version;
     this.#version = Number(headers.get("graven-tombstones-version") ?? earlier ?? 0);
     const end = headers.get("graven-tombstones-end");
