@@ -12,7 +12,7 @@ from figures import Figures, Row
 from peers import HERE, Peers
 
 ROOT = HERE.parents[1]
-PYTHON_PACKAGES = ["httpx==0.29.0", "sniffio==1.3.1", "nats-py==2.17.0"]
+PYTHON_PACKAGES = ["httptools==0.9.0", "certifi", "nats-py==2.17.0"]
 JS_PACKAGE = "nats@2.29.3"
 LOADS = {"256": "256 concurrent appends", "1": "one caller", "read": "reading"}
 ROWS = [

@@ -15,7 +15,7 @@ from pathlib import Path
 from nodes import HOST, PATIENCE_S, Cluster, wait_for
 from samples import run
 
-PACKAGES = ["httpx", "gunicorn", "fastapi", "uvicorn", "celery"]
+PACKAGES = ["httptools", "certifi", "gunicorn", "fastapi", "uvicorn", "celery"]
 REQUESTS = 200
 LOAD_S = 600
 KILL_EVERY_S = 20
@@ -75,11 +75,13 @@ for (let number = 0; !existsSync("stop"); number++) {
 """
 # The other caller's session is idle throughout, and must still recognise a retry afterwards.
 CROWD = """
-import os, ssl, sys, graven, httpx
+import json, os, ssl, sys, urllib.request, graven
 url, ca, crowd_token, other_token, count = sys.argv[1:]
-other = httpx.Client(base_url=url, verify=ssl.create_default_context(cafile=ca), auth=("", other_token), timeout=60)
-session = other.post("/v1/append-sessions").json()["session"]
-append = lambda: other.post(f"/v1/log?stream=other&session={session}&sequence=1", content="once").json()
+def post(path, body):
+    request = urllib.request.Request(url + path, body, {"authorization": f"Bearer {other_token.strip()}"})
+    return json.load(urllib.request.urlopen(request, timeout=60, context=ssl.create_default_context(cafile=ca)))
+session = post("/v1/append-sessions", b"")["session"]
+append = lambda: post(f"/v1/log?stream=other&session={session}&sequence=1", b"once")
 assert append()["first"] == 0
 
 stream = graven.Client(url, ca=ca, token=crowd_token).stream("crowd")

@@ -62,7 +62,11 @@ class Suite:
             cluster.run("stream", "create", topic, "--partitions=3")
             samples.run(*command, cluster.urls[0], topic, *secured.secure_address(), cwd=self.home, env=self.env)
 
+        def connections() -> None:
+            samples.run(sys.executable, HERE / "connections.py", *secured.secure_address(), cwd=self.home, env=self.env)
+
         return {
+            "python-connections": connections,
             "python-lifecycles": lambda: check("python", sys.executable, HERE / "lifecycles.py"),
             "js-lifecycles": lambda: check("js", "node", HERE / "lifecycles.mjs", self.js / "dist/index.js"),
         }

@@ -27,7 +27,7 @@ def check_shop(test):
     (cluster.dir / "n1/graven.pid").write_text(str(cluster.nodes["n1"].child.pid))
     cluster.nodes["n1"].is_ending = True
 
-    # The environment of kafka-python also has httpx, which graven's client needs.
+    # The environment of kafka-python also has httptools and certifi, which graven's client needs.
     path = f"{test.home}/bin:{fetch.python(test.work, 'kafka-python')[0].parent}:{os.environ['PATH']}"
     client = {"PYTHONPATH": str(EXAMPLES.parent / "clients/python/src"), "PYTHONDONTWRITEBYTECODE": "1"}
     environment = {**os.environ, **client, "PATH": path, "no_proxy": "127.0.0.1"}

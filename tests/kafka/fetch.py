@@ -13,7 +13,7 @@ SOURCES = Path(__file__).resolve().parent / "clients"
 PYTHON_PACKAGES = {
     "confluent-kafka": "confluent-kafka==2.16.2",
     "kafka-python": "kafka-python==3.0.13 lz4==4.4.5 python-snappy==0.7.3 cramjam==2.15.0 zstandard==0.26.0"
-    " xxhash==4.1.0 httpx==0.29.0",
+    " xxhash==4.1.0 httptools==0.9.0 certifi",
     "aiokafka": "aiokafka==0.15.0 cramjam==2.15.0",
 }
 # Enough for a download from a slow mirror, or a build on one core.

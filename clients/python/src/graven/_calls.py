@@ -2,14 +2,13 @@
 
 from datetime import datetime
 
-import httpx
-
 from ._client import ClientCore
 from ._cursors import CursorReader
 from ._feeds import Feed
 from ._readers import Reader
 from ._records import Data, Headers, Record, Records, encode_records
 from ._requests import Duration, Request, Start, delay_text, duration_text, parse_lines, position, segment
+from ._responses import Response
 from ._results import Ack, Committed, Entry, Error, Json, Listing
 from ._transactions import HasFence, Transaction
 from ._work import Worker
@@ -69,7 +68,7 @@ async def create(
     if compact is not None:
         headers["stream-compact"] = str(compact).lower()
 
-    def check(response: httpx.Response) -> None:
+    def check(response: Response) -> None:
         if any(name not in response.headers for name in headers if name.startswith("stream-")):
             raise Error("usage", "the node is too old for `partitions` and `compact`, and has ignored them", "unknown")
 
@@ -150,7 +149,7 @@ async def delete(self: Caller, /, key: str, *, if_revision: int | None = None) -
 async def get(self: Caller, /, key: str) -> Entry | None:
     """Reads a key; None if it does not exist."""
 
-    def parse(response: httpx.Response) -> Entry | None:
+    def parse(response: Response) -> Entry | None:
         return Entry(key, response.content, _revision(response)) if response.is_success else None
 
     return await self._core.send(Request("GET", f"/v1/keys/{segment(key)}", {}, parse, tolerates="not_found"))
@@ -159,7 +158,7 @@ async def get(self: Caller, /, key: str) -> Entry | None:
 async def keys(self: Caller, /, prefix: str = "") -> Listing:
     """Lists the keys that begin with `prefix`."""
 
-    def parse(response: httpx.Response) -> Listing:
+    def parse(response: Response) -> Listing:
         return Listing([Entry._parse(line) for line in parse_lines(response)], _revision(response))
 
     return await self._core.send(Request("GET", "/v1/keys", {"prefix": prefix}, parse))
@@ -172,5 +171,5 @@ def watch(self: Caller, /, prefix: str, after: int) -> Reader[Entry]:
     )
 
 
-def _revision(response: httpx.Response) -> int:
+def _revision(response: Response) -> int:
     return int(response.headers["graven-revision"])

@@ -48,7 +48,7 @@ class BlockingCore(ClientCore):
     def _local_writer(self) -> Writer:
         pid = process_id()
         if pid not in self._by_process:
-            transport = Transport(self.nodes, Threads(self.nodes))
+            transport = Transport(self.nodes, Threads())
             _blocking_transports.add(transport)
             self._by_process.setdefault(pid, Writer(transport))
         return self._by_process[pid]
@@ -75,7 +75,7 @@ class AsyncCore(ClientCore):
             if loop.is_closed():
                 self._by_loop.pop((pid, loop), None)
 
-        transport = Transport(self.nodes, EventLoop(self.nodes))
+        transport = Transport(self.nodes, EventLoop())
         state = self._by_loop[owner] = _LoopState(Writer(transport), _close_at_end(transport))
         with contextlib.suppress(StopIteration):
             state.closer.asend(None).send(None)

@@ -5,9 +5,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Generic
 
-import httpx
-
 from ._requests import Attempts, Nodes, Request, T, parse_error
+from ._responses import Response
 from ._results import Error, Json
 from ._tombstones import TombstoneCheck
 
@@ -40,10 +39,11 @@ class Feed(Generic[T]):
         self._event: dict[bytes, bytes] = {}
         self._refusal: Error | None = None
         self._source: str | None = None
-        self._silence_s = SILENCE_S
+        # The time limit of each wait for the body.
+        self.silence_s = SILENCE_S
         self._tombstones = TombstoneCheck(query, strict=strict)
 
-    def on_response(self, response: httpx.Response) -> None:
+    def on_response(self, response: Response) -> None:
         source = response.headers.get("graven-source", self._source)
         if self._source not in (None, source):
             raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
@@ -52,9 +52,7 @@ class Feed(Generic[T]):
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
         self._rest, self._event = bytearray(), {}
-        self.is_complete = response.status_code == 204
-        # httpx has one timeout for the head and the body, and looks it up again before it reads the body.
-        response.request.extensions["timeout"]["read"] = self._silence_s
+        self.is_complete = response.status == 204
 
     def receive(self, chunk: bytes) -> Iterator[T]:
         """Yields the items that end in `chunk`."""
@@ -84,9 +82,9 @@ class Feed(Generic[T]):
             return 0
         return self.on_failure(self._refusal or Error("unavailable", "the node has ended the response"))
 
-    def on_failure(self, cause: httpx.Response | Exception) -> float:
-        if isinstance(cause, httpx.ReadTimeout) and self._opened is not None and not self._has_events:
-            self._silence_s = min(2 * self._silence_s, SILENCE_MAX_S)
+    def on_failure(self, cause: Response | Exception) -> float:
+        if isinstance(cause, TimeoutError) and self._opened is not None and not self._has_events:
+            self.silence_s = min(2 * self.silence_s, SILENCE_MAX_S)
         if self._opened is not None and (self._has_items or time.monotonic() - self._opened > HEALTHY_S):
             self.attempts.restart()
         self._opened = None

@@ -3,17 +3,15 @@
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
-from dataclasses import dataclass
 from typing import Generic
 
-import httpx
-
 from ._client import ClientCore
+from ._connections import Connection
 from ._feeds import Feed
 from ._forks import process_id
 from ._requests import T, error_of
 from ._results import Error
-from ._runtime import Action, Job, NextChunk
+from ._runtime import Action, Job
 from ._transport import Transport, is_transport_error, malformed
 
 
@@ -49,19 +47,13 @@ class Source(ABC, Generic[T]):
             raise Error("usage", "this iteration began before a fork; begin a new one")
 
 
-@dataclass
-class _Body:
-    response: httpx.Response
-    next_chunk: NextChunk
-
-
 class Reader(Source[T]):
     def __init__(self, core: ClientCore, feed: Feed[T]) -> None:
         self._core = core
         self._feed = feed
         self._items: deque[T] = deque()
-        # The open response, while no job reads it.
-        self._body: _Body | None = None
+        # The connection with the open response, while no job reads it.
+        self._body: Connection | None = None
         self._job: Job[None] | None = None
         # Lets concurrent callers share one job. A second job would receive the same items again.
         self._mutex = threading.Lock()
@@ -94,8 +86,12 @@ class Reader(Source[T]):
         if (body := self._body) and self._transport:
             self._body = None
             runtime = self._transport.runtime
-            # A destructor may have interrupted httpx, whose lock the closing needs.
-            runtime.spawn(lambda: runtime.close_response(body.response))
+
+            async def discard() -> None:
+                runtime.pool.discard(body)
+
+            # Only the event loop that has opened a connection may close it.
+            runtime.spawn(discard)
 
     async def _wait(self) -> None:
         self._check_process()
@@ -149,25 +145,27 @@ class Reader(Source[T]):
         feed = self._feed
         body = self._body
         self._body = None
-        request = None if body else feed.attempts.next(transport.runtime.http)
+        attempt = None if body else feed.attempts.next()
         try:
-            if request:
-                response = await transport.exchange(request, stream=True)
+            if attempt:
+                body, response = await transport.open(attempt)
                 if not response.is_success:
+                    response.content = await body.read_body(attempt.timeout_s)
                     raise error_of(response)
-                body = _Body(response, transport.runtime.chunks(response))
                 feed.on_response(response)
 
             assert body
-            while (chunk := await body.next_chunk()) is not None:
+            while (chunk := await body.next_chunk(feed.silence_s)) is not None:
                 if self._receive(chunk) and not self._is_closed:
                     self._body = body
                     return None
+                # A cancelled thread ends here.
+                await transport.runtime.sleep(0)
         except Exception as error:
             return feed.on_failure(error if is_transport_error(error) else malformed(writes=False))
         finally:
             if body and not self._body:
-                await transport.runtime.close_response(body.response)
+                transport.runtime.pool.release(body)
 
         pause = feed.on_end()
         return None if feed.is_complete else pause

@@ -13,8 +13,9 @@ from os import PathLike
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
 
-import httpx
-
+from ._addresses import Address
+from ._connections import Attempt, ConnectError
+from ._responses import Response
 from ._results import Error, Json
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ class Request(Generic[T]):
     method: str
     path: str
     query: Json
-    parse: Callable[[httpx.Response], T]
+    parse: Callable[[Response], T]
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
     # Whether a lost answer leaves the outcome unknown.
@@ -64,28 +65,19 @@ class Nodes:
         self.timeout_s = seconds(timeout)
         if not self.timeout_s > 0:
             raise Error("usage", "the timeout must be positive")
-        self.urls = [_checked_url(url) for url in ([urls] if isinstance(urls, str) else urls)]
-        if not self.urls:
-            raise Error("usage", "name at least one node, such as http://localhost:5472")
         if token is not None and not re.fullmatch(r"\s*[!-~]+\s*", token):
             raise Error("usage", "the token is not one that `graven certs token` has printed")
+        try:
+            tls = ca if ca is None or isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+        except OSError as cause:
+            raise Error("usage", f"cannot load the authority {ca}: {cause}") from cause
+
+        texts = [urls] if isinstance(urls, str) else urls
+        self.addresses = [Address(text, token and token.strip(), tls) for text in texts]
+        if not self.addresses:
+            raise Error("usage", "name at least one node, such as http://localhost:5472")
         # The index of the node that gets the next request. It changes only after a failure.
         self.current = 0
-        verify: ssl.SSLContext | bool = True
-        if ca is not None:
-            try:
-                verify = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
-            except OSError as cause:
-                raise Error("usage", f"cannot load the authority {ca}: {cause}") from cause
-        elif all(url.startswith("http:") for url in self.urls):
-            # This context trusts nothing. Loading the public authorities would take tens of milliseconds.
-            verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.http_options: dict[str, Any] = {
-            "verify": verify,
-            "headers": {} if token is None else {"authorization": f"Bearer {token.strip()}"},
-            # With a limit, waiting workers would block the renewal of leases.
-            "limits": httpx.Limits(max_connections=None, max_keepalive_connections=64),
-        }
 
 
 class Attempts:
@@ -104,7 +96,7 @@ class Attempts:
         self._deadline = self._wait_end + min(self._nodes.timeout_s, self._request.timeout_s)
         self._failures = 0
 
-    def next(self, http: httpx.Client | httpx.AsyncClient) -> httpx.Request:
+    def next(self) -> Attempt:
         """Builds the next attempt. Raises the last error if the time is over."""
         if not self._last:
             self.restart()
@@ -112,28 +104,24 @@ class Attempts:
         # A shorter attempt would time out, which turns a refusal into an unknown outcome.
         if self._last and (left < min(request.attempt_s, PAUSE_MAX_S / 4) or not request.is_wanted()):
             raise self._last
-        rounds = min(self._failures // len(self._nodes.urls), 4)
+
+        rounds = min(self._failures // len(self._nodes.addresses), 4)
         patience = request.attempt_s * 2**rounds + len(request.body) / UPLOAD_BYTES_PER_S
         wait_s = max(self._wait_end - time.monotonic(), 0)
-        timeout = httpx.Timeout(min(patience + wait_s, left))
-        timeout.connect = min(patience, left)
-        query = {name: value for name, value in request.query.items() if value is not None}
-        if wait_s:
-            query["wait"] = duration_text(wait_s)
-        url = self._nodes.urls[self._node] + request.path
-        try:
-            return http.build_request(
-                request.method, url, params=query, content=request.body, headers=request.headers, timeout=timeout
-            )
-        except (httpx.InvalidURL, UnicodeError) as cause:
-            raise Error("usage", f"the request cannot be sent: {cause}") from cause
+        query = {**request.query, "wait": duration_text(wait_s)} if wait_s else request.query
+        # A socket with a limit of 0 would not block, and refuses a negative one.
+        left = max(left, 0.001)
 
-    def is_result(self, response: httpx.Response) -> bool:
+        address = self._nodes.addresses[self._node]
+        head = address.head(request.method, request.path, query, request.headers, len(request.body))
+        return Attempt(address, head + request.body, min(patience, left), min(patience + wait_s, left))
+
+    def is_result(self, response: Response) -> bool:
         return response.is_success or error_of(response).code == self._request.tolerates
 
-    def on_failure(self, cause: httpx.Response | Exception) -> float:
+    def on_failure(self, cause: Response | Exception) -> float:
         """Returns the pause before the next attempt, in seconds. Raises if another attempt cannot help."""
-        if isinstance(cause, httpx.Response):
+        if isinstance(cause, Response):
             error = error_of(cause)
         else:
             error = cause if isinstance(cause, Error) else self._on_transport_error(cause)
@@ -143,7 +131,7 @@ class Attempts:
         if not error.is_temporary:
             raise self._last from None
         self._failures += 1
-        following = (self._node + 1) % len(self._nodes.urls)
+        following = (self._node + 1) % len(self._nodes.addresses)
         if self._nodes.current == self._node:
             self._nodes.current = following
         self._node = following
@@ -151,16 +139,14 @@ class Attempts:
         return max(min(pause, self._deadline - time.monotonic()), 0)
 
     def _on_transport_error(self, cause: Exception) -> Error:
-        message = f"{self._nodes.urls[self._node]}: {str(cause) or type(cause).__name__}"
-        if isinstance(cause, httpx.LocalProtocolError):
-            return Error("usage", message)
-
-        is_unsent = isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout)
-        if is_unsent and _is_untrusted(cause):
+        message = f"{self._nodes.addresses[self._node]}: {str(cause) or type(cause).__name__}"
+        is_unsent = isinstance(cause, ConnectError)
+        reason = cause.__cause__ if is_unsent else cause
+        if is_unsent and isinstance(reason, ssl.SSLCertVerificationError):
             self._untrusted.add(self._node)
-            if len(self._untrusted) == len(self._nodes.urls):
+            if len(self._untrusted) == len(self._nodes.addresses):
                 return Error("unauthenticated", f"{message}; check `ca` and the node's address")
-        code = "timeout" if isinstance(cause, httpx.TimeoutException) else "unavailable"
+        code = "timeout" if isinstance(reason, TimeoutError) else "unavailable"
         return Error(code, message, "refused" if is_unsent else "unknown")
 
     def _rules_out_all_attempts(self, error: Error) -> bool:
@@ -178,14 +164,14 @@ class Attempts:
         return is_overtaken or is_changed or ("hold" in line and "offsets" in details)
 
 
-def error_of(response: httpx.Response) -> Error:
+def error_of(response: Response) -> Error:
     try:
         return parse_error(response.json())
     except (ValueError, KeyError, TypeError):
         # A proxy has answered, or a node that could not parse the request.
-        status = response.status_code
-        code = "unavailable" if status in (429, 502, 503, 504) else "internal"
-        return Error(code, f"{response.url.netloc.decode()}: HTTP {status} {response.text[:200]}", "unknown")
+        code = "unavailable" if response.status in (429, 502, 503, 504) else "internal"
+        text = response.content[:200].decode(errors="replace")
+        return Error(code, f"{response.address}: HTTP {response.status} {text}", "unknown")
 
 
 def parse_error(body: Json) -> Error:
@@ -193,12 +179,12 @@ def parse_error(body: Json) -> Error:
     return Error(error["code"], error["message"], error["outcome"], error["details"])
 
 
-def parse_lines(response: httpx.Response) -> list[Json]:
+def parse_lines(response: Response) -> list[Json]:
     return [json.loads(line) for line in response.content.split(b"\n") if line]
 
 
 def segment(name: str) -> str:
-    """Encodes a name for the path of a URL. Dots are encoded too, because httpx would resolve `..`."""
+    """Encodes a name for the path of a URL. Dots are encoded too, because a proxy would resolve `..`."""
     if not name:
         raise Error("usage", "the name is empty")
     return quote(name, safe="").replace(".", "%2E")
@@ -221,20 +207,3 @@ def delay_text(delay: Duration | None) -> str | None:
 def position(start: Start | None) -> int | str | None:
     # A datetime without a time zone is local time.
     return f"@{start.astimezone(UTC).isoformat()}" if isinstance(start, datetime) else start
-
-
-def _is_untrusted(cause: BaseException | None) -> bool:
-    """Whether a failed verification of the node's certificate has led to this exception."""
-    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
-        cause = cause.__cause__ or cause.__context__
-    return cause is not None
-
-
-def _checked_url(text: str) -> str:
-    try:
-        url = httpx.URL(text)
-    except httpx.InvalidURL:
-        url = httpx.URL()
-    if url.scheme not in ("http", "https") or not url.host:
-        raise Error("usage", f"{text!r} is not the address of a node, such as http://localhost:5472")
-    return text.rstrip("/")

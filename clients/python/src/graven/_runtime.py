@@ -1,4 +1,4 @@
-"""The I/O of a client: HTTP, waiting and background jobs, with threads or in an event loop.
+"""The I/O of a client: connections, waiting and background jobs, with threads or in an event loop.
 
 All other code is written once, as coroutines that await only a `Runtime`. The methods of `Threads` block instead of
 suspending, so `run_blocking` can run those coroutines without an event loop.
@@ -7,21 +7,22 @@ suspending, so `run_blocking` can run those coroutines without an event loop.
 import asyncio
 import contextlib
 import functools
+import queue
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Generic, cast
 
-import httpx
-
+from ._connections import Pool
 from ._forks import process_id
-from ._requests import Nodes, T
+from ._requests import T
 from ._results import Error
+from ._sockets import BlockingSocket, LoopSocket
 
 Action = Callable[[], Coroutine[Any, Any, T]]
-# Returns the next piece of a response's body; None at its end.
-NextChunk = Callable[[], Awaitable[bytes | None]]
+# A thread waits this long for another job. Starting one costs as much processor time as a request.
+THREAD_IDLE_S = 0.5
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -75,9 +76,8 @@ class Job(Generic[T]):
 
 
 class Runtime(ABC):
-    http: httpx.Client | httpx.AsyncClient
-
-    def __init__(self) -> None:
+    def __init__(self, pool: Pool) -> None:
+        self.pool = pool
         self.pid = process_id()
         self.jobs: set[Job[Any]] = set()
 
@@ -95,18 +95,10 @@ class Runtime(ABC):
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
 
-    @abstractmethod
-    async def send(self, request: httpx.Request, *, stream: bool = False) -> httpx.Response:
-        """With `stream`, the body of a successful response stays unread."""
-
-    @abstractmethod
-    def chunks(self, response: httpx.Response) -> NextChunk: ...
-
-    @abstractmethod
-    async def close_response(self, response: httpx.Response) -> None: ...
-
-    @abstractmethod
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        self.pool.close()
+        # An event loop closes the sockets in its next turn.
+        await self.sleep(0)
 
     def _on_end(self, job: Job[Any], *_: object) -> None:
         self.jobs.discard(job)
@@ -131,12 +123,11 @@ class _CurrentThread(threading.local):
 
 
 class Threads(Runtime):
-    http: httpx.Client
-
-    def __init__(self, nodes: Nodes) -> None:
-        super().__init__()
-        self.http = httpx.Client(**nodes.http_options)
+    def __init__(self) -> None:
+        super().__init__(Pool(BlockingSocket))
         self._current = _CurrentThread()
+        # The inboxes of the threads that wait for a job.
+        self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
 
     def promise(self) -> Promise[Any]:
         return _ThreadPromise()
@@ -155,7 +146,7 @@ class Threads(Runtime):
         self.jobs.add(job)
         with contextlib.suppress(RuntimeError):
             if not sys.is_finalizing():
-                threading.Thread(target=run, name="graven", daemon=True).start()
+                self._hand_over(run)
                 return job
 
         if not is_timer:
@@ -168,29 +159,35 @@ class Threads(Runtime):
             run_blocking(action())
 
     async def sleep(self, seconds: float) -> None:
-        if self._current.cancelled.wait(seconds):
+        cancelled = self._current.cancelled
+        if cancelled.wait(seconds) if seconds else cancelled.is_set():
             raise asyncio.CancelledError
 
-    async def send(self, request: httpx.Request, *, stream: bool = False) -> httpx.Response:
-        response = self.http.send(request, stream=stream)
-        if not response.is_success:
-            response.read()
-        return response
+    def _hand_over(self, run: Callable[[], None]) -> None:
+        try:
+            inbox = self._idle.pop()
+        except IndexError:
+            inbox = queue.SimpleQueue()
+            inbox.put(run)
+            threading.Thread(target=self._serve, args=(inbox,), name="graven", daemon=True).start()
+        else:
+            inbox.put(run)
 
-    def chunks(self, response: httpx.Response) -> NextChunk:
-        pieces = response.iter_bytes()
+    def _serve(self, inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
+        while True:
+            try:
+                run = inbox.get(timeout=THREAD_IDLE_S)
+            except queue.Empty:
+                # The removal fails if a caller has just taken the inbox, and is about to fill it.
+                with contextlib.suppress(ValueError):
+                    self._idle.remove(inbox)
+                    return
+                continue
 
-        async def next_chunk() -> bytes | None:
-            await self.sleep(0)
-            return next(pieces, None)
-
-        return next_chunk
-
-    async def close_response(self, response: httpx.Response) -> None:
-        response.close()
-
-    async def close(self) -> None:
-        self.http.close()
+            run()
+            # The job may hold the last reference to an iterator, whose destructor stores its progress.
+            del run
+            self._idle.append(inbox)
 
 
 class _LoopPromise(Promise[T]):
@@ -216,11 +213,8 @@ class _LoopPromise(Promise[T]):
 
 
 class EventLoop(Runtime):
-    http: httpx.AsyncClient
-
-    def __init__(self, nodes: Nodes) -> None:
-        super().__init__()
-        self.http = httpx.AsyncClient(**nodes.http_options)
+    def __init__(self) -> None:
+        super().__init__(Pool(LoopSocket))
         self._loop = asyncio.get_running_loop()
 
     def promise(self) -> Promise[Any]:
@@ -239,7 +233,7 @@ class EventLoop(Runtime):
         return job
 
     def finalize(self, action: Action[None]) -> None:
-        self._call_soon(lambda: self.http.is_closed or self.spawn(action))
+        self._call_soon(lambda: self.pool.is_closed or self.spawn(action))
 
     def _call_soon(self, callback: Callable[[], object]) -> None:
         # The call fails if the loop is closed.
@@ -249,26 +243,3 @@ class EventLoop(Runtime):
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
-
-    async def send(self, request: httpx.Request, *, stream: bool = False) -> httpx.Response:
-        task = asyncio.current_task()
-        cancellations = task.cancelling() if task else 0
-        response = await self.http.send(request, stream=stream)
-        # anyio, below httpx, swallows a cancellation that coincides with the end of connecting.
-        if task and task.cancelling() > cancellations:
-            await response.aclose()
-            raise asyncio.CancelledError
-
-        if not response.is_success:
-            await response.aread()
-        return response
-
-    def chunks(self, response: httpx.Response) -> NextChunk:
-        pieces = response.aiter_bytes()
-        return lambda: anext(pieces, None)
-
-    async def close_response(self, response: httpx.Response) -> None:
-        await response.aclose()
-
-    async def close(self) -> None:
-        await self.http.aclose()

@@ -3,8 +3,6 @@
 import contextlib
 import warnings
 
-import httpx
-
 from ._results import Error, Json
 
 MISSED = "compaction has removed an unread tombstone, so a deletion may be missing; read again from the start"
@@ -21,7 +19,7 @@ class TombstoneCheck:
     def on_record(self) -> None:
         self._has_keys = True
 
-    def on_response(self, headers: httpx.Headers) -> None:
+    def on_response(self, headers: dict[str, str]) -> None:
         """A node cuts a response that has missed a tombstone. The headers of the next one tell why."""
         earlier = self._version
         if earlier is None:

@@ -6,12 +6,12 @@ import time
 import warnings
 from collections.abc import Iterable
 
-import httpx
-
+from ._connections import Attempt, Connection
 from ._requests import Attempts, Nodes, Request, T
+from ._responses import Response
 from ._results import Error
 from ._runtime import Action, Job, Runtime
-from ._signals import handler_exception
+from ._signals import is_from_handler
 
 # A caller that stops waits at most this long for its clean-up. It is enough to leave one silent node.
 CLEANUP_S = 5.0
@@ -26,12 +26,10 @@ class Transport:
     async def send(self, request: Request[T], attempts: Attempts | None = None) -> T:
         attempts = attempts or Attempts(self.nodes, request)
         while True:
-            attempt = attempts.next(self.runtime.http)
+            attempt = attempts.next()
             try:
                 response = await self.exchange(attempt)
             except Exception as error:
-                if interruption := handler_exception(error):
-                    raise interruption from None
                 if not is_transport_error(error):
                     raise
                 await self.runtime.sleep(attempts.on_failure(error))
@@ -46,17 +44,33 @@ class Transport:
             attempts.may_have_happened = True
             raise malformed(writes=request.writes) from cause
 
-    async def exchange(self, request: httpx.Request, *, stream: bool = False) -> httpx.Response:
-        """Makes one attempt."""
-        if self.runtime.http.is_closed:
+    async def exchange(self, attempt: Attempt) -> Response:
+        """Makes one attempt, and reads its whole response."""
+        connection, response = await self.open(attempt)
+        try:
+            response.content = await connection.read_body(attempt.timeout_s)
+        finally:
+            self.runtime.pool.release(connection)
+        return response
+
+    async def open(self, attempt: Attempt) -> tuple[Connection, Response]:
+        """Makes one attempt, up to the head of its response. The caller must release the connection."""
+        pool = self.runtime.pool
+        if pool.is_closed:
             raise closed()
 
-        response = await self.runtime.send(request, stream=stream)
+        connection = await pool.acquire(attempt)
+        try:
+            response = await connection.send(attempt.data, attempt.timeout_s)
+        except BaseException:
+            pool.release(connection)
+            raise
+
         if warning := response.headers.get("graven-warning"):
             # Even if warnings are errors, a request that has succeeded must not fail.
             with contextlib.suppress(UserWarning):
                 warnings.warn(f"graven: {warning}", stacklevel=1)
-        return response
+        return connection, response
 
     async def finish(self, cleanups: Iterable["Cleanup"]) -> None:
         """Runs the clean-ups at once, and waits for at most `CLEANUP_S`."""
@@ -128,12 +142,8 @@ class Cleanup:
 
 
 def is_transport_error(error: Exception) -> bool:
-    """Whether an attempt has failed, as opposed to being interrupted by the exception of a signal handler.
-
-    httpx lets some errors of the libraries below it escape.
-    """
-    library = type(error).__module__.partition(".")[0]
-    return isinstance(error, Error | OSError) or library in ("httpx", "httpcore", "h11", "anyio")
+    """Whether an attempt has failed, as opposed to being interrupted by the exception of a signal handler."""
+    return isinstance(error, Error) or (isinstance(error, OSError) and not is_from_handler(error))
 
 
 def closed() -> Error:

@@ -5,14 +5,13 @@ import json
 import uuid
 from dataclasses import dataclass, replace
 
-import httpx
-
 from ._client import ClientCore
 from ._forks import process_id
 from ._leases import Lease, end_of, waits
 from ._readers import Source
 from ._records import Record
 from ._requests import Duration, Request, duration_text, parse_lines, segment
+from ._responses import Response
 from ._results import Committed, Error, Json
 from ._runtime import Job
 from ._transactions import Transaction, partition_name
@@ -216,7 +215,7 @@ class Worker(Source[Hold]):
         self._number += 1
         return hold
 
-    def _parse(self, response: httpx.Response) -> Hold | None:
+    def _parse(self, response: Response) -> Hold | None:
         lines = parse_lines(response)
         return Hold(self, lines) if lines else None
 

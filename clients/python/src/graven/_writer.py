@@ -13,9 +13,8 @@ from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
-import httpx
-
 from ._requests import Request
+from ._responses import Response
 from ._results import Ack, Committed, Error, Json, Offsets
 from ._runtime import Promise
 from ._sessions import SESSION_BYTES_MAX, Sessions, Stored, too_late
@@ -218,7 +217,7 @@ def _split(answer: Json, counts: list[int]) -> list[Ack]:
     return acks
 
 
-def _parse_answer(response: httpx.Response) -> Json:
+def _parse_answer(response: Response) -> Json:
     answer = dict(response.json())
     if answer.keys().isdisjoint(["first", "partitions", "scheduled", "streams", "repeated"]):
         raise ValueError("the answer confirms no write")

@@ -1,0 +1,213 @@
+"""TCP and TLS, blocking or in an event loop. Each wait has a time limit, and then raises `TimeoutError`."""
+
+import asyncio
+import contextlib
+import select
+import socket
+import ssl
+from abc import ABC, abstractmethod
+from typing import Any, cast
+
+from ._addresses import Endpoint
+
+# The most bytes of one read or write.
+PIECE_BYTES = 64 << 10
+# An event loop stops reading a connection at this many unread pieces.
+UNREAD_PIECES_MAX = 4
+# The delay before the next address of a name is tried too (RFC 8305).
+NEXT_ADDRESS_S = 0.25
+
+
+class Socket(ABC):
+    @abstractmethod
+    async def connect(self, endpoint: Endpoint, timeout_s: float) -> None: ...
+
+    @abstractmethod
+    async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None: ...
+
+    @abstractmethod
+    async def write(self, data: bytes, timeout_s: float) -> None:
+        """The time limit begins again with each piece."""
+
+    @abstractmethod
+    async def read(self, timeout_s: float) -> bytes:
+        """Returns no bytes at the end of the connection."""
+
+    @abstractmethod
+    def is_quiet(self) -> bool:
+        """Whether the connection is open, and has nothing to read."""
+
+    @abstractmethod
+    def interrupt(self) -> None:
+        """Ends the connection while another thread or task may be using it."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+
+class BlockingSocket(Socket):
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        self._is_interrupted = False
+
+    async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
+        self._socket = socket.create_connection((endpoint.host, endpoint.port), timeout_s)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None:
+        self._socket = context.wrap_socket(self._within(timeout_s), server_hostname=host)
+
+    async def write(self, data: bytes, timeout_s: float) -> None:
+        connected = self._within(timeout_s)
+        for start in range(0, len(data), PIECE_BYTES):
+            connected.sendall(data[start : start + PIECE_BYTES])
+
+    async def read(self, timeout_s: float) -> bytes:
+        data = self._within(timeout_s).recv(PIECE_BYTES)
+        if not data and self._is_interrupted:
+            raise _interrupted()
+        return data
+
+    def is_quiet(self) -> bool:
+        return self._socket is not None and not _is_readable(self._socket.fileno())
+
+    def interrupt(self) -> None:
+        self._is_interrupted = True
+        # Closing would wake no thread. The `shutdown` of an `SSLSocket` would turn off its encryption.
+        with contextlib.suppress(OSError):
+            if self._socket:
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        if self._socket:
+            self._socket.close()
+
+    def _within(self, timeout_s: float) -> socket.socket:
+        assert self._socket
+        if self._is_interrupted:
+            raise _interrupted()
+        # Setting the limit is a system call.
+        if self._socket.gettimeout() != timeout_s:
+            self._socket.settimeout(timeout_s)
+        return self._socket
+
+
+class LoopSocket(Socket, asyncio.BufferedProtocol):
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._buffer = memoryview(bytearray(PIECE_BYTES))
+        self._unread: list[bytes] = []
+        self._may_write = True
+        self._has_ended = False
+        self._error: Exception | None = None
+        # Gets True at an event of the connection, and False at the time limit.
+        self._waiter: asyncio.Future[bool] | None = None
+
+    async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
+        # uvloop lacks this option.
+        is_standard = isinstance(self._loop, asyncio.BaseEventLoop)
+        options: dict[str, Any] = {"happy_eyeballs_delay": NEXT_ADDRESS_S} if is_standard else {}
+        async with asyncio.timeout(timeout_s):
+            await self._loop.create_connection(lambda: self, endpoint.host, endpoint.port, **options)
+
+    async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None:
+        async with asyncio.timeout(timeout_s):
+            self._transport = await self._loop.start_tls(self._open(), self, context, server_hostname=host)
+
+    async def write(self, data: bytes, timeout_s: float) -> None:
+        for start in range(0, len(data), PIECE_BYTES):
+            while not self._may_write and not self._has_ended:
+                await self._wait(timeout_s)
+            self._open().write(data[start : start + PIECE_BYTES])
+            if start:
+                # Lets the loop read an early refusal. A failed write would close the transport without that.
+                await asyncio.sleep(0)
+
+    async def read(self, timeout_s: float) -> bytes:
+        while not self._unread and not self._has_ended:
+            await self._wait(timeout_s)
+        if not self._unread and self._error:
+            raise self._error
+
+        if len(self._unread) >= UNREAD_PIECES_MAX and self._transport and not self._has_ended:
+            self._transport.resume_reading()
+        data = b"".join(self._unread)
+        self._unread.clear()
+        return data
+
+    def is_quiet(self) -> bool:
+        if self._unread or self._has_ended or not self._transport or self._transport.is_closing():
+            return False
+        # The loop may not have run since the other side closed the connection.
+        connected = self._transport.get_extra_info("socket")
+        return connected is not None and not _is_readable(connected.fileno())
+
+    def interrupt(self) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if self._transport:
+            self._transport.abort()
+            self._transport = None
+        self.connection_lost(_interrupted())
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._unread.append(bytes(self._buffer[:nbytes]))
+        if len(self._unread) == UNREAD_PIECES_MAX and self._transport:
+            self._transport.pause_reading()
+        self._wake(True)
+
+    def pause_writing(self) -> None:
+        self._may_write = False
+
+    def resume_writing(self) -> None:
+        self._may_write = True
+        self._wake(True)
+
+    def eof_received(self) -> None:
+        self.connection_lost(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._error = exc
+            self._wake(True)
+
+    def _open(self) -> asyncio.Transport:
+        if self._has_ended or not self._transport or self._transport.is_closing():
+            raise BrokenPipeError("the connection is closed")
+        return self._transport
+
+    async def _wait(self, timeout_s: float) -> None:
+        self._waiter = self._loop.create_future()
+        timer = self._loop.call_later(timeout_s, self._wake, False)
+        try:
+            if not await self._waiter:
+                raise TimeoutError("timed out")
+        finally:
+            timer.cancel()
+
+    def _wake(self, is_event: bool) -> None:
+        if self._waiter and not self._waiter.done():
+            self._waiter.set_result(is_event)
+
+
+def _is_readable(descriptor: int) -> bool:
+    # Windows lacks `poll`. Elsewhere `select` fails for high descriptors.
+    if not hasattr(select, "poll"):
+        return bool(select.select([descriptor], [], [], 0)[0])
+
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def _interrupted() -> OSError:
+    return ConnectionAbortedError("the client has closed the connection")
