@@ -33,6 +33,8 @@ def outgrow_retention(world: World) -> None:
     if stream := space.create_bulk(world, ADMIN, "log"):
         for _ in range(0, RETENTION_BYTES * 3 // 2, 100_000):
             space.append_bulk(world, ADMIN, stream, 100_000)
+        # The status is cached for longer than these appends may take, so `measure_log` can miss them.
+        world.model.allow_removals(time.time(), is_log_large=True)
         time.sleep(world.random.choice((0, TRIM_ROUND_S)))
         space.drop_bulk(world)
 
