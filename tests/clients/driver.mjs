@@ -25,6 +25,13 @@ function encode(value, name) {
   return { $object: objects.push(value) - 1 };
 }
 
+function lineOf(record) {
+  if (!record) return null;
+  const names = ["offset", "id", "timestamp", "key", "headers", "partition", "stream", "log_offset"];
+  const line = Object.fromEntries(names.map((name) => [name, record[camel(name)] ?? undefined]));
+  return JSON.stringify({ ...line, null: record.isNull, base64: Buffer.from(record.data).toString("base64") });
+}
+
 /** Starts a block of `task.run` or `client.lock`, which lasts until `$exit`. */
 function enter(on) {
   return new Promise((entered, failed) => {
@@ -49,6 +56,7 @@ async function exit(on, message) {
 async function run({ on, name, args, options }) {
   if (args === null) return on[camel(name)];
   if (name === "$next") return (await on.next()).value;
+  if (name === "$line") return lineOf((await on.next()).value);
   if (name === "$close") return (await on.return()).value;
   if (name === "$enter") return enter(on);
   if (name === "$exit") return exit(on, ...args);

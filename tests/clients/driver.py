@@ -1,6 +1,7 @@
 """Runs the calls of the scenarios in the Python client: driver.py blocking|asyncio. See remote.py for the protocol."""
 
 import asyncio
+import base64
 import dataclasses
 import inspect
 import itertools
@@ -50,6 +51,12 @@ def encode(value: Any) -> Any:
     return {"$object": number}
 
 
+def line_of(record: graven.Record) -> str:
+    names = ("offset", "id", "timestamp", "key", "headers", "partition", "stream", "log_offset")
+    line = {name: value for name in names if (value := getattr(record, name)) is not None}
+    return json.dumps({**line, "null": record.is_null, "base64": base64.b64encode(record.data).decode()})
+
+
 @dataclasses.dataclass
 class Call:
     id: int
@@ -63,7 +70,7 @@ class Call:
         name, args, a = self.name, self.args, "a" if IS_ASYNC else ""
         if name == "Client" and IS_ASYNC:
             name = "AsyncClient"
-        elif name == "$next":
+        elif name in ("$next", "$line"):
             return anext(self.on, None) if IS_ASYNC else next(self.on, None)
         elif name in ("$enter", "$close"):
             name = f"__{a}enter__" if name == "$enter" else f"{a}close"
@@ -78,6 +85,8 @@ class Call:
             reply: dict[str, Any] = {"error": [result.code, result.outcome, result.details, result.message]}
         elif isinstance(result, Exception):
             reply = {"error": [type(result).__name__, None, {}, str(result)]}
+        elif self.name == "$line":
+            reply = {"result": result and line_of(result)}
         else:
             reply = {"result": encode(result)}
         with printing:

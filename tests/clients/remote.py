@@ -1,14 +1,16 @@
 """Objects of a client that runs in a driver process, so that one scenario tests every client.
 
 A call is a line of JSON: `id`, the object that it is `on`, `name`, `args` (null reads a field) and `options`. The
-names `$next`, `$close`, `$enter` and `$exit` stand for each language's loops and blocks. The answer has `id`, and
-`result` or `error`. Values that JSON lacks are objects with one field that begins with `$`.
+names `$next`, `$close`, `$enter` and `$exit` stand for each language's loops and blocks. `$line` is `$next`
+with the record as a line of JSON, as over HTTP. The answer has `id`, and `result` or `error`. Values that JSON lacks
+are objects with one field that begins with `$`.
 """
 
 import itertools
 import json
 import subprocess
 import threading
+from collections.abc import Iterator
 from concurrent.futures import Future
 from datetime import datetime, timedelta
 from typing import Any
@@ -77,6 +79,11 @@ class Remote:
         if (item := self._driver.call(self, "$next", [], {})) is None:
             raise StopIteration
         return item
+
+    def lines(self) -> Iterator[str]:
+        """The remaining records of a read. Each takes one call, instead of one for each of its fields."""
+        while (line := self._driver.call(self, "$line", [], {})) is not None:
+            yield line
 
     def leave_loop(self) -> None:
         self._driver.call(self, "$close", [], {})

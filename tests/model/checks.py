@@ -68,7 +68,7 @@ def read_lines(world: World, port: Port, caller: Caller, name: str, start: str, 
     if port is Port.CLI:
         command = ("read", "--stream", name, f"--{start}", "--linearizable", "--format=json")
         return world.read(lambda: world.cli(caller, *command), may_refuse)
-    return world.read(lambda: world.http(caller, f"GET /v1/log?stream={name}&{start}"), may_refuse)
+    return world.read_log(caller, [f"stream={name}", start], may_refuse)
 
 
 def read_json(world: World, port: Port, caller: Caller, stream: Stream, start: int | None) -> list[Seen] | None:

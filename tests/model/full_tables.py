@@ -1,25 +1,34 @@
-"""Shared tables at their limits. Each episode fills one table, makes requests that need room in it, and empties it.
+"""Shared tables at their limits. Each episode fills one table, makes requests that need room in it, and frees some.
 
 Such a request either takes effect, or is refused with the limit that was reached and changes nothing.
+The tables of streams and keys are filled here, the others in full_appends.py and full_coordination.py.
 """
 
 import itertools
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 
+import full_appends
+import full_coordination
 from checks import describe
+from limits import (
+    FORKS,
+    KEY_BYTES,
+    PRODUCERS,
+    STREAM_BYTES,
+    STREAMS,
+    check_names_limit,
+    raise_violations,
+    through_clients,
+)
 from model import ADMIN
 from ports import Reply
 from rules import Rule, equal, require
 from world import Expect, World
 
-# The limits, as docs/ and the refusals write them.
-STREAM_BYTES, STREAMS, FORKS, PRODUCERS = "12 MiB", "100000 streams", "64 forks", "1024 producers"
-KEY_BYTES = "32 MiB"
-LIMITS = (STREAM_BYTES, STREAMS, FORKS, PRODUCERS, KEY_BYTES)
 TEXT = {"content-type": "text/plain"}
 
 
@@ -36,11 +45,6 @@ def attempt(world: World, limit: str, send: Callable[[], Reply], happened: Calla
         return None
     require(not happened(), Rule.LIMIT, f"a request that the limit of {limit} refused had an effect")
     return replies[-1]
-
-
-def check_names_limit(refusal: Reply | None, limit: str) -> None:
-    if refusal:
-        equal([it for it in LIMITS if it in refusal.message], [limit], Rule.LIMIT, f"the limits in '{refusal}'")
 
 
 def create(world: World, limit: str, name: str, headers: dict[str, str]) -> Reply | None:
@@ -129,6 +133,8 @@ def check_creations(world: World, limit: str) -> None:
         lambda: world.http(ADMIN, f"PUT /v1/stream/{name}", b"record", TEXT),
         lambda: world.http(ADMIN, f"POST /v1/log?stream={name}", b"record"),
         lambda: world.kafka(ADMIN, "CreateTopics", topics=[{"name": name, "count": 2}]),
+        *through_clients(world, "create", lambda client: client.stream(name).create()),
+        *through_clients(world, "append", lambda client: client.stream(name).append("record")),
     ]
     for send in ways:
         refusal = attempt(world, limit, send, lambda: bool(describe(world, name)))
@@ -220,13 +226,32 @@ def fill_keys(world: World) -> None:
         delete(key)
 
 
-def play(world: World, deadline: float) -> None:
-    world.create_cluster("init")
-    episodes = [fill_stream_bytes, fill_stream_count, fill_forks, fill_producers, fill_keys]
-    Random(world.seed).shuffle(episodes)
-    for episode in episodes:
+EPISODES = {
+    "stream-bytes": fill_stream_bytes,
+    "streams": fill_stream_count,
+    "forks": fill_forks,
+    "producers": fill_producers,
+    "keys": fill_keys,
+    "log-cursors": full_coordination.fill_log_cursors,
+    "stream-cursors": full_coordination.fill_stream_cursors,
+    "groups": full_coordination.fill_groups,
+    "locks": full_coordination.fill_locks,
+    "tokens": full_coordination.fill_tokens,
+    "snapshots": full_coordination.fill_snapshots,
+    "scheduled": full_appends.fill_scheduled,
+    "idempotency-keys": full_appends.fill_idempotency_keys,
+    "append-sessions": full_appends.fill_append_sessions,
+}
+
+
+def play(world: World, deadline: float, tables: Sequence[str] = ()) -> None:
+    """Fills the named tables, or as many as the time allows in a random order."""
+    for table in tables or Random(world.seed).sample(list(EPISODES), len(EPISODES)):
+        episode = EPISODES[table]
+        world.create_cluster("init")
         world.log(f"== {episode.__name__}")
         world.counts[episode.__name__] += 1
         world.perform(episode)
-        if time.monotonic() > deadline:
+        raise_violations(world)
+        if not tables and time.monotonic() > deadline:
             break

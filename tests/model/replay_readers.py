@@ -1,5 +1,6 @@
 """Readers that load a compacted topic, and stand still between two calls of `advance`."""
 
+import base64
 import http.client
 import json
 import socket
@@ -11,8 +12,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from languages import remote, reply_of
 from model import ADMIN
-from ports import Port, failure, wire
+from ports import Port, Reply, failure, wire
 from rules import PATIENCE_S, Rule, patiently, require
 from world import World
 
@@ -76,10 +78,10 @@ class Reader(ABC):
         offset = line["offset" if self.selection == "stream" else "log_offset"]
         require(offset >= self.position, Rule.SAME, f"{self} repeats offset {offset}")
         self.position = offset + 1
-        return Change(line["key"], None if line.get("null") else int(line["text"].rstrip()))
+        text = line["text"] if "text" in line else base64.b64decode(line.get("base64", ""))
+        return Change(line["key"], None if line.get("null") else int(text))
 
-    def on_failure(self, output: bytes) -> None:
-        reply = failure(output)
+    def on_failure(self, reply: Reply) -> None:
         self.world.log(f"{self} -> {reply}")
         if not reply.is_transient:
             self.is_done = True
@@ -112,7 +114,7 @@ class CommandReader(Reader):
                     self.error = "conflict"
 
         if process.returncode:
-            self.on_failure(notes)
+            self.on_failure(failure(notes))
         else:
             self.is_done = True
 
@@ -134,7 +136,7 @@ class HttpReader(Reader):
 
     def receive(self, response: http.client.HTTPResponse) -> Generator[Change, None, None]:
         if response.status != 200:
-            self.on_failure(response.read())
+            self.on_failure(failure(response.read()))
             return
         if self.position and response.getheader("graven-tombstones-end"):
             self.error = "conflict"
@@ -146,6 +148,29 @@ class HttpReader(Reader):
             for line in lines:
                 yield self.on_line(json.loads(line))
         self.is_done = True
+
+
+class ClientReader(Reader):
+    """A client for Python or JavaScript. Unlike the others, it resumes by itself when its connection is lost."""
+
+    def __init__(self, world: World, topic: str, selection: str, node: str | None) -> None:
+        self.kind = world.languages.random.choice(world.languages.kinds)
+        super().__init__(world, topic, selection, node)
+
+    def __str__(self) -> str:
+        return f"{self.kind} {super().__str__()}"
+
+    def connect(self) -> Generator[Change, None, None]:
+        with self.world.languages.client(self.kind, ADMIN, self.node) as client:
+            records = getattr(client, self.selection)(self.topic).read(start=self.position or "start", strict=True)
+            try:
+                for line in records.lines():
+                    yield self.on_line(json.loads(line))
+                self.is_done = True
+            except remote.ClientError as error:
+                self.on_failure(reply_of(error))
+            finally:
+                records.leave_loop()
 
 
 class KafkaReader(Reader):

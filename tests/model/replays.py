@@ -14,7 +14,7 @@ from checks import describe
 from cluster import NODES
 from model import ADMIN
 from ports import Reply
-from replay_readers import Change, CommandReader, HttpReader, KafkaReader, Reader, Table
+from replay_readers import Change, ClientReader, CommandReader, HttpReader, KafkaReader, Reader, Table
 from rules import Rule, require
 from world import Expect, World
 
@@ -154,6 +154,9 @@ class Episode:
         for kind in itertools.islice(itertools.cycle((CommandReader, HttpReader)), count):
             selection = self.random.choice(("stream", "topic", "prefix"))
             readers.append(kind(self.world, self.topic, selection, node or self.random.choice((None, None, *NODES))))
+        for _ in range(count // 2 + 1 if self.world.languages.kinds else 0):
+            selection = self.world.languages.random.choice(("stream", "topic", "prefix"))
+            readers.append(ClientReader(self.world, self.topic, selection, node))
         if not self.tombstones_expire and not self.readers:
             readers.append(KafkaReader(self.world, self.topic, "stream", None))
 

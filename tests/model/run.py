@@ -17,7 +17,9 @@ import tempfile
 import time
 import traceback
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -28,15 +30,23 @@ import readers
 import replays
 import s3
 from cluster import NODES, RETENTION_BYTES, Cluster
+from languages import Installation
 from rules import Violation
 from world import EVENTS, Action, World
+
+# Plays until a deadline.
+Part = Callable[[World, float], None]
 
 # Requests in a round, which has each event as often as it asks for. A round takes about a minute.
 ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
 # The parts that have a roomy cluster and episodes of their own.
-EPISODES = {"replays": replays.play, "tables": full_tables.play, "retention": log_retention.play}
+EPISODES: dict[str, Part] = {
+    "replays": replays.play,
+    "tables": full_tables.play,
+    "retention": log_retention.play,
+}
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
@@ -50,6 +60,9 @@ class Plan:
     part: str
     has_bucket: bool
     deadline: float
+    installation: Installation
+    # The tables that the part "tables" fills; without any, its seed chooses.
+    tables: tuple[str, ...] = ()
 
 
 def parse_options() -> argparse.Namespace:
@@ -62,6 +75,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
     parser.add_argument("--part", choices=PARTS, help="default: readers and features, and from ten minutes on all")
+    parser.add_argument("--table", choices=[*full_tables.EPISODES, "all"], action="append", help="fill only this table")
+    parser.add_argument("--python", type=Path, help="a Python with the dependencies of clients/python")
+    parser.add_argument("--js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -102,7 +118,7 @@ def play(world: World, deadline: float) -> None:
     world.audit()
 
 
-def report(world: World, error: Exception, program: Path, part: str) -> str:
+def report(world: World, error: Exception, program: Path, plan: Plan) -> str:
     """Prints a failure with the requests that led to it, and returns the name of the rule."""
     if isinstance(error, Violation):
         name, rule = error.rule.name, error.rule.value
@@ -123,7 +139,8 @@ def report(world: World, error: Exception, program: Path, part: str) -> str:
     print(f"all requests, and the nodes' logs and files: {log.parent}")
     command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
     command += ["--bucket"] if world.cluster.bucket else ["--no-bucket"]
-    command += [f"--part={part}"]
+    command += [f"--part={plan.part}", *(f"--table={table}" for table in plan.tables)]
+    command += [f"--{language}={path}" for language, path in vars(plan.installation).items() if path]
     print(f"repeat: {shlex.join(command)}")
     return name
 
@@ -134,14 +151,16 @@ def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
     cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy=plan.part in EPISODES)
     if plan.part == "retention":
         cluster.retention_bytes = RETENTION_BYTES
-    world = World(plan.seed, cluster, counts)
+    world = World(plan.seed, cluster, counts, plan.installation)
     try:
-        parts = {**EPISODES, "readers": readers.play, "features": play}
+        fill_tables = partial(full_tables.play, tables=plan.tables)
+        parts: dict[str, Part] = {**EPISODES, "tables": fill_tables, "readers": readers.play, "features": play}
         parts[plan.part](world, plan.deadline)
     except Exception as error:
-        violated = report(world, error, program, plan.part)
+        violated = report(world, error, program, plan)
         cluster.save_data()
     finally:
+        world.languages.close()
         cluster.close()
         if not violated:
             shutil.rmtree(home)
@@ -155,6 +174,15 @@ def run(options: argparse.Namespace) -> int:
     if options.bucket is None and not s3.program():
         print("SKIPPED: the model test's bucket needs MinIO")
         options.bucket = False
+    installation = Installation(options.python, options.js)
+    for language, path in vars(installation).items():
+        if not path:
+            print(f"SKIPPED: a client of the model test needs --{language}")
+
+    tables = tuple(full_tables.EPISODES if "all" in (options.table or ()) else options.table or ())
+    if tables:
+        options.part = "tables"
+        options.seeds = options.seeds or 1
 
     # On a busy host, one of the episodes would take all the time of a short run.
     usual_parts = PARTS if options.seconds >= 600 else ("readers", "features")
@@ -170,11 +198,12 @@ def run(options: argparse.Namespace) -> int:
         print(f"seed {seed}")
         has_bucket = (seed - options.seed) % 3 == 0 if options.bucket is None else options.bucket
         for part in parts:
-            plan = Plan(seed, part, has_bucket, deadline)
+            plan = Plan(seed, part, has_bucket, deadline, installation, tables)
             if part in EPISODES:
-                plan = Plan(seed, part, bool(options.bucket), min(deadline, time.monotonic() + options.seconds / 60))
+                end = min(deadline, time.monotonic() + options.seconds / 60)
+                plan = replace(plan, has_bucket=bool(options.bucket), deadline=end)
             elif part == "readers":
-                plan = Plan(seed, part, False, min(deadline, time.monotonic() + readers_s))
+                plan = replace(plan, has_bucket=False, deadline=min(deadline, time.monotonic() + readers_s))
             counts["clusters"] += 1
             if rule := run_seed(options.program, plan, counts):
                 failures[rule].append(seed)

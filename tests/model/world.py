@@ -8,12 +8,13 @@ import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
 
 from cluster import NODES, Cluster
+from languages import Installation, Languages
 from model import ADMIN, CALLERS, TOPICS, Caller, Model, Record, Stream, Topic
 from ports import Outcome, Port, Ports, Reply
 from rules import Rule, Violation, patiently, require
@@ -72,6 +73,7 @@ class World:
     seed: int
     cluster: Cluster
     counts: Counter[str]
+    installation: Installation = field(default_factory=Installation)
     model: Model = field(default_factory=Model)
     history: list[str] = field(default_factory=list)
     # The topic of the latest requests. Most requests stay with it.
@@ -91,6 +93,7 @@ class World:
         self.serials = itertools.count(1)
         self.ports = Ports(self.cluster, self.log, self.counts)
         self.cli, self.http, self.kafka = self.ports.cli, self.ports.http, self.ports.kafka
+        self.languages = Languages(self.ports, self.installation, self.seed)
         self.states: dict[type, object] = {}
         # Each seed leaves out some kinds of requests and stresses others.
         self.weights = {action: weight * self.random.choice((0.2, 1, 1, 3)) for action, weight in REQUESTS.items()}
@@ -128,6 +131,8 @@ class World:
         self.cluster.create(*command)
         self.await_service()
         self.measure_log()
+        if self.languages.kinds and "--keep-tokens" not in command:
+            self.issue_token(ADMIN, ["--role=admin"])
         for caller in CALLERS[1:]:
             rights = [f"--role={caller.role}"]
             for option, names in (("only", caller.only), ("read", caller.read), ("cursor", caller.cursors)):
@@ -255,6 +260,12 @@ class World:
 
     def get(self, path: str, may_refuse: Collection[str] = ()) -> Reply:
         return self.read(lambda: self.http(ADMIN, f"GET {path}"), may_refuse)
+
+    def read_log(self, caller: Caller, parameters: Sequence[str], may_refuse: Collection[str]) -> Reply:
+        """Reads records over HTTP, directly or through a client. The first parameter is the source."""
+        if kind := self.languages.pick():
+            return self.read(lambda: self.languages.read(kind, caller, *parameters), may_refuse)
+        return self.read(lambda: self.http(caller, f"GET /v1/log?{'&'.join(parameters)}"), may_refuse)
 
     def pick_topic(self) -> Topic | None:
         return self.model.topics.get(self.focus)

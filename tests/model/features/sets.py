@@ -32,9 +32,9 @@ class Positions:
 def read_set(world: World, caller: Caller, *parameters: str) -> Reply:
     refusals = ["forbidden", "trimmed", "conflict"]
     if world.pick_port(without=Port.KAFKA) is Port.CLI:
-        flags = [f"--{parameter}" for parameter in parameters]
+        flags = [f"--{parameter}".replace("--skip_trimmed=true", "--skip-trimmed") for parameter in parameters]
         return world.read(lambda: world.cli(caller, "read", *flags, "--linearizable", "--format=json"), refusals)
-    return world.read(lambda: world.http(caller, f"GET /v1/log?{'&'.join(parameters)}"), refusals)
+    return world.read_log(caller, parameters, refusals)
 
 
 def records_in(reply: Reply) -> list[Any] | None:
@@ -107,6 +107,26 @@ def check_resume(world: World, caller: Caller, selection: str, members: list[Str
     # The model does not know the dead letters among the streams of a prefix.
     has_lost = any(offset < stream.first for stream, offset in unread.items()) or "/failed" in told_in(reply)
     require(has_lost and reply.code != "conflict", Rule.RESUMES, f"{what} has missed nothing, but got {reply}")
+    check_skipping(world, caller, [selection, start, "skip_trimmed=true"], unread)
+
+
+def check_skipping(world: World, caller: Caller, parameters: list[str], unread: dict[Stream, int]) -> None:
+    """A reader that accepts its loss gets each later record that is kept. `unread` has its offset in each stream."""
+    reply = read_set(world, caller, *parameters)
+    what = f"the reader of {' '.join(parameters)}"
+    require(reply.is_done, Rule.RESUMES, f"{what} got {reply}")
+    lines = [line for line in reply.lines() if "trimmed" not in line and not line.get("stream", "").endswith("/failed")]
+    serials = [serial_of(seen_in(line).payload) for line in lines]
+    equal(serials, sorted(set(serials)), Rule.SAME, f"the order for {what}")
+
+    later: set[int] = set()
+    kept: set[int] = set()
+    for stream, offset in unread.items():
+        later.update(record.serial for record in stream.records[max(offset, stream.first) :])
+        check_described_first(world, stream)
+        kept.update(record.serial for record in stream.records[max(offset, stream.first) :])
+    equal(kept - set(serials), set(), Rule.NO_SKIP, f"the kept records that {what} has missed")
+    equal(set(serials) - later, set(), Rule.SAME, f"the earlier or trimmed records that {what} has got")
 
 
 def told_in(reply: Reply) -> str:
