@@ -2,7 +2,9 @@
 
 import json
 import subprocess
+import sys
 import time
+from pathlib import Path
 
 from spread import Cluster, wait_for
 
@@ -161,6 +163,45 @@ def changing_path(cluster: Cluster) -> None:
     wait_for("the appends to move to TCP", uses_tcp)
     cluster.client.take_address("10.0.1.3")
     use_both(7)
+
+
+def beside_tcp(cluster: Cluster, round_trip_ms: int) -> None:
+    """A flow of the kernel's TCP keeps a third of a link that bulk appends already fill."""
+    cluster.create(2, "--set=raft.election_ms=2000")
+    leader, follower = cluster.hosts.values()
+    cluster.client = leader
+    # So slow that a busy host can fill it.
+    cluster.network.link([leader, follower], round_trip_ms=round_trip_ms, megabits=10)
+    cluster.start(*cluster.hosts)
+    cluster.lead("n1")
+
+    load = "bench append --clients 1 --connections 1 --in-flight 32 --size 1000 --batch 32 --seconds 600"
+    appender = leader.start(*cluster.command(load), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    def await_traffic(megabytes: int) -> int:
+        """Returns the bytes that the leader's host has sent meanwhile."""
+        before = leader.sent_bytes()
+        wait_for(f"{megabytes} MB of traffic", lambda: leader.sent_bytes() - before > megabytes * 1e6)
+        return leader.sent_bytes() - before
+
+    def tcp_bytes() -> int:
+        print(file=receiver.stdin, flush=True)
+        assert receiver.stdout
+        return int(receiver.stdout.readline())
+
+    await_traffic(2)
+    flow = (sys.executable, str(Path(__file__).with_name("tcp_flow.py")))
+    receiver = follower.start(*flow, "receive", follower.address, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert receiver.stdout and receiver.stdout.readline() == "ready\n"
+    leader.start(*flow, "send", follower.address, stderr=subprocess.DEVNULL)
+    await_traffic(5)
+
+    before = tcp_bytes()
+    total = await_traffic(20)
+    share = (tcp_bytes() - before) / total
+    print(f"TCP has carried {share:.2f} of the traffic at {round_trip_ms} ms")
+    assert appender.poll() is None, "the appends have failed meanwhile"
+    assert 1 / 3 < share < 0.85, share
 
 
 def lossy_links(cluster: Cluster, seconds: int) -> None:
