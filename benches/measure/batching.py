@@ -42,7 +42,7 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
 
             network = Network(bench.program("links"), processes)
             link = partial(network.link, network.hosts, round_trip_ms=20, megabits=MEGABITS)
-            measure_loads(figures, "distant", Graven(bench, "cubic", home, network, link).cluster.run)
+            measure_loads(figures, "distant", Graven(bench, home, network, link).cluster.run)
 
 
 def render(figures: Figures) -> str:

@@ -27,8 +27,6 @@ ROWS = {
     "second client": "the same beside a second client",
     "reordered": "the same with 1 % of the packets reordered",
     "lossy": "the same with 1 % loss",
-    "bbr lossy": "the same with 1 % loss and BBR",
-    "bbr pipelined": "the same without loss, with BBR",
     "catch up": "a follower catches up",
 }
 
@@ -45,9 +43,9 @@ class System(Protocol):
 
 
 class Graven:
-    def __init__(self, bench: Bench, congestion: str, home: Path, network: Network, link: Callable[[], None]) -> None:
+    def __init__(self, bench: Bench, home: Path, network: Network, link: Callable[[], None]) -> None:
         self.cluster = Cluster(bench.program("graven"), home, network, "60s")
-        self.cluster.create(3, f"--set=raft.congestion={congestion}")
+        self.cluster.create(3)
         self.cluster.client = self.cluster.hosts["n1"]
 
         link()
@@ -147,7 +145,7 @@ def share_of_link(bytes_per_second: float) -> float:
 
 def measure_system(bench: Bench, figures: Figures, name: str, start: Starter, round_trip_ms: int) -> None:
     prefix = f"{name} {round_trip_ms}"
-    names = [f"{prefix} {row}" for row in ROWS if "bbr" not in row]
+    names = [f"{prefix} {row}" for row in ROWS]
     with figures.attempt(*names), started(bench, start, round_trip_ms) as (system, link):
 
         def add_rate(row: str) -> None:
@@ -171,18 +169,9 @@ def measure_system(bench: Bench, figures: Figures, name: str, start: Starter, ro
         add_rate("lossy")
 
 
-def measure_bbr(bench: Bench, figures: Figures, round_trip_ms: int) -> None:
-    losses = {f"graven {round_trip_ms} bbr pipelined": 0, f"graven {round_trip_ms} bbr lossy": 1}
-    with figures.attempt(*losses), started(bench, partial(Graven, bench, "bbr"), round_trip_ms) as (system, link):
-        for name, loss_percent in losses.items():
-            link(loss_percent=loss_percent)
-            figures.add(name, share_of_link(system.bytes_per_second(bench.size(6))))
-
-
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
     for round_trip_ms in ROUND_TRIPS_MS * bench.rounds:
-        measure_system(bench, figures, "graven", partial(Graven, bench, "cubic"), round_trip_ms)
-        measure_bbr(bench, figures, round_trip_ms)
+        measure_system(bench, figures, "graven", partial(Graven, bench), round_trip_ms)
         measure_system(bench, figures, "NATS", partial(Nats, peers), round_trip_ms)
 
 
@@ -190,8 +179,6 @@ def render(figures: Figures) -> str:
     columns = [f"{system} {ms}" for ms in ROUND_TRIPS_MS for system in ("graven", "NATS")]
 
     def cell(column: str, row: str) -> str:
-        if "bbr" in row and "NATS" in column:
-            return ""
         return show(figures.median(f"{column} {row}"), 3 if row == "latency" else 2)
 
     head = ["", *(column.replace(" ", " at ") + " ms" for column in columns)]

@@ -1,129 +1,88 @@
-//! Congestion control: Cubic, but losses before the first acknowledgement do not count.
+//! Congestion control: Cubic that [tolerates random loss](tolerant), and the start of a connection.
 //!
-//! Peers keep dialling a node while it is down. So the connection attempt that succeeds after a
-//! restart has usually lost its first packets. Cubic would take this loss for congestion and leave
-//! slow start for good. With plain Cubic, a follower 50 ms away that had missed 8 s of a bulk load
-//! caught up at only 5 MB/s for ten seconds (`docs/decisions/transport.md`).
+//! Losses before the first acknowledgement do not count. Peers keep dialling a node while it is
+//! down, so the connection attempt that succeeds after a restart has usually lost its first
+//! packets. Cubic would take this loss for congestion and leave slow start for good. A follower
+//! 50 ms away that had missed 8 s of a bulk load then caught up at only 5 MB/s for ten seconds.
 //!
 //! The first acknowledgements also measure the round trip. A large initial congestion window is
 //! safe only within a data centre, so a distant client gets the small initial window of RFC 9002,
 //! 7.2.
-//!
-//! Every connection begins with Cubic, and can [switch](Congestion::apply_to) to BBR. The choice
-//! cannot be made earlier, because a listener learns only in the handshake that a connection is
-//! for a transfer of files.
 
-mod bbr;
+mod round_trips;
+mod tolerant;
 
-use std::{
-    any::Any,
-    sync::Arc,
-    sync::atomic::{AtomicBool, Ordering},
-    time::{Duration, Instant},
-};
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
+use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 use quinn_proto::RttEstimator;
 
-use self::bbr::Bbr;
+use self::tolerant::TolerantCubic;
 
-/// The congestion controller of the connections that carry entries and files between nodes.
+/// The values of the setting `raft.congestion`. Both select the same controller: Cubic, which
+/// tolerates random loss.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Congestion {
-    /// Slows down at every loss, and shares a link fairly with TCP.
+    /// The default.
     #[default]
     Cubic,
-    /// Keeps its rate when packets are lost at random, and takes more than its share of a congested
-    /// link.
+    /// The former choice for lossy links.
     Bbr,
 }
 
-#[cfg(feature = "peer")]
-impl Congestion {
-    /// Makes a new `connection` use this controller from its next acknowledgement on.
-    pub(crate) fn apply_to(self, connection: &quinn::Connection) {
-        if let Ok(state) = connection.congestion_state().into_any().downcast::<AfterFirstAck>() {
-            state.switches_to_bbr.store(self == Congestion::Bbr, Ordering::Relaxed);
-        }
-    }
-}
-
+/// Builds the controller of each new connection, and of each new path after a migration.
 pub(crate) struct CubicFactory {
-    config: Arc<CubicConfig>,
-    /// Initial congestion window in bytes if the round trip is at least [`DISTANT_RTT`]. `None`:
-    /// the window does not depend on the round trip.
+    /// Initial congestion window in bytes.
+    window: u64,
+    /// Replaces `window` if the round trip is at least [`DISTANT_RTT`]. `None`: the window does not
+    /// depend on the round trip.
     distant: Option<u64>,
 }
 
-fn cubic_config(window: u64) -> Arc<CubicConfig> {
-    let mut cubic = CubicConfig::default();
-    cubic.initial_window(window);
-    Arc::new(cubic)
-}
-
 impl CubicFactory {
-    /// `window` is the initial congestion window in bytes. `distant`, if set, replaces `window` on
-    /// connections whose round trip is at least [`DISTANT_RTT`].
     pub(crate) fn new(window: u64, distant: Option<u64>) -> Self {
-        Self { config: cubic_config(window), distant }
+        Self { window, distant }
     }
 }
 
 impl ControllerFactory for CubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        Box::new(AfterFirstAck {
-            inner: Box::new(Cubic::new(self.config.clone(), now, current_mtu)),
-            distant: self.distant,
-            mtu: current_mtu,
-            first_ack: None,
-            switches_to_bbr: Arc::default(),
-        })
+        let inner = TolerantCubic::new(self.window, now, current_mtu);
+        Box::new(AfterFirstAck { inner, distant: self.distant, first_ack: None })
     }
 }
 
+#[derive(Clone)]
 struct AfterFirstAck {
-    inner: Box<dyn Controller>,
+    inner: TolerantCubic,
     /// The initial congestion window to switch to if the round trip turns out to be long. Reset to
     /// `None` once the round trip is known.
     distant: Option<u64>,
-    mtu: u16,
     /// When the first acknowledgement arrived. Only a few handshake packets were sent before that
     /// time.
     first_ack: Option<Instant>,
-    /// A pending request to replace Cubic. Clones share it, because quinn gives out only clones.
-    switches_to_bbr: Arc<AtomicBool>,
 }
 
 impl Controller for AfterFirstAck {
-    fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
-        self.inner.on_sent(now, bytes, last_packet_number);
-    }
-
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        // Choose the initial congestion window at the second acknowledgement: at the first, quinn
-        // has not measured the round trip yet. Only the small hello messages are sent between the
-        // two acknowledgements.
-        if *self.first_ack.get_or_insert(now) != now
-            && let Some(window) = self.distant.take()
-            && rtt.min() >= DISTANT_RTT
-        {
-            // The congestion window must hold at least two datagrams (RFC 9002, 7.2).
-            self.inner = Box::new(Cubic::new(cubic_config(window.max(2 * u64::from(self.mtu))), now, self.mtu));
-        }
-
-        if self.switches_to_bbr.load(Ordering::Relaxed) {
-            self.switches_to_bbr.store(false, Ordering::Relaxed);
-            self.distant = None;
-            self.inner = Box::new(Bbr::new(now, self.inner.window(), self.mtu));
+        // At the first acknowledgement, quinn has not measured the round trip yet. Only the small
+        // hello messages are sent before the second one.
+        if *self.first_ack.get_or_insert(now) != now {
+            if let Some(window) = self.distant.take()
+                && rtt.min() >= DISTANT_RTT
+            {
+                // The congestion window must hold at least two datagrams (RFC 9002, 7.2).
+                let mtu = self.inner.mtu;
+                self.inner = TolerantCubic::new(window.max(2 * u64::from(mtu)), now, mtu);
+            }
+            self.inner.on_round_trip(now, sent, rtt);
         }
 
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
-    }
-
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_packet_num_acked: Option<u64>) {
-        self.inner.on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
@@ -133,24 +92,23 @@ impl Controller for AfterFirstAck {
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
-        self.mtu = new_mtu;
         self.inner.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        self.inner.window()
+        self.inner.cubic.window()
     }
 
     fn metrics(&self) -> ControllerMetrics {
-        self.inner.metrics()
+        self.inner.cubic.metrics()
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { inner: self.inner.clone_box(), switches_to_bbr: self.switches_to_bbr.clone(), ..*self })
+        Box::new(self.clone())
     }
 
     fn initial_window(&self) -> u64 {
-        self.inner.initial_window()
+        self.inner.cubic.initial_window()
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -167,8 +125,7 @@ mod tests {
 
     impl AfterFirstAck {
         fn with(window: u64, first_ack: Option<Instant>, now: Instant) -> Self {
-            let cubic = Cubic::new(CubicFactory::new(window, None).config, now, 1200);
-            Self { inner: Box::new(cubic), distant: None, mtu: 1200, first_ack, switches_to_bbr: Arc::default() }
+            Self { inner: TolerantCubic::new(window, now, 1200), distant: None, first_ack }
         }
     }
 
@@ -180,9 +137,9 @@ mod tests {
         before_first_ack.on_congestion_event(at(90), at(0), true, 1200);
         assert_eq!(before_first_ack.window(), 100_000);
         let mut after_first_ack = AfterFirstAck::with(100_000, Some(at(100)), begun);
-        after_first_ack.on_congestion_event(at(101), at(90), false, 1200);
+        after_first_ack.on_congestion_event(at(101), at(90), false, 24_000);
         assert_eq!(after_first_ack.window(), 100_000);
-        after_first_ack.on_congestion_event(at(300), at(200), false, 1200);
+        after_first_ack.on_congestion_event(at(300), at(200), false, 24_000);
         assert_eq!(after_first_ack.window(), 70_000);
     }
 }

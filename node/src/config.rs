@@ -51,7 +51,7 @@ pub struct NodeConfig {
     pub raft: RaftSection,
     /// `raft.leader_zones`: where the leader should be. Empty if it may be anywhere.
     pub leader_zones: Vec<String>,
-    /// `raft.congestion`.
+    /// `raft.congestion`, which has no effect.
     pub congestion: Congestion,
     pub wal: WalSection,
     pub limits: Limits,

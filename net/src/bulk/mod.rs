@@ -50,7 +50,8 @@ pub trait BulkSource: Send + Sync + 'static {
     /// this list are allowed, too.
     fn roster(&self) -> Roster;
 
-    /// The congestion controller with which this node sends entries and files.
+    /// Never called.
+    #[deprecated(note = "all connections have the same congestion controller")]
     fn congestion(&self) -> Congestion {
         Congestion::default()
     }

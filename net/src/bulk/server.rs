@@ -87,7 +87,6 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
     }
 
     tracing::debug!(from = %verified.identity, "node connected for a fetch");
-    bulk.source.congestion().apply_to(&connection);
 
     // The send window is the bandwidth-delay product plus a quarter, because quinn counts a written
     // chunk against the window until the whole chunk is acknowledged.

@@ -23,7 +23,7 @@ use super::{
 use crate::byte_budget::ByteBudget;
 use crate::lock::lock;
 use crate::tls::TlsIdentity;
-use crate::transport::{Congestion, Mtu, ResetKey, SOCKET_BUFFER_BYTES, SocketBuffers, WINDOW_BYTES_MAX};
+use crate::transport::{Mtu, ResetKey, SOCKET_BUFFER_BYTES, SocketBuffers, WINDOW_BYTES_MAX};
 
 /// Settings of the transport between nodes, passed to
 /// [`PeerPlane::start`](super::PeerPlane::start).
@@ -79,7 +79,6 @@ impl PeerConfig {
 
 pub(super) struct PeerContext {
     pub(super) config: PeerConfig,
-    pub(super) congestion: Mutex<Congestion>,
     pub(super) local: LocalNode,
     pub(super) tls: TlsIdentity,
     pub(super) endpoint: quinn::Endpoint,

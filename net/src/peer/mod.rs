@@ -141,7 +141,6 @@ impl PeerPlane {
         };
         let context = Arc::new(PeerContext {
             config,
-            congestion: Mutex::default(),
             local,
             tls,
             endpoint,
@@ -175,11 +174,9 @@ impl PeerPlane {
         outgoing::set_members(&self.context, roster);
     }
 
-    /// Chooses the congestion controller for appends. It applies to connections that are
-    /// established after this call, so call it before the peers are added to the roster.
-    pub fn set_congestion(&self, congestion: Congestion) {
-        *lock(&self.context.congestion) = congestion;
-    }
+    /// Does nothing.
+    #[deprecated(note = "all connections have the same congestion controller")]
+    pub fn set_congestion(&self, _congestion: Congestion) {}
 
     /// Queues a control message without waiting. A message that cannot be queued is dropped, as if
     /// the network had lost it.

@@ -171,10 +171,6 @@ struct Dialled {
 /// when the peer becomes reachable and when it is lost.
 async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled: Dialled, entry: &RosterEntry) {
     let Dialled { address, connection, welcome } = dialled;
-    if lane == Lane::Append {
-        lock(&context.congestion).apply_to(&connection);
-    }
-
     let trusted = context.tls.trust_peer(&connection);
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);

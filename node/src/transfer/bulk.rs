@@ -18,7 +18,6 @@ use tracing::warn;
 
 use super::checkpoints::open_checkpoint;
 use super::snapshot_source::SnapshotSource;
-use crate::config::Congestion;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::damage::intact;
 use crate::input::Input;
@@ -54,10 +53,6 @@ impl NodeBulk {
 impl BulkSource for NodeBulk {
     fn local(&self) -> BulkIdentity {
         self.log.local.bulk_identity()
-    }
-
-    fn congestion(&self) -> Congestion {
-        self.log.local.config.congestion
     }
 
     fn roster(&self) -> Roster {

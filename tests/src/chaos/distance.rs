@@ -12,15 +12,12 @@ pub(super) struct Distance {
     emulator: Child,
     /// One line of the emulator's input for each pair of nodes.
     pub(super) links: Vec<String>,
-    /// The value of `raft.congestion` that the manual advises for these links.
-    pub(super) congestion: &'static str,
 }
 
 impl Distance {
     /// Draws a link for each pair of `nodes` nodes. Clients stay near all nodes.
     pub(super) fn start(spaces: &Spaces, nodes: u64, rng: &mut Rng) -> Result<Distance, String> {
         let loss_percent = *rng.pick(&[0.0, 0.0, 0.1, 1.0]);
-        let congestion = if loss_percent > 0.0 { "bbr" } else { "cubic" };
 
         let mut links = Vec::new();
         for one in 1..=nodes {
@@ -34,7 +31,7 @@ impl Distance {
 
         let emulator = spaces.program_at_router().arg("links").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let emulator = emulator.map_err(|cause| format!("cannot start the link emulator: {cause}"))?;
-        let mut distance = Distance { emulator, links, congestion };
+        let mut distance = Distance { emulator, links };
         distance.configure().ok_or("the link emulator has ended; it needs /dev/net/tun")?;
         Ok(distance)
     }

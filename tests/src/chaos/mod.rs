@@ -33,7 +33,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use graven::init::Setting;
 use serde::Serialize;
 
 use self::clients::{ClientContext, Watch};
@@ -251,13 +250,11 @@ fn storm(
         (Wires::Spaces(spaces), _) => Some(Distance::start(spaces, count, &mut rng).map_err(Stop::Unable)?),
         (Wires::Loopback { .. }, _) => return Err(Stop::Unable("distant links need network namespaces".to_owned())),
     };
-    let mut node_settings = Vec::new();
     if let Some(distance) = &distance {
         distance.links.iter().for_each(|link| events.tell(link));
-        node_settings.push(Setting { key: "raft.congestion".to_owned(), value: distance.congestion.into() });
     }
 
-    let nodes = Nodes::create_with(&home.join("cluster"), count, wires, node_settings).map_err(Stop::Unable)?;
+    let nodes = Nodes::create(&home.join("cluster"), count, wires).map_err(Stop::Unable)?;
     let context = ClientContext::new(&nodes, settings.trims).map_err(Stop::Unable)?;
     let watch = Watch::default();
     let mut storm = Storm::new(nodes, settings.time, watch.clone(), context.journal.clone(), rng.fork());

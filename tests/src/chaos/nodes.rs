@@ -50,17 +50,8 @@ impl Nodes {
     /// # Errors
     /// A file could not be created.
     pub fn create(home: &Path, count: u64, wires: Wires) -> Result<Nodes, String> {
-        Nodes::create_with(home, count, wires, Vec::new())
-    }
-
-    pub(super) fn create_with(
-        home: &Path,
-        count: u64,
-        wires: Wires,
-        mut settings: Vec<Setting>,
-    ) -> Result<Nodes, String> {
         let nodes = (1..=count).map(|node| NewNode::at(&name(node), &wires.address(node))).collect::<Result<_, _>>()?;
-        settings.push(Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?);
+        let settings = vec![Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?];
         let cluster = NewCluster { dir: home.to_owned(), nodes, settings };
         let Created { client_file, node_files, .. } = cluster.create().map_err(|cause| cause.to_string())?;
         let lives = (0..count).map(|_| Life::Down).collect();

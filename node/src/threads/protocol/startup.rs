@@ -80,8 +80,6 @@ async fn start_transport(
 ) -> Result<PeerPlane, StartError> {
     let plane = PeerPlane::start(peer_config(&log.local), log.local.tls.clone(), roster, events).await?;
 
-    // No dial has begun, because the plane's tasks run on this thread.
-    plane.set_congestion(log.local.config.congestion);
     warn_of_small_buffers(&plane);
     // `set` cannot fail: the peer transport starts only once per node context.
     let _ = log.peer_streams.set(plane.streams());
