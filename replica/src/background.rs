@@ -36,6 +36,9 @@ impl fmt::Debug for Job {
     }
 }
 
+/// Completes a value from a shared copy of the tables, on the thread that calls it.
+pub type Deferred<T> = Box<dyn FnOnce() -> T + Send>;
+
 /// The result of a [`Job`].
 #[derive(Debug)]
 pub struct Done(Box<Outcome>);

@@ -10,6 +10,7 @@ use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
 use crate::archive::table::FileList;
 use crate::archive::{ArchiveTask, RecordReader};
+use crate::background::Deferred;
 use crate::bucket::BucketTask;
 use crate::effect::{Alarm, DiskJob, View};
 use crate::keys::table::Keys;
@@ -174,7 +175,13 @@ impl Replica {
     /// linear in the number of streams.
     #[must_use]
     pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
-        ArchiveTask::of(&self.ctx, &self.tables, until)
+        self.deferred_archive_task(until)()
+    }
+
+    /// Like [`Replica::archive_task`], but leaves the work that grows with the streams to the caller.
+    #[must_use]
+    pub fn deferred_archive_task(&self, until: Option<u64>) -> Deferred<ArchiveTask> {
+        ArchiveTask::deferred(&self.ctx, &self.tables, until)
     }
 
     /// The next task for the bucket's uploader; `None` unless this node leads and may upload.

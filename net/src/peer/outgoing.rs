@@ -415,9 +415,6 @@ async fn dial(
         let welcome = timeout(hello_timeout, send_hello(context, peer, lane, entry, &connection)).await?;
         if welcome.is_ok() {
             half_open.0 = None;
-            if lane == Lane::Append {
-                lock(&context.congestion).apply_to(&connection);
-            }
         }
         Ok::<_, Elapsed>(welcome.map(|welcome| Dialled { address: name.clone(), connection, welcome, not_after }))
     };

@@ -107,7 +107,13 @@ pub(crate) struct Telemetry {
 
 impl Telemetry {
     pub(crate) fn new(stages: Arc<Stages>) -> Telemetry {
-        Telemetry { metrics: Metrics::default(), stages, elections: Arc::default(), longest_turn: Arc::default(), supervisor: Supervisor::default() }
+        Telemetry {
+            metrics: Metrics::default(),
+            stages,
+            elections: Arc::default(),
+            longest_turn: Arc::default(),
+            supervisor: Supervisor::default(),
+        }
     }
 }
 

@@ -14,10 +14,10 @@ use graven_replica::snapshots::table::NAMES_MAX;
 use graven_replica::space::{Balance, RetentionStop, has_only_tombstones};
 use graven_replica::streams::table::stream_of;
 use graven_replica::transactions::Step;
-use graven_replica::{Rejection, Replica};
+use graven_replica::{Rejection, Replica, TableView};
 
 use super::execute::Execute;
-use crate::ask::look;
+use crate::ask::{look, report};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, free_bytes, with_permit};
 use crate::handle::NodeHandle;
@@ -26,23 +26,23 @@ use crate::refused::Refused;
 impl Execute for DescribeSpace {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<SpaceUse, Refused> {
         let after = context.local.config.archive.after.unwrap_or_default();
-        let find_hurried = move |replica: &Replica| {
-            let compacted = replica.streams().list("", "").filter(|topic| topic.is_compacted());
+        let find_hurried = move |tables: &TableView| {
+            let compacted = tables.streams().list("", "").filter(|topic| topic.is_compacted());
             let hurried = compacted.filter(|topic| compaction_lag(topic.settings()).is_some_and(|lag| lag < after));
             hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect()
         };
         let holds = survey_holds(&context.log, &context.storage).await?;
-        Ok(SpaceUse { holds, hurried_topics: look(&context.log, find_hurried).await? })
+        Ok(SpaceUse { holds, hurried_topics: report(&context.log, find_hurried).await? })
     }
 }
 
 /// Measures the holds of a leader, and publishes the largest one for the errors of appends.
 async fn survey_holds(log: &ReplicatedLog, storage: &Storage) -> Result<Vec<Hold>, Refused> {
-    let survey = look(log, |replica| replica.leads().then(|| replica.hold_survey())).await?;
+    let survey = look(log, |replica| replica.leads().then(|| replica.deferred_hold_survey())).await?;
     let survey = survey.ok_or(Rejection::NotLeader { leader: None })?;
 
     let records = storage.records.clone();
-    let holds = with_permit(&storage.disk_reads.old, move || Waiter::Hurried.run(|| survey.run(&records))).await?;
+    let holds = with_permit(&storage.disk_reads.old, move || Waiter::Hurried.run(|| survey().run(&records))).await?;
     storage.space.publish_largest_hold(holds.first().cloned());
     Ok(holds)
 }

@@ -216,7 +216,8 @@ impl<'a> ArchiveThread<'a> {
 
         let is_refusing = context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
         let until = (self.surveys.is_due(began, is_refusing) || demand.is_some()).then_some(self.settled);
-        let mut task = self.nodes.wait(look(&context.log, move |replica| replica.archive_task(until)))?.ok()?;
+        let mut task =
+            self.nodes.wait(look(&context.log, move |replica| replica.deferred_archive_task(until)))?.ok()?();
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
 
@@ -276,7 +277,8 @@ impl<'a> ArchiveThread<'a> {
         if context.local.config.retention.bytes.is_none() || Instant::now() < self.next_size_survey {
             return Some(());
         }
-        let Some(survey) = self.nodes.wait(look(&context.log, Replica::size_survey))?.ok()? else { return Some(()) };
+        let survey = self.nodes.wait(look(&context.log, Replica::deferred_size_survey))?.ok()?;
+        let Some(survey) = survey.map(|complete| complete()) else { return Some(()) };
 
         let began = Instant::now();
         let excess = self.size_surveyor.run(&survey, &context.storage.records);

@@ -24,6 +24,7 @@ use crate::archive::RecordReader;
 use crate::archive::footprint::{self, Dead, Piece, Place};
 use crate::archive::live::{Keeper, LiveRecords};
 use crate::archive::table::{ArchiveFile, FileList};
+use crate::background::Deferred;
 use crate::effect::Rejection;
 use crate::id_map::IdMap;
 use crate::replica::Replica;
@@ -100,7 +101,15 @@ impl Replica {
     /// Prepares a listing of the holds. Takes time in proportion to the number of streams.
     #[must_use]
     pub fn hold_survey(&self) -> HoldSurvey {
-        HoldSurvey::of(&self.tables, self.hold_inputs())
+        self.deferred_hold_survey()()
+    }
+
+    /// Like [`Replica::hold_survey`], but leaves the work that grows with the streams to the caller.
+    #[must_use]
+    pub fn deferred_hold_survey(&self) -> Deferred<HoldSurvey> {
+        let inputs = self.hold_inputs();
+        let tables = self.tables.share();
+        Box::new(move || HoldSurvey::of(&tables, inputs))
     }
 
     /// The largest holds that the tables show. Streams count as if nothing were compressed, and as

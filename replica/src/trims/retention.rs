@@ -39,6 +39,7 @@ use super::stop::{RetentionStop, reach};
 use super::table::encode_trim;
 use crate::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
 use crate::archive::{Excess, SizeSurvey};
+use crate::background::Deferred;
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
@@ -360,6 +361,12 @@ impl Replica {
     /// the number of streams.
     #[must_use]
     pub fn size_survey(&self) -> Option<SizeSurvey> {
+        self.deferred_size_survey().map(|complete| complete())
+    }
+
+    /// Like [`Replica::size_survey`], but leaves the work that grows with the streams to the caller.
+    #[must_use]
+    pub fn deferred_size_survey(&self) -> Option<Deferred<SizeSurvey>> {
         let Replica { ctx, tables, .. } = self;
         let marks = self.retention.as_ref().filter(|marks| marks.decides(ctx) && needs_survey(ctx, tables))?;
         let index = ctx.log.readable().index;
@@ -374,15 +381,17 @@ impl Replica {
             return None;
         }
 
-        Some(SizeSurvey {
+        let survey = SizeSurvey {
             term: ctx.core.term(),
             index,
             keep_bytes: marks.retention.bytes?,
             first_offset,
             before_max: reach(tables, by_size).before,
-            streams: tables.streams.under_log_retention().cloned().collect(),
+            streams: Vec::new(),
             last_id: tables.streams.last_id(),
-        })
+        };
+        let streams = tables.streams.share();
+        Some(Box::new(move || SizeSurvey { streams: streams.under_log_retention().cloned().collect(), ..survey }))
     }
 
     /// What keeps the log's retention from deleting overdue records; `None` unless this node leads.

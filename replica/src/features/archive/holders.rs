@@ -14,6 +14,7 @@ use graven_raft::quorum;
 
 use super::steps::Timing;
 use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, STREAM_FILES_LEVEL, Step};
+use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
 use crate::id_map::IdMap;
 use crate::replicate::follower_report::FollowerReports;
@@ -89,8 +90,20 @@ pub struct ArchiveReport {
 
 impl ArchiveTask {
     /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
-    /// step that archives the log up to that offset.
-    pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
+    /// step that archives the log up to that offset. The returned closure lists the streams.
+    pub(crate) fn deferred(ctx: &Context, tables: &Tables, until: Option<u64>) -> Deferred<ArchiveTask> {
+        let mut task = ArchiveTask::without_streams(ctx, tables, until);
+        let tables = task.plan_input.is_some().then(|| tables.share());
+        Box::new(move || {
+            if let Some((input, tables)) = task.plan_input.as_mut().zip(tables) {
+                input.streams = tables.streams.all().cloned().collect();
+                input.slowest = slowest_cursors(&tables);
+            }
+            task
+        })
+    }
+
+    fn without_streams(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let streams = &tables.streams;
         let readable = ctx.log.readable();
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
@@ -106,7 +119,7 @@ impl ArchiveTask {
         let end = readable.next_offset.min(front_max(tables));
         let plan_input = until.filter(|_| has_streams || packs).map(|until| PlanInput {
             as_of: readable.index,
-            streams: streams.all().cloned().collect(),
+            streams: Vec::new(),
             last_id: streams.committed_last_id(),
             first_offset: tables.trims.visible().first_offset,
             until: until.min(end),
@@ -117,7 +130,7 @@ impl ArchiveTask {
             has_dead_records: streams.has_dead_records() || expired_before > 0,
             expired_before,
             pressure,
-            slowest: slowest_cursors(tables),
+            slowest: IdMap::default(),
         });
 
         ArchiveTask {
