@@ -159,7 +159,8 @@ impl<M: StateMachine> Cluster<M> {
         Ok(())
     }
 
-    /// Like [`Cluster::stop`], but as a crash: a leader does not hand over, and answers nothing more.
+    /// Like [`Cluster::stop`], but as a crash: a leader does not hand over, and answers nothing
+    /// more.
     ///
     /// # Errors
     /// There is no such node.

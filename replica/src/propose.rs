@@ -190,8 +190,8 @@ impl Replica {
         (&mut *proposals.commands.0[at], leader)
     }
 
-    /// Proposes the first or the next part of an outage that concerns many rows. Returns the entry's
-    /// size, or 0 if no part is due.
+    /// Proposes the first or the next part of an outage that concerns many rows. Returns the
+    /// entry's size, or 0 if no part is due.
     fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
         let new = self.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
         let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));

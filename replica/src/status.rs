@@ -178,7 +178,8 @@ impl Replica {
         self.deferred_archive_task(until)()
     }
 
-    /// Like [`Replica::archive_task`], but leaves the work that grows with the streams to the caller.
+    /// Like [`Replica::archive_task`], but leaves the work that grows with the streams to the
+    /// caller.
     #[must_use]
     pub fn deferred_archive_task(&self, until: Option<u64>) -> Deferred<ArchiveTask> {
         ArchiveTask::deferred(&self.ctx, &self.tables, until)

@@ -1,7 +1,7 @@
 //! One embedded node under load from its own process, for `run.py embedding`.
 //!
-//! The arguments are `graven HOME NODE BASE_PORT`, where `HOME` was made by `graven init`. Each line
-//! of stdin gets one line in reply:
+//! The arguments are `graven HOME NODE BASE_PORT`, where `HOME` was made by `graven init`. Each
+//! line of stdin gets one line in reply:
 //!
 //! - `leads`: `true` or `false`;
 //! - `CALL CALLERS BYTES MILLISECONDS`: the records per second of callers that each wait for one

@@ -1,7 +1,8 @@
 //! A replicated key-value service, whose state is on disk in `redb`. Each process runs one node.
 //!
 //! ```sh
-//! graven init --dir kv-demo --node n1=127.0.0.1:5700 --node n2=127.0.0.1:5710 --node n3=127.0.0.1:5720
+//! graven init --dir kv-demo \
+//!     --node n1=127.0.0.1:5700 --node n2=127.0.0.1:5710 --node n3=127.0.0.1:5720
 //! cargo build --release --example kv
 //! for n in 1 2 3; do target/release/examples/kv kv-demo/n$n/graven.toml & done
 //! echo 'put colour blue' | nc -N 127.0.0.1 5703

@@ -111,16 +111,16 @@ impl<M: StateMachine> Node<M> {
 
     /// Appends a record, and returns the response of this node's state machine. Works on any node.
     ///
-    /// The record is sent again through elections and lost connections, and is applied exactly once.
-    /// Concurrent calls share appends. Once the record is committed, the call waits for this node's
-    /// machine, however far behind that is.
+    /// The record is sent again through elections and lost connections, and is applied exactly
+    /// once. Concurrent calls share appends. Once the record is committed, the call waits for this
+    /// node's machine, however far behind that is.
     ///
     /// # Errors
-    /// [`NodeError::Failed`] if the leader refuses the record, if the node's session has expired, or
-    /// if no leader confirms anything for 20 seconds. The outcome *refused* means that the record is
-    /// not in the log, and *unknown* that it may be there, at most once. [`NodeError::Skipped`]: it
-    /// is applied, without a response. Also [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and
-    /// [`NodeError::Stopped`].
+    /// [`NodeError::Failed`] if the leader refuses the record, if the node's session has expired,
+    /// or if no leader confirms anything for 20 seconds. The outcome *refused* means that the
+    /// record is not in the log, and *unknown* that it may be there, at most once.
+    /// [`NodeError::Skipped`]: it is applied, without a response. Also [`NodeError::Busy`],
+    /// [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`].
     ///
     /// # Cancel safety
     /// After the future was polled, dropping it does not cancel the record.
@@ -128,8 +128,8 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.submit(record.into_record()).await
     }
 
-    /// Like [`Node::submit`], for one atomic append of up to 16 MiB. The records reach the machine in
-    /// one call of `apply`. Returns a response for each record; an empty batch appends nothing.
+    /// Like [`Node::submit`], for one atomic append of up to 16 MiB. The records reach the machine
+    /// in one call of `apply`. Returns a response for each record; an empty batch appends nothing.
     ///
     /// # Errors
     /// As [`Node::submit`].
@@ -178,8 +178,8 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.query(consistency, look).await
     }
 
-    /// Waits until this node's machine has applied everything that was acknowledged before the call,
-    /// by any node. Returns the first offset that is not applied.
+    /// Waits until this node's machine has applied everything that was acknowledged before the
+    /// call, by any node. Returns the first offset that is not applied.
     ///
     /// A read of the machine's store after this call is linearizable, on any thread. Unlike
     /// [`Node::query`], such a read does not delay other records.
@@ -193,15 +193,15 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.barrier().await
     }
 
-    /// Watches the first offset that this node's machine has not applied yet. The record at `offset`
-    /// is applied once the value exceeds `offset`. The channel closes when the node stops.
+    /// Watches the first offset that this node's machine has not applied yet. The record at
+    /// `offset` is applied once the value exceeds `offset`. The channel closes when the node stops.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<Offset> {
         self.0.machine.applied()
     }
 
-    /// Saves this node's state now: writes a snapshot, or syncs the machine's own store. Returns the
-    /// first offset that the saved state does not cover, once that state is durable.
+    /// Saves this node's state now: writes a snapshot, or syncs the machine's own store. Returns
+    /// the first offset that the saved state does not cover, once that state is durable.
     ///
     /// # Errors
     /// The snapshot cannot be written, or the node has stopped.
@@ -212,10 +212,10 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.snapshot().await
     }
 
-    /// Returns a client with the role admin, for members, transfers, status and backups. It needs no
-    /// client file: this node serves it in the process, and reaches the others over its connections
-    /// to them. So it works only while this node runs and is a member. Subscriptions, snapshots and
-    /// backups are always read from this node.
+    /// Returns a client with the role admin, for members, transfers, status and backups. It needs
+    /// no client file: this node serves it in the process, and reaches the others over its
+    /// connections to them. So it works only while this node runs and is a member. Subscriptions,
+    /// snapshots and backups are always read from this node.
     ///
     /// # Errors
     /// The node has stopped, or its certificate files cannot be read.
@@ -378,8 +378,8 @@ impl<M: StateMachine> Node<M> {
         if had_stopped || !matches!(joined, Ok(Ok(()))) { Err(NodeError::Stopped) } else { Ok(()) }
     }
 
-    /// Stops the node at once, as a crash would. [`Node::shutdown`] then only releases its files and
-    /// ports.
+    /// Stops the node at once, as a crash would. [`Node::shutdown`] then only releases its files
+    /// and ports.
     pub(crate) fn crash(&self) {
         self.0.machine.stop_node();
     }

@@ -1,4 +1,5 @@
-//! The programs of docs/library.md and docs/embedding.md, which are also the examples `client` and `counter`.
+//! The programs of docs/library.md and docs/embedding.md, which are also the examples `client` and
+//! `counter`.
 
 use crate::common::{Dev, free_base_port};
 use crate::start::blocks;

@@ -234,7 +234,7 @@ impl ConnectionPool {
                 return false;
             }
             let dialled =
-                dial(&self.endpoint, &self.tls, self.mtu, &link.name, &link.address, CONNECTION_WINDOW_BYTES).await;
+                dial(&self.route, &self.tls, self.mtu, &link.name, &link.address, CONNECTION_WINDOW_BYTES).await;
             let Some(fresh) = dialled.ok().filter(|fresh| fresh.not_after > link.not_after) else { return false };
             fresh.view.send_replace(link.view.borrow().clone());
 

@@ -24,8 +24,8 @@ pub struct CertReport {
     pub not_after: UnixTime,
     pub expired: bool,
     /// Whether a node would accept this certificate with the intermediates that follow it, under
-    /// the CA certificates among the checked files. `None` if nothing is wrong and the files contain
-    /// no CA certificate, or if this is not a node or client certificate.
+    /// the CA certificates among the checked files. `None` if nothing is wrong and the files
+    /// contain no CA certificate, or if this is not a node or client certificate.
     pub chain: Option<Result<(), String>>,
 }
 

@@ -135,7 +135,8 @@ impl<R> Callers<R> {
 pub(super) struct Batch<R> {
     pub(super) builder: GroupBuilder,
     pub(super) callers: Callers<R>,
-    /// Whether later calls may join. A leader may refuse large metadata, which must not fail others.
+    /// Whether later calls may join. A leader may refuse large metadata, which must not fail
+    /// others.
     is_shared: bool,
 }
 

@@ -64,7 +64,8 @@ impl<S: WriteSnapshot> Saver<S> {
         Ok(Saver { tasks: Some(tasks), results, stop, thread: Some(thread) })
     }
 
-    /// Writes a snapshot of everything below `offset`. Await [`Saver::written`] before the next one.
+    /// Writes a snapshot of everything below `offset`. Await [`Saver::written`] before the next
+    /// one.
     pub(super) fn save(&self, offset: Offset, timestamp_ms: u64, snapshot: S) {
         self.send(Task::Save(Save { offset, timestamp_ms, snapshot }));
     }

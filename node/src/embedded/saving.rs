@@ -27,7 +27,8 @@ const STORES_LEVEL: u32 = 14;
 const TICK: Duration = Duration::from_secs(1);
 /// How often the files of snapshots are listed, to notice one that was deleted or set aside.
 const LIST_EVERY: Duration = Duration::from_secs(5);
-/// A store is also synced after this fraction of `snapshot.keep_bytes`, so that the log stays short.
+/// A store is also synced after this fraction of `snapshot.keep_bytes`, so that the log stays
+/// short.
 const SYNCS_PER_TAIL: u64 = 8;
 const SYNC_BYTES_MIN: u64 = 64 << 10;
 

@@ -62,8 +62,8 @@ struct KeyedAppend {
     /// The append's result. `placed.sequence` holds the digest of the records instead of a sequence
     /// number.
     placed: Placed,
-    /// How many appends earlier the same key was last used, so that a truncation can go back to that
-    /// append. 0 if the key was new.
+    /// How many appends earlier the same key was last used, so that a truncation can go back to
+    /// that append. 0 if the key was new.
     reused_after: u32,
 }
 

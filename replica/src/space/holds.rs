@@ -104,7 +104,8 @@ impl Replica {
         self.deferred_hold_survey()()
     }
 
-    /// Like [`Replica::hold_survey`], but leaves the work that grows with the streams to the caller.
+    /// Like [`Replica::hold_survey`], but leaves the work that grows with the streams to the
+    /// caller.
     #[must_use]
     pub fn deferred_hold_survey(&self) -> Deferred<HoldSurvey> {
         let inputs = self.hold_inputs();

@@ -364,7 +364,8 @@ impl Replica {
         self.deferred_size_survey().map(|complete| complete())
     }
 
-    /// Like [`Replica::size_survey`], but leaves the work that grows with the streams to the caller.
+    /// Like [`Replica::size_survey`], but leaves the work that grows with the streams to the
+    /// caller.
     #[must_use]
     pub fn deferred_size_survey(&self) -> Option<Deferred<SizeSurvey>> {
         let Replica { ctx, tables, .. } = self;

@@ -352,7 +352,7 @@ impl Streams {
     /// below `limit`. Also returns the stream. Hidden streams count too: they block a trim only
     /// until their scheduled records are copied to the end of the log.
     pub(crate) fn first_kept_for_admin(&self, limit: u64) -> Option<(u64, &Arc<Stream>)> {
-        let pins = self.summary.pins.range(..=(limit, u64::MAX));
+        let pins = self.summary.pins.iter().take_while(|(place, _)| *place <= limit);
         let mut kept = pins.filter_map(|(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
         kept.find(|(offset, row)| *offset < limit && (!row.owner.is_some() || row.is_hidden()))
     }

@@ -1,7 +1,7 @@
 //! Checks the calls of the key-value service for linearizability.
 //!
-//! Every answer has the key's version, which counts its writes. So each key is a log whose length is
-//! its version, and the [checker of logs](crate::check::linearizability) decides.
+//! Every answer has the key's version, which counts its writes. So each key is a log whose length
+//! is its version, and the [checker of logs](crate::check::linearizability) decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
