@@ -104,7 +104,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
         ),
         Rejection::TooManySnapshots => Failure::refused(
             ErrorCode::Conflict,
-            "the limit for snapshots is reached (64 names, 16 uploads); drop one that nobody needs",
+            "the limit for snapshots is reached (64 names); drop one that nobody needs",
         ),
         Rejection::SnapshotReplaced => Failure::refused(
             ErrorCode::Conflict,

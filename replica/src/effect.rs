@@ -319,7 +319,7 @@ pub enum Rejection {
     },
     /// Refused: another snapshot with this name is being uploaded.
     SnapshotComing,
-    /// Refused: the limit of snapshot names or concurrent uploads is reached.
+    /// Refused: the limit of snapshot names is reached.
     TooManySnapshots,
     /// Refused: before the uploaded snapshot was committed, its name was deleted or reassigned to a
     /// later snapshot.

@@ -242,12 +242,12 @@ impl Replica {
                 "a token of that name exists; revoke it first, or choose another name: `graven certs token list`"
                     .to_owned(),
             ),
-            None => (tokens.is_full() || !is_name(&name)).then(|| {
-                format!(
-                    "a token's name has 1 to 64 letters, digits, dots, dashes and underscores, and there may be \
-                     {TOKENS_MAX} tokens; revoke those that nobody needs"
-                )
-            }),
+            None if !is_name(&name) => {
+                Some("a token's name has 1 to 64 letters, digits, dots, dashes and underscores".to_owned())
+            }
+            None => {
+                tokens.is_full().then(|| format!("there may be {TOKENS_MAX} tokens; revoke those that nobody needs"))
+            }
         };
 
         let rejection = rejection.map(|message| Rejection::refused(ErrorCode::Conflict, message));

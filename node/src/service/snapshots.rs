@@ -14,7 +14,7 @@ use graven_net::server::{
 use graven_net::task;
 use graven_protocol::snapshots::{STATE_MACHINES, WRITING_STATE};
 use graven_raft::Role;
-use graven_replica::snapshots::files::UPLOADS_MAX;
+use graven_replica::snapshots::files::{UPLOADS_MAX, too_many_uploads};
 use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
 use graven_replica::{Rejection, Replica};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
@@ -51,7 +51,7 @@ impl Uploads {
             return Err(Rejection::SnapshotComing);
         }
         if names.len() >= UPLOADS_MAX {
-            return Err(Rejection::TooManySnapshots);
+            return Err(too_many_uploads());
         }
         names.insert(name.to_owned());
         Ok(UploadSlot { uploads: Arc::clone(self), name: name.to_owned() })

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::Kind;
+use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{NodeId, Tick, quorum};
 
 use super::table::{SnapshotCommand, SnapshotMeta, is_name};
@@ -105,9 +106,11 @@ impl SnapshotFiles {
         if let Some(current) = current.filter(|current| offset < current.offset) {
             return Err(Rejection::OlderSnapshot { current: current.offset });
         }
-        let full = !latest.has_room() && latest.get(name).is_none();
-        if full || self.uploads.len() >= UPLOADS_MAX {
+        if !latest.has_room() && latest.get(name).is_none() {
             return Err(Rejection::TooManySnapshots);
+        }
+        if self.uploads.len() >= UPLOADS_MAX {
+            return Err(too_many_uploads());
         }
         if self.uploads.values().any(|(uploading, _)| uploading == name) {
             return Err(Rejection::SnapshotComing);
@@ -277,6 +280,13 @@ impl SnapshotFiles {
     pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
         ctx.replies.refuse(std::mem::take(&mut self.uploads).into_values().map(|(_, request)| request), rejection);
     }
+}
+
+/// The refusal of an upload beyond [`UPLOADS_MAX`].
+#[must_use]
+pub fn too_many_uploads() -> Rejection {
+    let message = format!("there may be {UPLOADS_MAX} uploads of snapshots at a time; wait for one to end");
+    Failure::refused(ErrorCode::Conflict, message).into()
 }
 
 /// Name and offset of the named snapshot with the lowest offset. The log must not be trimmed beyond
