@@ -30,8 +30,9 @@ impl Scale {
         self.load_seconds * 5
     }
 
+    /// The deadline of a load with a fixed number of steps, which a busy machine slows down.
     fn patience(self) -> Duration {
-        PATIENCE + Duration::from_secs(self.load_seconds)
+        PATIENCE + Duration::from_secs(3 * self.load_seconds)
     }
 }
 
