@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped, works};
-use crate::common::{isolated, wait_for};
+use crate::common::{PATIENCE, isolated, wait_for};
 
 /// Commands that create a btrfs of this size with the files of `node`. Copied files have checksums,
 /// so a changed byte makes a block unreadable.
@@ -141,8 +141,11 @@ fn direct_io_is_refused_on_large_sectors_and_snapshots_do_without_it() {
     bare.run(&["snapshot", "put", "state", "--offset", "0"], &state).expect(0);
     assert!(bare.run(&["snapshot", "get", "state"], b"").expect(0).stdout == state);
 
-    let init = ["init", "--node", "n1=127.0.0.1:5470", "--set", "wal.sync=direct", "--dir"];
-    let dir = bare.path(1, "other").display().to_string();
-    let said = bare.run(&[&init[..], &[&dir]].concat(), b"").expect(2).stderr;
-    assert!(said.contains("in blocks of 4 KiB"), "{said}");
+    bare.kill(1);
+    let config = bare.path(1, "graven.toml");
+    let text = std::fs::read_to_string(&config).expect("the configuration");
+    std::fs::write(&config, text.replace("\nsegment_bytes", "\nsync = \"direct\"\nsegment_bytes")).expect("written");
+    bare.try_start(1, &[]);
+    assert_eq!(bare.wait(1, PATIENCE).code(), Some(2));
+    assert!(bare.words(1).contains("in blocks of 4 KiB"), "{}", bare.words(1));
 }
