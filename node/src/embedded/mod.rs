@@ -1,10 +1,10 @@
 //! The state machine of an embedded node: its thread, and the proposals, queries and subscriptions
 //! of the program. `graven::Node` adds the ports, and documents the methods.
 //!
-//! Records that the program proposes at the same time are gathered in [`batches`]. A batch goes to
-//! the protocol thread ([`proposals`]), or through a session to any leader ([`submitter`]). It is
-//! then [`waiting`] until the machine's thread has [applied](apply) it. That thread is also
-//! [`saving`] the state: in [files](machine_snapshots), or in the machine's own [`store`].
+//! Records that the program proposes at the same time are gathered in `batches`. A batch goes to
+//! the protocol thread (`proposals`), or through a session to any leader (`submitter`). It is then
+//! `waiting` until the machine's thread (`apply`) has the responses. That thread is also `saving`
+//! the state: in files (`machine_snapshots`), or in the machine's own `store`.
 
 mod apply;
 mod batches;

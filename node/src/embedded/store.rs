@@ -4,13 +4,16 @@
 //! ahead of the log, or that was made from another log, would silently differ from the other nodes.
 
 use graven_frame::Chain;
-use graven_wal::LogReader;
+use graven_wal::{LogReader, ReadError};
+use tracing::warn;
 
 use super::state_machine::{Offset, StateMachine};
 use crate::context::LocalNode;
 use crate::machine_files::entry_before;
 
 const MARK_VERSION: u8 = 1;
+/// The log is in use during the check, so an entry may vanish between two reads.
+const CHECK_ATTEMPTS: usize = 3;
 
 /// Identifies the log entry with the last record that a store has synced. The encoding is the
 /// version, and then the fields in little-endian order.
@@ -52,36 +55,42 @@ pub(super) fn has_store(machine: &impl StateMachine) -> bool {
 /// Checks that the log can continue the machine's store. The error says why not.
 pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &LogReader) -> Result<(), String> {
     let (Some(applied), Some(mark)) = (machine.applied(), machine.synced()) else { return Ok(()) };
-    check_store(applied, &mark, local.identity.cluster, reader).map_err(|why| {
-        format!(
-            "{why}; put back the store that was copied together with this directory, or move the store away, and the \
-            node builds a new one"
-        )
-    })
+
+    let compare = |_| find_mismatch(applied, &mark, local.identity.cluster, reader).ok();
+    match (0..CHECK_ATTEMPTS).find_map(compare) {
+        Some(Some(why)) => Err(format!(
+            "the machine's store {why}; put back the store that was copied together with this directory, or move the \
+            store away, and the node builds a new one"
+        )),
+        Some(None) => Ok(()),
+        // The scrubber repairs a damaged entry, which needs a running node.
+        None => {
+            warn!("the machine's store is not compared with the log, which cannot be read at that position");
+            Ok(())
+        }
+    }
 }
 
-fn check_store(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader) -> Result<(), String> {
+/// Why a store does not fit the log, as the end of a sentence about the store.
+fn find_mismatch(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader) -> Result<Option<String>, ReadError> {
     let base = reader.base();
     let last_index = reader.last_index();
-    let unreadable = |cause: graven_wal::ReadError| format!("the log cannot be compared with the store: {cause}");
-
-    let is_empty = last_index == base.index;
-    let end = if is_empty { base.next_offset } else { reader.header(last_index).map_err(unreadable)?.next_offset() };
+    let end = if last_index == base.index { base.next_offset } else { reader.header(last_index)?.next_offset() };
     if applied > end {
-        return Err(format!("the machine's store has applied {applied} records, but the log ends after {end}"));
+        return Ok(Some(format!("has applied {applied} records, but the log ends after {end}")));
     }
     if mark.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
 
-    let mark = Mark::decode(mark).ok_or("the machine's store returns a mark that `sync` did not give it")?;
+    let Some(mark) = Mark::decode(mark) else { return Ok(Some("has a mark that `sync` did not give it".to_owned())) };
     // The hash decides where the log still has the entry. A recovery gives the same log a new
     // cluster id, and a store before the log's front is replaced anyway.
     let is_same = match mark.index {
         index if index > last_index => false,
-        index if index > base.index => reader.header(index).map_err(unreadable)?.chain == mark.chain,
+        index if index > base.index => reader.header(index)?.chain == mark.chain,
         index if index == base.index => base.chain == mark.chain,
         _ => mark.cluster == cluster || applied < base.next_offset,
     };
-    if is_same { Ok(()) } else { Err("the machine's store was made from another log, or another history of it".into()) }
+    Ok((!is_same).then(|| "was made from another log, or from another history of it".to_owned()))
 }
