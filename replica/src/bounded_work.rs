@@ -4,17 +4,18 @@
 //! input is tried with small and with large tables.
 
 use bytes::Bytes;
-use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_frame::{GroupBuilder, GroupHeaderSpec, Kind};
 use graven_protocol::group_header::KEY_BIT;
 use graven_protocol::streams::StreamAttributes;
 use graven_raft::{Index, LogId, Message, NodeId, Term};
 use graven_wal::sim::SimDisk;
 
+use crate::context::ControlEntry;
 use crate::groups::table::{Committed, GroupChange, GroupCommand};
 use crate::keys::commands::KeyRequest;
 use crate::keys::table::KeyChange;
 use crate::locks::table::LockCommand;
-use crate::streams::table::{NewStream, StreamCommand};
+use crate::streams::table::{NewStream, StreamCommand, encode_excluded};
 use crate::testing::{START, TestNode};
 use crate::{Command, Now, RequestId};
 
@@ -53,6 +54,29 @@ fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
     assert_eq!(used, vec![later.wall_ms; FEW as usize], "no stream has expired, and none has aged");
     let groups = node.replica.stream_cursors().groups();
     assert!(groups.iter().map(|(_, group)| group.used_ms).eq(used));
+}
+
+#[test]
+fn an_outage_still_counts_for_rows_that_a_later_one_has_reached_first() {
+    let disk = SimDisk::new(1);
+    let node = filled(&disk, FEW);
+    let stopped = node.now;
+    node.stop();
+
+    let later = Now { wall_ms: stopped.wall_ms + 5 * HOUR_MS, ..stopped };
+    let mut node = TestNode::open_without_writes(&disk, later);
+    while node.replica.tables.outages.latest().unfinished_since().is_none() {
+        node.step();
+    }
+
+    // A restore or a recovery logs its outage in one piece.
+    node.now.wall_ms += 5 * HOUR_MS;
+    let entry = ControlEntry::new(Kind::Cursor, encode_excluded(5 * HOUR_MS));
+    node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
+    finish_outage(&mut node);
+
+    let used = Vec::from_iter(node.replica.streams().all().map(|stream| stream.info.used_ms));
+    assert_eq!(used, vec![node.now.wall_ms; FEW as usize]);
 }
 
 #[test]

@@ -195,7 +195,7 @@ impl Replica {
     fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
         let new = self.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
         let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
-        let Some(part) = first.or_else(|| OutagePart::next(&self.tables)) else { return 0 };
+        let Some(part) = first.or_else(|| OutagePart::next(&self.tables, time_ms)) else { return 0 };
         if self.ctx.no_room().is_some() {
             return 0;
         }

@@ -447,7 +447,7 @@ impl Replica {
             self.snapshot_files.deposed(&mut self.ctx, &lost);
             self.ctx.replies.deposed(&lost);
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
-            self.leases.forget();
+            self.leases.forget(&mut self.ctx);
             self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
             self.sender.forget();

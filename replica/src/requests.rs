@@ -20,6 +20,7 @@ use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::idle_time::OUTAGE_LEVEL;
+use crate::idle_time::parts::Outages;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::membership::inventory::OnLoss;
@@ -339,7 +340,8 @@ impl Replica {
     pub fn due_streams(&mut self, now: Now, request: RequestId, max_streams: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
-        let outages = outage_since.into_iter().chain(self.tables.outages.visible().unfinished_since());
+        let unfinished = [self.tables.outages.visible(), self.tables.outages.latest()].map(Outages::unfinished_since);
+        let outages = outage_since.into_iter().chain(unfinished.into_iter().flatten());
         let replay_ms = outages.fold(time_ms.unwrap_or(0), u64::min);
         let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
 

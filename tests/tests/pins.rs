@@ -76,6 +76,12 @@ fn more_comes_than_is_kept(lab: &mut Lab) -> Checked {
     load(lab, 8 * COMMANDS_A_CHECKPOINT)?;
     let within = (lab.snapshots().2, lab.started_over());
     load(lab, 16 * COMMANDS_A_CHECKPOINT)?;
+    // While a checkpoint is encoded slowly, no further one is made.
+    for _ in 0..48 {
+        if lab.started_over() == 0 {
+            load(lab, COMMANDS_A_CHECKPOINT)?;
+        }
+    }
     let past = (lab.snapshots().2, lab.started_over());
     lab.connect(away);
     lab.agree(3, true)?;

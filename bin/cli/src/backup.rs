@@ -399,7 +399,12 @@ async fn copy_newest_state(
         Ok(None) if node.is_some() && min_offset == 0 => None,
         Err(failure) if node.is_some() => return Err(failure.into()),
         // That node may have just installed a checkpoint, and not have the state yet.
-        _ => client.own_state(None, min_offset).await?,
+        Ok(None) => client.own_state(None, min_offset).await?,
+        Err(failure) => match client.own_state(None, min_offset).await? {
+            // Members that are joining have no state either, which proves nothing.
+            None if failure.code() == ErrorCode::Internal => return Err(failure.into()),
+            found => found,
+        },
     };
     let Some((info, reader)) = found.filter(|(info, _)| !writer.has_state(info.offset)) else { return Ok(()) };
 

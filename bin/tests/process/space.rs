@@ -271,7 +271,8 @@ fn a_follower_without_room_for_a_checkpoint_downloads_it_once() {
     bare.fill_more(3, "ballast");
 
     for key in ["a", "b"] {
-        bare.run(&["key", "put", key, "-"], &noise(200_000)).expect(0);
+        // With two of three nodes, a moment's delay of the follower deposes the leader.
+        wait_for("the key", || (bare.run(&["key", "put", key, "-"], &noise(200_000)).code() == 0).then_some(()));
     }
     bare.run(&["append", "--chunk", "50000", "--batch", "1"], &noise(10_000_000)).expect(0);
     bare.run(&["trim", "--before", "200"], b"").expect(0);

@@ -99,15 +99,15 @@ impl Client {
 
     /// Downloads the newest saved state of the state machine embedded in `node`, or in any node.
     /// Returns the state's metadata, in which the name is empty, and a reader of the state's bytes.
-    /// `None` if no node has a state whose offset is at least `least`. Needs the role admin.
+    /// `None` if there is no state, or if that of `node` is before `least`. Needs the role admin.
     ///
     /// A backup of a cluster with embedded state machines must include such a state, because the
     /// nodes trim the records that a saved state covers. A machine with its own store writes its
     /// state on this request, and the call waits for that.
     ///
     /// # Errors
-    /// `unavailable`: a node that may have a state was not reached. `forbidden`; `usage` for an
-    /// unknown node.
+    /// `unavailable`: a node that may have a state was not reached, or all states are before
+    /// `least`. `forbidden`; `usage` for an unknown node.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
@@ -501,6 +501,9 @@ impl Download {
             // because the log is trimmed only up to a state that a majority has saved.
             Some(failure) if has_older || without_state == 0 || (min_offset > 0 && without_state * 2 <= count) => {
                 Err(failure)
+            }
+            None if has_older && node.is_none() => {
+                Err(unavailable(format!("no node has a state of its machine that reaches offset {min_offset} yet")))
             }
             _ => Ok(None),
         }

@@ -1,6 +1,8 @@
 //! Requests for the state of a machine with its own store, which has no snapshot until a peer or a
 //! backup needs one.
 
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,6 +12,8 @@ use tokio::sync::Notify;
 const FAILURE_KEPT: Duration = Duration::from_secs(30);
 /// How long the log is kept for a backup that has stopped reading.
 const BACKUP_IDLE_MAX: Duration = Duration::from_secs(30);
+/// The number of backups for which the log is kept: twice as many as a node serves at once.
+const BACKUPS_MAX: usize = 4;
 
 /// Shared by the machine's thread and those who ask it for a snapshot.
 #[derive(Debug, Default)]
@@ -24,7 +28,8 @@ struct State {
     /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.
     synced: Option<u64>,
     phase: Phase,
-    backup: Option<Backup>,
+    /// The most recent backups, oldest first.
+    backups: VecDeque<Backup>,
 }
 
 #[derive(Debug, Default)]
@@ -40,7 +45,7 @@ enum Phase {
     },
 }
 
-/// The position of the last backup in this node's log.
+/// The position of a backup in this node's log.
 #[derive(Debug)]
 struct Backup {
     next_offset: u64,
@@ -50,8 +55,9 @@ struct Backup {
 /// The answer to [`StateRequests::request`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Requested {
-    /// This node has no store that reaches the offset.
     NoStore,
+    /// The store does not reach the offset yet.
+    Behind,
     Writing,
     Failed(String),
 }
@@ -73,8 +79,9 @@ impl StateRequests {
     /// Asks for a snapshot at `min_offset` or later. The caller looks for the file again later.
     pub(crate) fn request(&self, min_offset: u64) -> Requested {
         let mut state = self.state();
-        if state.synced.is_none_or(|synced| synced < min_offset.max(1)) {
-            return Requested::NoStore;
+        let Some(synced) = state.synced else { return Requested::NoStore };
+        if synced < min_offset.max(1) {
+            return Requested::Behind;
         }
         if let Phase::Failed { cause, at } = &state.phase
             && at.elapsed() < FAILURE_KEPT
@@ -109,21 +116,27 @@ impl StateRequests {
         is_written
     }
 
-    /// Records that a backup has read the log up to `next_offset`.
-    pub(crate) fn on_backup_read(&self, next_offset: u64) {
-        self.state().backup = Some(Backup { next_offset, active_at: Instant::now() });
+    /// Records that a backup has read the log at `offsets`.
+    pub(crate) fn on_backup_read(&self, offsets: Range<u64>) {
+        let backups = &mut self.state().backups;
+        if let Some(same) = backups.iter().rposition(|backup| backup.next_offset == offsets.start) {
+            backups.remove(same);
+        } else if backups.len() == BACKUPS_MAX {
+            backups.pop_front();
+        }
+        backups.push_back(Backup { next_offset: offsets.end, active_at: Instant::now() });
     }
 
-    /// Records that a backup is waiting for the state, or is reading it.
+    /// Records that some backup is waiting for the state, or is reading it.
     pub(crate) fn on_backup_active(&self) {
-        if let Some(backup) = self.state().backup.as_mut().filter(|backup| backup.is_running()) {
+        for backup in self.state().backups.iter_mut().filter(|backup| backup.is_running()) {
             backup.active_at = Instant::now();
         }
     }
 
-    /// The offset from which a running backup needs the log, to connect its copy to the state.
+    /// The offset from which running backups need the log, to connect their copies to the state.
     pub(crate) fn needed_by_backup(&self) -> Option<u64> {
-        self.state().backup.as_ref().filter(|backup| backup.is_running()).map(|backup| backup.next_offset)
+        self.state().backups.iter().filter(|backup| backup.is_running()).map(|backup| backup.next_offset).min()
     }
 }
 

@@ -138,6 +138,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
             FeedItem::CaughtUp { .. } | FeedItem::Progress { .. } => self.report(),
             FeedItem::Done => return Err(Stop::Node),
+            FeedItem::End(_) if self.context.log.inputs.is_closed() => return Err(Stop::Node),
             FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => return Err(Stop::Node),
             FeedItem::Trimmed { .. } => self.restore_later_snapshot().await?,
             FeedItem::End(failure) if failure.code == ErrorCode::Trimmed => self.restore_later_snapshot().await?,
@@ -213,13 +214,14 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
     /// Restores the snapshot in `file`, and returns whether that has succeeded.
     async fn restore(&mut self, disk: &RealDisk, file: &str, offset: Offset) -> Result<bool, Stop> {
-        // A store is replaced for good. So the file is verified first, and the log must reach it.
-        let mut verified = Ok(());
+        // A store must never be ahead of the log.
         if self.saving.has_store() {
             self.context.log.view.clone().wait_for(|view| view.next_offset >= offset).await.map_err(|_| Stop::Node)?;
-            verified = body::verify(disk, file).map(drop).map_err(std::io::Error::from);
         }
 
+        // A machine may change a store or shared memory while it reads, so it gets only intact
+        // files.
+        let verified = body::verify(disk, file).map(drop).map_err(std::io::Error::from);
         let cause = match verified.and_then(|()| self.read_machine(disk, file)) {
             Ok(timestamp_ms) => return self.skip_to(offset, timestamp_ms).map(|()| true),
             Err(cause) => format!("cannot restore a snapshot of the state machine: {file}: {cause}"),

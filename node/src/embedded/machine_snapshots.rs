@@ -27,6 +27,8 @@ use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 /// bounds the disk space used. A node whose snapshot is removed because of this limit has to
 /// restart its download.
 const IN_USE_MAX: usize = 2;
+/// The bytes that a snapshot leaves free for the growth of a store, beside those for the log.
+const STORE_ROOM: u64 = 64 << 20;
 /// How often outdated snapshots are removed, which may have been kept for a download.
 const TIDY_EVERY: Duration = Duration::from_secs(30);
 
@@ -150,8 +152,15 @@ fn write<S: WriteSnapshot>(
         offset: save.offset,
         timestamp_ms: save.timestamp_ms,
     };
-    let options =
-        Options { pace: Some(Box::new(BackgroundPace::new(&context.storage.log_activity, 0))), ..Options::default() };
+
+    // A periodic snapshot frees the log, so it may take all room. The copy of a store frees
+    // nothing.
+    let pace = BackgroundPace::new(&context.storage.log_activity, 0);
+    let mut options = Options { pace: Some(Box::new(pace)), ..Options::default() };
+    if context.state_requests.synced().is_some() {
+        options.keep_free_bytes = SnapshotFetcher::of(&context.local, &context.storage).keep_free_bytes + STORE_ROOM;
+    }
+
     let mut out = Stoppable { out: BodyWriter::create(disk, header, options)?, stop };
     save.snapshot.write(&mut out)?;
     Ok(out.out.finish()?.bytes)

@@ -79,6 +79,10 @@ impl<R: Send + 'static> Proposer<R> {
         if let Some(room) = room {
             let collector = Collector(Some(Arc::clone(&self.shared)));
             room.send(Input::Proposals(Box::new(move || collector.collect())));
+            // A queue that was closed after the reservation keeps the message, and never drops it.
+            if self.inputs.is_closed() {
+                drop(Collector(Some(Arc::clone(&self.shared))));
+            }
         }
         Ok(Proposal { place, responded })
     }

@@ -143,9 +143,9 @@ fn send_frames(
     while next <= last {
         let batch = read(context, next, last);
         let ends = batch.is_err();
-        if let Some(frame) = batch.as_ref().ok().and_then(|frames| frames.last()) {
-            next = frame.header().index + 1;
-            context.snapshots.state_requests.on_backup_read(frame.next_offset());
+        if let Some((oldest, newest)) = batch.as_ref().ok().and_then(|frames| frames.first().zip(frames.last())) {
+            next = newest.header().index + 1;
+            context.snapshots.state_requests.on_backup_read(oldest.header().base_offset..newest.next_offset());
         }
         if sender.blocking_send(batch).is_err() || ends {
             return;

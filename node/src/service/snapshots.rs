@@ -353,7 +353,11 @@ fn request_state_if_outdated(context: &NodeContext, newest: Option<&Info>) -> Re
 
     let node = &context.local.config.name;
     match requests.request(0) {
-        Requested::NoStore => Ok(()),
+        Requested::Behind if first_offset > 0 => {
+            let message = format!("the store of node {node} is not ready yet; ask another node");
+            Err(Failure::refused(ErrorCode::Unavailable, message))
+        }
+        Requested::NoStore | Requested::Behind => Ok(()),
         Requested::Writing => {
             let message = format!("node {node} is writing the state of its machine; try again when it is done");
             Err(Failure::refused(ErrorCode::Conflict, message).with(WRITING_STATE, 1))

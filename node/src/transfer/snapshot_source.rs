@@ -74,7 +74,7 @@ impl SnapshotSource {
         let best = own.max_by_key(|info| (info.encode() == begun, info.header.offset));
         best.map(|info| info.header.file_name()).ok_or_else(|| match self.requests.request(offset) {
             Requested::Writing => Refusal::Busy,
-            Requested::NoStore | Requested::Failed(_) => Refusal::NoSnapshot,
+            Requested::NoStore | Requested::Behind | Requested::Failed(_) => Refusal::NoSnapshot,
         })
     }
 

@@ -82,7 +82,7 @@ impl Replica {
         }
         let Ok(index) = self.propose(now, beginning) else { return false };
         self.sessions.void(index);
-        self.leases.forget();
+        self.leases.forget(&mut self.ctx);
         true
     }
 

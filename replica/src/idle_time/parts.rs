@@ -64,6 +64,9 @@ const START: Position = Position::Cursor((0, String::new()));
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutagePart {
     pub(crate) outage: Outage,
+    /// No row's last use is moved beyond this time. The outage's end would not do, because a later
+    /// outage may have reached the row first.
+    pub(crate) now_ms: u64,
     from: Position,
     to: Position,
 }
@@ -74,17 +77,17 @@ impl OutagePart {
         if tables.outages.latest().0.len() >= UNFINISHED_MAX {
             return None;
         }
-        Some(OutagePart::plan(tables, outage, START)).filter(|part| part.to != Position::End)
+        Some(OutagePart::plan(tables, outage, START, outage.until_ms)).filter(|part| part.to != Position::End)
     }
 
     /// The next part of the oldest unfinished outage; `None` while a part is not committed.
-    pub(crate) fn next(tables: &Tables) -> Option<OutagePart> {
+    pub(crate) fn next(tables: &Tables, now_ms: u64) -> Option<OutagePart> {
         let (outage, from) = tables.outages.latest().0.front()?;
-        tables.outages.pending().next().is_none().then(|| OutagePart::plan(tables, *outage, from.clone()))
+        tables.outages.pending().next().is_none().then(|| OutagePart::plan(tables, *outage, from.clone(), now_ms))
     }
 
-    fn plan(tables: &Tables, outage: Outage, from: Position) -> OutagePart {
-        let mut part = OutagePart { outage, from, to: Position::End };
+    fn plan(tables: &Tables, outage: Outage, from: Position, now_ms: u64) -> OutagePart {
+        let mut part = OutagePart { outage, now_ms, from, to: Position::End };
 
         let table = tables.stream_cursors.latest();
         let cursors = table.busy_in(&part).map(|(key, row)| (Position::Cursor(key.clone()), row.cost()));
@@ -148,7 +151,7 @@ impl OutagePart {
 
     /// A part that covers all rows, which is what an outage in one piece does.
     pub(crate) fn whole(outage: Outage) -> OutagePart {
-        OutagePart { outage, from: START, to: Position::End }
+        OutagePart { outage, now_ms: outage.until_ms, from: START, to: Position::End }
     }
 }
 

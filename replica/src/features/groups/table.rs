@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
-use crate::idle_time::parts::{Outage, OutagePart, Position};
+use crate::idle_time::parts::{OutagePart, Position};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 use crate::work::table::CursorKey;
@@ -183,12 +183,11 @@ impl ConsumerGroups {
 
     /// Subtracts an outage from the idle time of the groups in `part` that have no members.
     pub(crate) fn exclude_time(&mut self, part: &OutagePart) {
-        let Outage { ms, until_ms } = part.outage;
         let idle = self.rows_in(part).filter(|(_, group)| !group.has_members());
 
         for name in Vec::from_iter(idle.map(|(name, _)| name.clone())) {
             if let Some(mut group) = self.remove(&name) {
-                group.used_ms = group.used_ms.saturating_add(ms).min(until_ms.max(group.used_ms));
+                group.used_ms = group.used_ms.saturating_add(part.outage.ms).min(part.now_ms.max(group.used_ms));
                 self.insert(name, group);
             }
         }

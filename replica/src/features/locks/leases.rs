@@ -75,8 +75,12 @@ impl LeaseTimers {
 
     /// Stops all lease timers after a loss of leadership. Each pending renewal is answered when the
     /// heartbeat round that it waits for ends.
-    pub(crate) fn forget(&mut self) {
-        *self = LeaseTimers { renewals: std::mem::take(&mut self.renewals), ..LeaseTimers::default() };
+    pub(crate) fn forget(&mut self, ctx: &mut Context) {
+        let renewals = std::mem::take(&mut self.renewals);
+        let stopped = std::mem::replace(self, LeaseTimers { renewals, ..LeaseTimers::default() });
+        if !stopped.ends.is_empty() {
+            ctx.background.free(stopped);
+        }
     }
 
     pub(crate) fn renew(&mut self, lease: u64, ttl_ms: u32, now: Tick) {

@@ -252,9 +252,11 @@ impl StreamQueue {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
         let Leader { ctx, tables, time_ms, .. } = leader;
         let slowest = Slowest::new(&tables.streams, tables.stream_cursors.latest());
+        // An outage that has not reached all streams yet does not count against their replays.
+        let replay_ms = tables.outages.latest().unfinished_since().map_or(*time_ms, |since| since.min(*time_ms));
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
             tables.streams.latest(id).is_some_and(|row| {
-                row.retention() == retention && (read == 0 || row.reading(slowest.of(id), *time_ms).floor >= read)
+                row.retention() == retention && (read == 0 || row.reading(slowest.of(id), replay_ms).floor >= read)
             })
         });
         if draft.uses_reserve {

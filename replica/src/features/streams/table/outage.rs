@@ -6,7 +6,7 @@ use std::sync::Arc;
 use graven_protocol::topics::split_partition;
 
 use super::{Stream, Streams};
-use crate::idle_time::parts::{Outage, OutagePart, Position};
+use crate::idle_time::parts::{OutagePart, Position};
 use crate::topics::commands::expiring_partitions;
 
 impl Streams {
@@ -45,13 +45,12 @@ impl Streams {
 
     /// Does the work of both entries of an outage, for the streams that `part` covers.
     pub(super) fn exclude_part(&mut self, index: u64, part: &OutagePart) {
-        let Outage { ms, until_ms } = part.outage;
         for row in Vec::from_iter(self.rows_in(part).cloned()) {
             if row.replay_end_ms().is_some() {
-                self.update(index, row.info.id, |row| row.extend_replays(ms, until_ms));
+                self.update(index, row.info.id, |row| row.extend_replays(part.outage.ms, part.now_ms));
             }
             if self.expires_when_idle(&row) {
-                self.update(index, row.info.id, |row| row.exclude_idle_time(ms, until_ms));
+                self.update(index, row.info.id, |row| row.exclude_idle_time(part.outage.ms, part.now_ms));
             }
         }
     }
