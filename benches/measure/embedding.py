@@ -89,7 +89,10 @@ def measure_library(bench: Bench, peers: Peers, figures: Figures, library: str) 
             nodes[0].ask(f"propose 1024 256 {bench.size(3000, 100)}")
             for run in runs:
                 node = nodes[1] if run.is_at_follower else nodes[0]
-                rate = node.ask(f"{run.call} {run.callers} {run.size} {bench.size(1500, 200)}")
+                load = f"{run.call} {run.callers} {run.size}"
+                # Opens the node's session, and lets a follower catch up.
+                node.ask(f"{load} 100")
+                rate = node.ask(f"{load} {bench.size(1500, 200)}")
                 figures.add(run.name(library), float(rate))
 
 
