@@ -20,6 +20,10 @@ PATIENCE_S = 60
 HOST = "127.0.0.1"
 IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
 SEED = int(os.environ.get("GRAVEN_SEED") or random.randrange(1 << 32))
+# See "Ports" in ../README.md.
+BASE_PORTS = range(20_000, 26_000, 100)
+RESERVATION = 9
+reservations: list[socket.socket] = []
 
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
@@ -29,14 +33,29 @@ def wait_for(what: str, condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
+def reserve_ports() -> int:
+    """The first of a hundred ports that no other cluster gets while this process runs."""
+    for _ in range(1000):
+        base = random.SystemRandom().choice(BASE_PORTS)
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            reservation.bind((HOST, base + RESERVATION))
+        except OSError:
+            reservation.close()
+        else:
+            reservations.append(reservation)
+            return base
+    raise AssertionError("no ports are free")
+
+
 class Cluster:
     """`graven dev` on random ports. Its nodes end with it."""
 
     def __init__(self, program: Path, home: Path, size: int, *settings: str) -> None:
         self.program, self.restarted = program, list[subprocess.Popen[bytes]]()
-        # Checking for free ports first would be a race.
+        # Another program may use one of the ports.
         for _ in range(10):
-            base = random.randrange(10_000, 30_000, 100)
+            base = reserve_ports()
             self.dir = home / f"cluster-{base}"
             options = [f"--dir={self.dir}", f"--nodes={size}", f"--base-port={base}"]
             command = [str(program), "dev", "-q", *options, *(f"--set={it}" for it in settings)]

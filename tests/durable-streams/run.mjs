@@ -49,9 +49,10 @@ setTimeout(() => {
 }, DEADLINE_MINUTES * 60_000)
 
 // Tries random ports until the cluster starts. Checking for free ports first would be a race.
+// The range is that of "Ports" in ../README.md.
 async function startCluster() {
     for (let attempt = 0; attempt < 10; attempt++) {
-        const base = 20_000 + 100 * Math.floor(Math.random() * 400)
+        const base = 30_000 + 100 * Math.floor(Math.random() * 25)
         const cluster = join(home, `c${attempt}`)
         const dev = start(graven, ["dev", "--dir", cluster, "--base-port", String(base)], { stdio: ["ignore", "pipe", "inherit"] })
         const ready = await new Promise(resolve => {

@@ -22,6 +22,10 @@ NODES = ("n1", "n2", "n3")
 STEADY = ("raft.election_ms=3000", "raft.disk_stall_ms=30000")
 # Set by a signal. Running checks then fail at their next wait, and end their processes.
 interrupted = threading.Event()
+# The first ports of blocks of ten, which are reserved as in the process tests: see "Ports" in ../README.md.
+BLOCKS = range(10_000, 19_980, 10)
+RESERVATION = 9
+reservations = []
 
 
 class Failed(Exception):
@@ -52,14 +56,29 @@ def reset_inherited_state():
 
 
 def free_ports(count):
-    """Finds adjacent free ports below the ephemeral range, where no connection takes them during a restart."""
-    while True:
-        first = random.SystemRandom().randrange(10_000, 32_000)
-        with contextlib.ExitStack() as sockets, contextlib.suppress(OSError):
+    """Reserves adjacent free ports until this process ends, and returns the first."""
+    for _ in range(1000):
+        first = random.SystemRandom().choice(BLOCKS)
+        with contextlib.ExitStack() as held, contextlib.suppress(OSError):
+            for block in range(first, first + count, BLOCKS.step):
+                held.enter_context(bound(socket.SOCK_DGRAM, block + RESERVATION))
+
             for port in range(first, first + count):
-                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                    sockets.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
+                bound(socket.SOCK_STREAM, port).close()
+                if port % BLOCKS.step != RESERVATION:
+                    bound(socket.SOCK_DGRAM, port).close()
+
+            reservations.append(held.pop_all())
             return first
+    raise Failed("no ports are free")
+
+
+def bound(kind, port):
+    with contextlib.ExitStack() as on_error:
+        end = on_error.enter_context(socket.socket(type=kind))
+        end.bind(("127.0.0.1", port))
+        on_error.pop_all()
+        return end
 
 
 class Process:

@@ -51,8 +51,8 @@ impl Wires {
     /// # Errors
     /// No such ports are found.
     pub fn loopback(nodes: u64, mut random: impl FnMut() -> u64) -> Result<Wires, String> {
-        /// Below the range from which the system assigns ports.
-        const PORTS: std::ops::Range<u64> = 10_000..30_000;
+        /// See "Ports" in `tests/README.md`.
+        const PORTS: std::ops::Range<u64> = 26_000..29_500;
         for _ in 0..100 {
             let base = PORTS.start + random() % (PORTS.end - PORTS.start);
             let mut ports = (0..nodes).flat_map(|node| [0, 1].map(|port| base + 10 * node + port));
