@@ -48,9 +48,10 @@ impl Cluster {
 
     /// Deletes a snapshot file of `node`.
     pub(crate) fn lose_snapshot(&mut self, node: u64) -> Checked {
-        // Keep the last copy, which could not be fetched again.
-        let elsewhere = |id: &u64| self.nodes.iter().any(|peer| peer.id != node && peer.snapshots.contains(id));
-        let held: Vec<u64> = self.node(node).snapshots.iter().copied().filter(elsewhere).collect();
+        // The last copy goes only if it was the only one, so that nobody was promised the snapshot.
+        let elsewhere = |id: u64| self.nodes.iter().any(|peer| peer.id != node && peer.snapshots.contains(&id));
+        let may_go = |id: &u64| elsewhere(*id) || self.checkers.named_snapshots.holders(*id).len() == 1;
+        let held: Vec<u64> = self.node(node).snapshots.iter().copied().filter(may_go).collect();
         if held.is_empty() {
             return Ok(());
         }

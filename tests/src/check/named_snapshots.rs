@@ -58,7 +58,7 @@ impl NamedSnapshots {
     }
 
     /// The nodes on which the file of snapshot `id` was ever durable.
-    fn holders(&self, id: u64) -> BTreeSet<NodeId> {
+    pub(crate) fn holders(&self, id: u64) -> BTreeSet<NodeId> {
         self.held.iter().filter(|(_, held)| *held == id).map(|(node, _)| NodeId(*node)).collect()
     }
 
@@ -130,6 +130,12 @@ impl NamedSnapshots {
                 {
                     *meaning = (meaning.1, None);
                 }
+            }
+            4 => {
+                if let Some(meaning) = names.get_mut(&name) {
+                    meaning.1.take_if(|(offered, _)| *offered == id);
+                }
+                names.retain(|_, meaning| *meaning != (None, None));
             }
             _ => drop(names.remove(&name)),
         }
