@@ -574,8 +574,8 @@ impl Replica {
     }
 
     /// Proposes at most one log entry on the leader's own initiative. The entry completes a joint
-    /// membership, raises the feature level, commits a snapshot or an archive file, trims the log,
-    /// or aborts transactions. Returns whether an entry was proposed.
+    /// membership, raises the feature level, commits or withdraws a snapshot, commits an archive
+    /// file, trims the log, or aborts transactions. Returns whether an entry was proposed.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -603,6 +603,7 @@ impl Replica {
 
         let released = self.checkpoints.released;
         let entry = next_completion(&self.ctx, &self.reports, &self.tables)
+            .or_else(|| self.snapshot_files.next_withdrawal(&self.ctx, &self.tables, now.tick))
             .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
             .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
             .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, released, now))

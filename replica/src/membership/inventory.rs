@@ -112,7 +112,8 @@ impl<'a> Inventory<'a> {
             let may_have = |member: &&Member| {
                 matches!(self.holding(ctx, now, member, item), Holding::Lacks(0) | Holding::Unknown | Holding::Exempt)
             };
-            let copies = members.present().filter(may_have).filter(|it| voters.contains(&NodeId(it.id))).count();
+            let is_voter = |member: &&Member| voters.contains(&NodeId(member.id));
+            let copies = members.present().filter(is_voter).filter(may_have).count();
             (2 * copies <= voters.len()).then(|| Shortfall {
                 item: item.to_string(),
                 copies: copies as u64,

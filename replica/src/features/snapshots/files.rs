@@ -4,7 +4,8 @@
 //! snapshot in a log entry. Every node that reads this entry fetches the file
 //! ([`Effect::FetchSnapshot`]), and reports to the leader which files it stores. When a majority of
 //! the voters has the file, the current leader commits the snapshot in the log, so an upload
-//! survives a change of leader. Files that the catalogue no longer refers to are deleted.
+//! survives a change of leader. An upload whose file the leader cannot fetch is withdrawn. Files
+//! that the catalogue no longer refers to are deleted.
 //!
 //! Snapshots of an embedded state machine stay on their node. Each node reports the offset of its
 //! newest snapshot. The leader trims the records that the snapshots of a majority of the voters
@@ -27,6 +28,11 @@ use crate::trims::table::encode_trim;
 
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub(crate) const NAMES_LEVEL: u32 = 2;
+/// The lowest feature level at which an upload can be withdrawn.
+const WITHDRAWAL_LEVEL: u32 = 14;
+/// Time for which the leader's downloads of an uploaded file must fail before it withdraws the
+/// upload. It covers a restart of the node that has the file.
+const WITHDRAW_AFTER_US: u64 = 10_000_000;
 /// Delay before a failed download of a snapshot file is retried. The node that has the file may be
 /// restarting.
 const FETCH_AGAIN_US: u64 = 500_000;
@@ -42,6 +48,8 @@ pub(crate) struct SnapshotFiles {
     /// Ids of the snapshots whose files could not be fetched, each with the time of the next
     /// attempt.
     again: BTreeMap<u64, Tick>,
+    /// The same snapshots, each with the time of the first failure.
+    failing_since: BTreeMap<u64, Tick>,
     /// Uploaded snapshots that are not committed yet, by snapshot id. Each has its name and the
     /// client request to answer after the commit.
     uploads: BTreeMap<u64, (String, RequestId)>,
@@ -134,9 +142,11 @@ impl SnapshotFiles {
         if fetched {
             self.held.insert(id);
             self.again.remove(&id);
+            self.failing_since.remove(&id);
             self.report_held(reports);
         } else {
             self.again.insert(id, now.after(FETCH_AGAIN_US));
+            self.failing_since.entry(id).or_insert(now);
         }
         self.seen = None;
     }
@@ -195,6 +205,7 @@ impl SnapshotFiles {
         }
 
         self.again.retain(|id, _| latest.contains(id));
+        self.failing_since.retain(|id, _| latest.contains(id));
         self.refuse_replaced(ctx, tables);
         if self.fetching.is_some() {
             return;
@@ -248,6 +259,25 @@ impl SnapshotFiles {
         })?;
         let command = SnapshotCommand::Commit(name, snapshot.id);
         Some((snapshot, ControlEntry::new(Kind::Snapshot, command.encode())))
+    }
+
+    /// Builds the log entry that withdraws an upload whose file this leader has long failed to
+    /// fetch. The upload would otherwise hold back trims for ever. It was never acknowledged.
+    pub(crate) fn next_withdrawal(&self, ctx: &Context, tables: &Tables, now: Tick) -> Option<ControlEntry> {
+        if self.failing_since.is_empty() || !ctx.leads() || ctx.feature_level() < WITHDRAWAL_LEVEL {
+            return None;
+        }
+
+        // A running download may be slow, and yet succeed.
+        let is_orphan = |id: u64| {
+            let is_overdue = self.failing_since.get(&id).is_some_and(|since| now.since(*since) >= WITHDRAW_AFTER_US);
+            is_overdue && self.fetching != Some(id)
+        };
+        let command = tables.snapshots.latest().iter().find_map(|(name, named)| {
+            let offered = named.offered.filter(|offered| is_orphan(offered.id))?;
+            Some(SnapshotCommand::Withdraw(name.to_owned(), offered.id))
+        })?;
+        Some(ControlEntry::new(Kind::Snapshot, command.encode()))
     }
 
     /// Schedules the answer to the client that uploaded `snapshot`. The answer is sent when the log

@@ -3,11 +3,13 @@
 //! An `Offer` entry announces a snapshot that at least the leader stores; the other nodes then
 //! fetch the file. A `Commit` entry states that a majority of the voters stores the file durably.
 //! From then on the name refers to this snapshot, and the previous snapshot may be deleted. A
-//! `Drop` entry removes a name. All nodes ignore commands that are invalid in the current state.
+//! `Withdraw` entry ends an offer whose file cannot be fetched, and a `Drop` entry removes a name.
+//! All nodes ignore commands that are invalid in the current state.
 //!
-//! An entry's body, little-endian: version 1 (`u32`), command (`u32`: 1 offer, 2 commit, 3 drop),
-//! id (`u64`), offset (`u64`), file size (`u64`), digest (`u128`), name. Unused fields are zero: a
-//! commit uses only id and name, a drop only the name. Checkpoint format: `snapshot/FORMAT.md`.
+//! An entry's body, little-endian: version 1 (`u32`), command (`u32`: 1 offer, 2 commit, 3 drop,
+//! 4 withdraw), id (`u64`), offset (`u64`), file size (`u64`), digest (`u128`), name. Unused fields
+//! are zero: a commit and a withdrawal use only id and name, a drop only the name. Checkpoint
+//! format: `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +74,7 @@ pub(crate) enum SnapshotCommand {
     Offer(String, SnapshotMeta),
     Commit(String, u64),
     Drop(String),
+    Withdraw(String, u64),
 }
 
 impl SnapshotCommand {
@@ -82,6 +85,7 @@ impl SnapshotCommand {
             SnapshotCommand::Offer(name, meta) => (1_u32, name, *meta),
             SnapshotCommand::Commit(name, id) => (2, name, SnapshotMeta { id: *id, ..NO_SNAPSHOT }),
             SnapshotCommand::Drop(name) => (3, name, NO_SNAPSHOT),
+            SnapshotCommand::Withdraw(name, id) => (4, name, SnapshotMeta { id: *id, ..NO_SNAPSHOT }),
         };
         let SnapshotMeta { id, offset, bytes, digest, .. } = meta;
 
@@ -112,6 +116,7 @@ impl SnapshotCommand {
             1 if id > 0 => Some(SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, timestamp_ms })),
             2 if id > 0 => Some(SnapshotCommand::Commit(name, id)),
             3 => Some(SnapshotCommand::Drop(name)),
+            4 if id > 0 => Some(SnapshotCommand::Withdraw(name, id)),
             _ => None,
         }
     }
@@ -186,6 +191,14 @@ impl Table for SnapshotCatalogue {
             }
             SnapshotCommand::Drop(name) => {
                 self.0.remove(name);
+            }
+            SnapshotCommand::Withdraw(name, id) => {
+                if let Some(named) = self.0.get_mut(name)
+                    && named.offered.take_if(|offered| offered.id == *id).is_some()
+                    && named.current.is_none()
+                {
+                    self.0.remove(name);
+                }
             }
         }
     }
@@ -289,7 +302,12 @@ mod tests {
 
     #[test]
     fn words_are_read_back_and_others_refused() {
-        for word in [offer("a", 7, 70), SnapshotCommand::Commit("b.c".into(), 7), SnapshotCommand::Drop("x-1".into())] {
+        for word in [
+            offer("a", 7, 70),
+            SnapshotCommand::Commit("b.c".into(), 7),
+            SnapshotCommand::Drop("x-1".into()),
+            SnapshotCommand::Withdraw("d".into(), 7),
+        ] {
             let body = word.encode();
             assert_eq!(SnapshotCatalogue::command(&frame(3, body.clone())), Some(word));
             for end in 0..HEAD_BYTES + 1 {
@@ -331,6 +349,18 @@ mod tests {
     fn a_snapshot_whose_name_a_later_entry_takes_is_still_in_the_catalogue() {
         let all = names(&[offer("a", 1, 4), offer("a", 2, 5), SnapshotCommand::Drop("a".to_owned())]);
         assert_eq!((all.latest().ids(), all.all_ids()), (BTreeSet::new(), BTreeSet::from([1, 2])));
+    }
+
+    #[test]
+    fn a_withdrawal_ends_only_its_own_offer() {
+        let withdraw = |name: &str, id| SnapshotCommand::Withdraw(name.into(), id);
+        let mut words = vec![offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1), offer("a", 2, 30)];
+        words.extend([offer("b", 3, 5), offer("c", 4, 20)]);
+        words.extend([withdraw("a", 1), withdraw("a", 2), withdraw("b", 3), withdraw("c", 5)]);
+
+        let names = names(&words);
+        assert_eq!(names.latest().ids(), BTreeSet::from([1, 4]));
+        assert_eq!(names.latest().get("b"), None);
     }
 
     #[test]
