@@ -87,6 +87,21 @@ def unread_queue(world: World) -> Culprit:
     return Culprit(("cursor", f"billing of {CULPRIT}"), release)
 
 
+def two_slow_consumers(world: World) -> Culprit:
+    """Skipping the records of one consumer frees nothing, so the advice must tell of the other."""
+    create(world, "--keep=until-read")
+    for cursor in ("audit", "billing"):
+        must(world, "cursor", "set", cursor, "start", f"--topic={CULPRIT}")
+
+    def release(remedy: str) -> None:
+        require("other consumers keep" in remedy, Rule.ADVICE, f"the remedy hides a second consumer: {remedy}")
+        for hold in must(world, "space").json()["holds"]:
+            if hold["kind"] == "cursor":
+                follow(world, hold["remedy"], "cursor set", hold["name"].split()[0], "end", f"--topic={CULPRIT}")
+
+    return Culprit(("cursor", f"audit of {CULPRIT}"), release)
+
+
 def compacted_topic(world: World) -> Culprit:
     create(world, "--compact")
 
@@ -170,7 +185,7 @@ def play(world: World, deadline: float) -> None:
     for node in NODES:
         subprocess.run(["mount", "-o", f"remount,size={DISK_BYTES}", world.cluster.disk(node)], check=True)
 
-    culprits = [kept_topic, unread_queue, compacted_topic, stopped_retention]
+    culprits = [kept_topic, unread_queue, compacted_topic, stopped_retention, two_slow_consumers]
     first = world.seed % len(culprits)
     for prepare in culprits[first:] + culprits[:first]:
         world.log(f"== {prepare.__name__}")
