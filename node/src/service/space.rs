@@ -111,6 +111,16 @@ pub(super) async fn waives_share_for_steps(context: &NodeContext, caller: &Calle
     true
 }
 
+/// Like [`waives_share`], for all batches that a request stages in a Kafka transaction.
+pub(super) async fn waives_share_for_batches(context: &NodeContext, caller: &Caller, batches: &[Group]) -> bool {
+    for batch in batches {
+        if !waives_share(context, caller, batch).await {
+            return false;
+        }
+    }
+    true
+}
+
 /// Refuses a restricted caller's new `max.compaction.lag.ms` below `archive.compaction_floor`.
 pub(super) fn check_compaction_lag(
     local: &LocalNode,

@@ -33,6 +33,8 @@ pub enum Demand {
     /// Tombstones, which let compaction free space. They may use less of the working space than
     /// [`Demand::Output`], so that they cannot stop consumers.
     Tombstones(usize),
+    /// Tombstones in a staged batch, which will be written a second time.
+    DeferredTombstones(usize),
     /// The decision to commit a staged transaction. All copies that are owed must still fit.
     Commit,
     /// A change of cursors, groups or locks. It needs no room, but is rationed by caller.
@@ -164,12 +166,15 @@ impl Account {
         // New data may exceed the remaining room by a quarter of the margin. If it had to fit
         // exactly, small requests would keep taking the room that a larger one is waiting for.
         let for_data = |bytes: i64| (bytes - margin / 4).max(1);
+        let for_tombstones = |bytes: i64| for_data(bytes).min(bytes - working / 16 * 7);
+        let with_copy = |bytes: usize| bytes as i64 + with_padding(bytes as i64, self.disk.segment);
 
         let needed = match demand {
             Demand::Data(bytes) => for_data(bytes as i64),
-            Demand::Deferred(bytes) => for_data(bytes as i64 + with_padding(bytes as i64, self.disk.segment)),
+            Demand::Deferred(bytes) => for_data(with_copy(bytes)),
             Demand::Output(bytes) => bytes as i64 - working / 2,
-            Demand::Tombstones(bytes) => for_data(bytes as i64).min(bytes as i64 - working / 16 * 7),
+            Demand::Tombstones(bytes) => for_tombstones(bytes as i64),
+            Demand::DeferredTombstones(bytes) => for_tombstones(with_copy(bytes)),
             Demand::Commit => -working - self.majority_obligations.checkpoint,
             Demand::Bookkeeping(_) | Demand::Owed => return Ok(()),
         };
@@ -180,7 +185,8 @@ impl Account {
     fn refuse(&self, demand: Demand, needed: i64) -> Result<(), Rejection> {
         // A leader cannot hand over to followers that do not report their room. Until they report,
         // the leader refuses requests only to keep space for pending copies.
-        if !self.is_enforced && self.copies == 0 && !matches!(demand, Demand::Deferred(_)) {
+        let is_deferred = matches!(demand, Demand::Deferred(_) | Demand::DeferredTombstones(_));
+        if !self.is_enforced && self.copies == 0 && !is_deferred {
             return Ok(());
         }
 

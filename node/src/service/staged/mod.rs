@@ -85,8 +85,11 @@ impl Admitted {
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
         let context = &self.node.context;
         let claim = self.claim(id)?;
-        if claim.is_restricted {
-            self.node.disk_shares.check(context, &self.caller).await?;
+        if claim.is_restricted
+            && let Err(failure) = self.node.disk_shares.check(context, &self.caller).await
+            && !super::space::waives_share_for_batches(context, &self.caller, &groups).await
+        {
+            return Err(failure);
         }
 
         let mut requests = Vec::new();

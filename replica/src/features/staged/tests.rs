@@ -1,6 +1,7 @@
 //! Kafka's transactions on a replica with a simulated disk.
 
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_wal::sim::SimDisk;
@@ -18,6 +19,7 @@ use crate::shares::Owner;
 use crate::streams::table::{NewStream, StreamCommand};
 use crate::tables::table::Table;
 use crate::testing::{SEGMENT_BYTES, START, TestNode};
+use crate::topics::commands::TopicCommand;
 
 const TIMEOUT_MS: u32 = 60_000;
 const REQUEST: RequestId = RequestId(1);
@@ -106,6 +108,19 @@ impl Shop {
     fn stage(&mut self, stream: u64, sequence: u32, bytes: usize) -> Result<u64, Rejection> {
         let producer = Some(Producer::of_kafka(self.producer.id, self.producer.epoch, sequence));
         let group = batch(StreamHead { producer, ..StreamHead::default() }, stream, bytes);
+        self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0)
+    }
+
+    /// Stages one record with a key of 4 KiB and an empty or null value.
+    fn stage_key(&mut self, stream: u64, sequence: u32, is_null: bool) -> Result<u64, Rejection> {
+        let producer = Some(Producer::of_kafka(self.producer.id, self.producer.epoch, sequence));
+        let head = StreamHead { name: format!("s{stream}"), producer, ..StreamHead::default() };
+        let key = [7_u8; 4096];
+        let fields = RecordFields { key: Some(key.as_slice().into()), is_null, ..RecordFields::default() };
+
+        let mut builder = GroupBuilder::new();
+        builder.push(&[head.encode(), fields.encode(0)].concat(), b"").expect("small");
+        let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | stream), ..GroupHeaderSpec::default() });
         self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0)
     }
 
@@ -347,6 +362,23 @@ fn staged_batches_keep_space_for_their_commit() {
     assert_eq!([shop.stage(1, 0, 300 << 10), shop.stage(1, 1, 300 << 10)], [Ok(0), Err(Rejection::DiskFull)]);
     let appended = [(); 2].map(|()| shop.append(StreamHead::default(), 300 << 10));
     assert_eq!((appended, shop.commit(), shop.ends()), ([Ok(()), Err(Rejection::DiskFull)], Ok(()), [2, 0]));
+}
+
+#[test]
+fn a_tight_cluster_stages_and_commits_tombstones_and_no_other_records() {
+    let mut shop = Shop::new();
+    shop.submit(TopicCommand::Compact(1, true)).expect("a plain stream");
+    shop.disk.full(Some(2 << 20));
+    shop.node.measure();
+    while shop.append_to(2, StreamHead::default(), 4096).is_ok() {
+        shop.node.measure();
+    }
+
+    shop.begin().expect("the current epoch");
+    let staged = (0..).take_while(|sequence| shop.stage_key(1, *sequence, false).is_ok()).count() as u32;
+    assert_eq!(shop.stage_key(2, 0, true), Err(Rejection::DiskFull), "the stream is not compacted");
+    assert_eq!(shop.stage_key(1, staged, true), Ok(u64::from(staged)));
+    assert_eq!((shop.commit(), shop.ends()[0]), (Ok(()), u64::from(staged) + 1));
 }
 
 #[test]

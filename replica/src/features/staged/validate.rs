@@ -22,6 +22,7 @@ use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
+use crate::space::tombstones::deletes_keys;
 use crate::streams::table::{Stream, StreamAppend, StreamRefusal};
 use crate::tables::Tables;
 use crate::topics::producers::{self, Batch, validate_sequence};
@@ -359,7 +360,13 @@ impl Validator<'_> {
         if growth > 0 {
             self.check_growth(row, accepted.growth + growth)?;
         }
-        self.ctx.admit(Demand::Deferred(bytes), HEADER_BYTES + ID_BYTES_MAX + bytes)?;
+        let frame_len = HEADER_BYTES + ID_BYTES_MAX + bytes;
+        match self.ctx.admit(Demand::Deferred(bytes), frame_len) {
+            Err(_) if deletes_keys(&self.tables.streams, &group) => {
+                self.ctx.admit(Demand::DeferredTombstones(bytes), frame_len)?;
+            }
+            admitted => admitted?,
+        }
 
         let (mut sequences, count) = known.unwrap_or_default();
         let offset = stream.info.next_offset + count;
