@@ -45,7 +45,7 @@ impl Operation for DescribeSpace {
 /// The reply to [`DescribeSpace`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceUse {
-    /// The largest holds, largest first.
+    /// The largest holds, largest first. A last one of the kind `others` may sum up the rest.
     pub holds: Vec<Hold>,
     /// Some of the topics whose `max.compaction.lag.ms` is below `archive.after`.
     pub hurried_topics: Vec<String>,

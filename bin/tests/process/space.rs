@@ -97,7 +97,8 @@ fn forks_hold_the_inherited_records_that_their_source_has_deleted() {
 
     let held = || {
         let space = json(&dev.run(&["space", "--json"]).expect(0));
-        space["holds"].as_array()?.iter().find(|hold| hold["name"] == "forks of source")?["bytes"].as_u64()
+        space["holds"].as_array()?.iter().find(|hold| hold["name"] == "forks of source, such as fork")?["bytes"]
+            .as_u64()
     };
     assert_eq!(held(), None);
 

@@ -31,28 +31,34 @@ impl Execute for DescribeSpace {
             let hurried = compacted.filter(|topic| compaction_lag(topic.settings()).is_some_and(|lag| lag < after));
             hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect()
         };
-        let holds = survey_holds(&context.log, &context.storage).await?;
+        let holds = survey_holds(&context.log, &context.storage, local_bytes(context)).await?;
         Ok(SpaceUse { holds, hurried_topics: report(&context.log, find_hurried).await? })
     }
 }
 
 /// Measures the holds of a leader, and publishes the largest one for the errors of appends.
-async fn survey_holds(log: &ReplicatedLog, storage: &Storage) -> Result<Vec<Hold>, Refused> {
+async fn survey_holds(log: &ReplicatedLog, storage: &Storage, local_bytes: u64) -> Result<Vec<Hold>, Refused> {
     let survey = look(log, |replica| replica.leads().then(|| replica.deferred_hold_survey())).await?;
     let survey = survey.ok_or(Rejection::NotLeader { leader: None })?;
 
     let records = storage.records.clone();
-    let holds = with_permit(&storage.disk_reads.old, move || Waiter::Hurried.run(|| survey().run(&records))).await?;
+    let measure = move || Waiter::Hurried.run(|| survey().with_local_bytes(local_bytes).run(&records));
+    let holds = with_permit(&storage.disk_reads.old, measure).await?;
     storage.space.publish_largest_hold(holds.first().cloned());
     Ok(holds)
 }
 
-/// Starts the task that keeps the largest hold current while a leader has little room.
-pub(crate) fn start(context: &NodeContext) {
-    task::spawn(keep_surveying(Arc::downgrade(&context.log), Arc::downgrade(&context.storage)));
+/// The size of the newest archive files that stay on the disk after their upload.
+fn local_bytes(context: &NodeContext) -> u64 {
+    context.local.config.archive.local_bytes.unwrap_or(u64::MAX)
 }
 
-async fn keep_surveying(log: Weak<ReplicatedLog>, storage: Weak<Storage>) {
+/// Starts the task that keeps the largest hold current while a leader has little room.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_surveying(Arc::downgrade(&context.log), Arc::downgrade(&context.storage), local_bytes(context)));
+}
+
+async fn keep_surveying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, local_bytes: u64) {
     loop {
         let Some(space) = storage.upgrade().map(|storage| Arc::clone(&storage.space)) else { return };
         if tokio::time::timeout(SURVEY_PAUSE_MIN, space.is_short.notified()).await.is_err() {
@@ -62,7 +68,7 @@ async fn keep_surveying(log: Weak<ReplicatedLog>, storage: Weak<Storage>) {
 
         let began = Instant::now();
         let (Some(log), Some(storage)) = (log.upgrade(), storage.upgrade()) else { return };
-        if survey_holds(&log, &storage).await.is_err() {
+        if survey_holds(&log, &storage, local_bytes).await.is_err() {
             space.publish_largest_hold(None);
         }
         drop((log, storage));

@@ -195,6 +195,11 @@ impl Account {
         Err(if may_fit_soon { Rejection::Transferring } else { Rejection::DiskFull })
     }
 
+    /// Whether at least a seventh of the allowance for [`Demand::Tombstones`] is left.
+    pub(super) fn takes_tombstones(&self) -> bool {
+        !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
+    }
+
     /// Charges bookkeeping to the caller's ration, if the margin runs short.
     pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };

@@ -19,7 +19,7 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::topics::split_partition;
 use graven_raft::NodeId;
 
-use super::reasons::Reason;
+use super::reasons::{Overlap, Reason, unlisted};
 use crate::archive::RecordReader;
 use crate::archive::footprint::{self, Dead, Piece, Place};
 use crate::archive::live::{Keeper, LiveRecords};
@@ -32,10 +32,15 @@ use crate::scheduled::target_of;
 use crate::snapshots::files::needed_by_snapshot;
 use crate::streams::table::Stream;
 use crate::tables::Tables;
-use crate::trims::stop::RetentionStop;
+use crate::trims::stop::{RetentionStop, next_stop};
 use crate::work::slowest::Slowest;
+use crate::work::table::StreamCursors;
 
 const HOLDS_MAX: usize = 20;
+/// The number of a stream's slowest consumers that count as holds.
+const CONSUMERS_MAX: usize = 4;
+/// A remedy does not mention a smaller [`Overlap`].
+const OVERLAP_PERCENT_MIN: u64 = 10;
 
 /// What the holds depend on, besides the tables and the disk.
 #[derive(Debug, Clone)]
@@ -43,6 +48,9 @@ pub struct HoldInputs {
     pub(super) retention_stop: Option<RetentionStop>,
     /// Whether the disks are so full that the leader accepts only trims and drops.
     pub(super) is_full: bool,
+    pub(super) takes_tombstones: bool,
+    /// Whether so little room is left that the log should be archived early.
+    is_pressed: bool,
     pub(super) has_state_machine: bool,
     /// The name of each follower that is catching up, and the entry after which it needs the log.
     followers: Vec<(String, u64)>,
@@ -64,8 +72,12 @@ pub struct HoldSurvey {
     first_offset: u64,
     expired_before: u64,
     list: Arc<FileList>,
-    /// The slowest consumer of each stream that keeps its records until they are read.
-    consumers: IdMap<Consumer>,
+    /// The size of the newest archive files that stay on the disk after their upload.
+    local_bytes: u64,
+    /// The slowest consumers of each stream that keeps its records until they are read.
+    consumers: IdMap<Vec<Consumer>>,
+    /// See [`next_stop`].
+    next_stop: Option<u64>,
     /// The name of each snapshot, and the size of its files.
     snapshots: Vec<(String, u64)>,
     /// The snapshot with the lowest offset, and that offset.
@@ -81,6 +93,23 @@ struct Consumer {
     cursor: Option<String>,
 }
 
+impl Consumer {
+    /// The slowest consumers of the stream `id`, the slowest first.
+    fn slowest_of(id: u64, slowest: &Slowest<'_>, cursors: &StreamCursors) -> Vec<Consumer> {
+        let consumer = |offset: u64, name: Option<&str>| Consumer { offset, cursor: name.map(str::to_owned) };
+        let mut consumers = Vec::from_iter(cursors.consumers(id).map(|(name, row)| consumer(row.offset(), Some(name))));
+
+        let offset = slowest.of(id);
+        if consumers.iter().all(|known| known.offset != offset) {
+            consumers.push(consumer(offset, None));
+        }
+
+        consumers.sort_by_key(|known| known.offset);
+        consumers.truncate(CONSUMERS_MAX);
+        consumers
+    }
+}
+
 impl Replica {
     /// The inputs of a [`HoldSurvey`] that are not in the tables.
     #[must_use]
@@ -89,6 +118,8 @@ impl Replica {
         HoldInputs {
             retention_stop: self.retention_stop().cloned(),
             is_full: self.ctx.no_room() == Some(Rejection::DiskFull),
+            takes_tombstones: self.ctx.space.takes_tombstones(),
+            is_pressed: self.ctx.space.is_pressed(),
             has_state_machine: self.ctx.config.state_machine,
             followers: self.pins.iter().filter_map(follower).collect(),
             uploaded: self.checkpoints.hold.map(|hold| hold.after),
@@ -121,7 +152,9 @@ impl Replica {
         let survey = self.hold_survey();
         let mut sums = Sums::new(&survey);
         for stream in survey.streams.iter().filter(|stream| !stream.info.is_dropped) {
-            sums.add(sums.reason_in(stream, stream.info.next_offset), stream.kept_bytes() as f64);
+            for reason in sums.reasons_in(stream, stream.info.next_offset) {
+                sums.add(reason, stream.kept_bytes() as f64);
+            }
         }
         sums.into_holds()
     }
@@ -131,17 +164,14 @@ impl HoldSurvey {
     pub(crate) fn of(tables: &Tables, inputs: HoldInputs) -> HoldSurvey {
         let cursors = tables.stream_cursors.visible();
         let slowest = Slowest::new(&tables.streams, cursors);
-        let consumer = |id: u64| {
-            let offset = slowest.of(id);
-            let cursor = cursors.of_stream(id, "").find(|(_, cursor)| cursor.offset() == offset);
-            (id, Consumer { offset, cursor: cursor.map(|(name, _)| name.to_owned()) })
-        };
+        let consumers = |id: u64| (id, Consumer::slowest_of(id, &slowest, cursors));
         let queues = tables.streams.all().filter(|stream| stream.is_kept_until_read());
 
         let snapshots = tables.snapshots.visible().iter().map(|(name, named)| {
             (name.to_owned(), [named.current, named.offered].iter().flatten().map(|snapshot| snapshot.bytes).sum())
         });
         let ids = tables.transactional_ids.latest();
+        let next_stop = inputs.retention_stop.as_ref().and_then(|stop| next_stop(tables, stop));
 
         HoldSurvey {
             inputs,
@@ -150,15 +180,24 @@ impl HoldSurvey {
             first_offset: tables.trims.visible().first_offset,
             expired_before: tables.expiry.visible().before,
             list: Arc::clone(tables.archive.visible().list()),
-            consumers: queues.map(|stream| consumer(stream.info.id)).collect(),
+            local_bytes: u64::MAX,
+            consumers: queues.map(|stream| consumers(stream.info.id)).collect(),
+            next_stop,
             snapshots: snapshots.collect(),
             oldest_snapshot: needed_by_snapshot(tables),
             transaction: ids.holder().map(|(id, _)| id.to_owned()).zip(ids.first_needed()),
         }
     }
 
-    /// The largest holds, largest first. A stop of retention is listed even if it is small. Blocks
-    /// on the disk.
+    /// Sets the size of the newest archive files that the node keeps after their upload. By default
+    /// it keeps all, so that uploads free no file.
+    #[must_use]
+    pub fn with_local_bytes(self, local_bytes: u64) -> HoldSurvey {
+        HoldSurvey { local_bytes, ..self }
+    }
+
+    /// The largest holds, largest first, and then the sum of the others. A stop of retention is
+    /// listed even if it is small. Blocks on the disk.
     #[must_use]
     pub fn run(&self, records: &RecordReader) -> Vec<Hold> {
         let live = LiveRecords::returned_by(&self.streams, self.last_id)
@@ -168,23 +207,35 @@ impl HoldSurvey {
 
         let mut sums = Sums::new(self);
         let front = self.list.front.max(self.first_offset);
-        footprint::of_log(records.log(), &live, front, &mut |piece| sums.add_piece(piece));
-        footprint::of_files(records, &self.local_files(), &live, Dead::WithLive, &mut |piece| sums.add_piece(piece));
+        let mut visit = |piece: Piece| sums.add_piece(piece, &live);
+        footprint::of_log(records.log(), &live, front, &mut visit);
+        footprint::of_files(records, &self.local_files().kept, &live, Dead::WithLive, &mut visit);
         sums.into_holds()
     }
 
     /// The archive files on this disk. A node drops only uploaded files, and the oldest first.
-    fn local_files(&self) -> Vec<&ArchiveFile> {
-        let mut files = Vec::new();
+    fn local_files(&self) -> LocalFiles<'_> {
+        let mut files = LocalFiles { kept: Vec::new(), waiting_bytes: 0 };
         let mut bytes = 0;
         for file in self.list.newest_first() {
             bytes += file.bytes;
-            if bytes <= self.inputs.archive_bytes || self.list.home_of(file).is_none() {
-                files.push(file);
+            let is_uploaded = self.list.home_of(file).is_some();
+            if !is_uploaded && bytes > self.local_bytes {
+                files.waiting_bytes += file.bytes;
+            } else if !is_uploaded || bytes <= self.inputs.archive_bytes {
+                files.kept.push(file);
             }
         }
         files
     }
+}
+
+/// The archive files on a node's disk.
+struct LocalFiles<'a> {
+    /// The files that an upload would not free.
+    kept: Vec<&'a ArchiveFile>,
+    /// The size of the files that stay only until they are uploaded.
+    waiting_bytes: u64,
 }
 
 /// The bytes that each reason keeps.
@@ -193,21 +244,29 @@ struct Sums<'a> {
     streams: IdMap<&'a Stream>,
     /// The number of partitions of each topic that has several.
     partitions: HashMap<&'a str, u32>,
+    /// Whether the log would be archived and leave the disk, if the uploads kept up.
+    awaits_uploads: bool,
     bytes: BTreeMap<Reason<'a>, f64>,
+    /// The part of `bytes` that something else keeps too.
+    overlaps: BTreeMap<Reason<'a>, BTreeMap<Overlap, f64>>,
 }
 
 impl<'a> Sums<'a> {
     /// Begins with the holds whose sizes are known without reading the disk.
     fn new(survey: &'a HoldSurvey) -> Sums<'a> {
-        let HoldSurvey { inputs, streams, list, .. } = survey;
+        let HoldSurvey { inputs, streams, .. } = survey;
+        let waiting_bytes = survey.local_files().waiting_bytes;
         let topics = streams.iter().filter(|stream| stream.partitions() > 1);
         let mut sums = Sums {
             survey,
             streams: streams.iter().map(|stream| (stream.info.id, &**stream)).collect(),
             partitions: topics.map(|topic| (topic.info.name.as_str(), topic.partitions())).collect(),
+            awaits_uploads: waiting_bytes > 0 && inputs.is_pressed,
             bytes: BTreeMap::new(),
+            overlaps: BTreeMap::new(),
         };
 
+        sums.add(Reason::Bucket, waiting_bytes as f64);
         sums.add(Reason::Checkpoints, inputs.checkpoint_bytes as f64);
         sums.add(Reason::Readers, inputs.unlinked_bytes as f64);
         for (name, bytes) in &survey.snapshots {
@@ -215,10 +274,6 @@ impl<'a> Sums<'a> {
         }
         if let Some(stop) = &inputs.retention_stop {
             sums.add(Reason::Retention { name: &stop.name }, 0.0);
-        }
-        if inputs.uploaded.is_some() {
-            let waiting = list.files.iter().filter(|file| list.home_of(file).is_none());
-            sums.add(Reason::Bucket, waiting.map(|file| file.bytes as f64).sum());
         }
         sums
     }
@@ -228,16 +283,33 @@ impl<'a> Sums<'a> {
     }
 
     /// Adds `piece` to each reason that would keep it without the others.
-    fn add_piece(&mut self, piece: Piece) {
+    fn add_piece(&mut self, piece: Piece, live: &LiveRecords) {
         let mut reasons = self.pins_of(piece);
         match piece.keeper {
-            Some(keeper) => reasons.extend(self.reason_of(keeper, piece)),
+            Some(keeper) => reasons.extend(self.reasons_of(keeper, piece)),
             None if reasons.is_empty() && !matches!(piece.place, Place::Replaced { .. }) => reasons.push(Reason::Dead),
             None => {}
         }
 
+        let is_inherited = matches!(piece.keeper, Some(Keeper::Stream(id)) if live.is_inherited(id, piece.stream_end));
+        let is_stopped_again = self.survey.next_stop.is_some_and(|offset| piece.log_end > offset);
+        let is_after_snapshot = reasons.iter().any(|reason| matches!(reason, Reason::Snapshot { .. }));
+        let owners = reasons.iter().filter(|reason| reason.owns_records()).count();
+
         for reason in reasons {
+            let overlap = match reason {
+                Reason::Retention { .. } => is_stopped_again.then_some(Overlap::Stops),
+                Reason::Snapshot { .. } => (owners > 0).then_some(Overlap::Records),
+                _ if !reason.owns_records() => None,
+                _ if owners > 1 => Some(Overlap::Consumers),
+                _ if is_inherited => Some(Overlap::Forks),
+                _ => is_after_snapshot.then_some(Overlap::Snapshot),
+            };
+
             self.add(reason, piece.bytes);
+            if let Some(overlap) = overlap {
+                *self.overlaps.entry(reason).or_default().entry(overlap).or_default() += piece.bytes;
+            }
         }
     }
 
@@ -268,37 +340,67 @@ impl<'a> Sums<'a> {
         reasons
     }
 
-    /// Why `keeper` has not let go of `piece`; `None` if [`Sums::pins_of`] tells that.
-    fn reason_of(&self, keeper: Keeper, piece: Piece) -> Option<Reason<'a>> {
+    /// Why `keeper` has not let go of `piece`; empty if [`Sums::pins_of`] tells that.
+    fn reasons_of(&self, keeper: Keeper, piece: Piece) -> Vec<Reason<'a>> {
+        if self.awaits_uploads && matches!(piece.place, Place::Log { .. }) {
+            return vec![Reason::Bucket];
+        }
+
         let stop = self.survey.inputs.retention_stop.as_ref().filter(|stop| piece.log_end <= stop.wanted);
         let overdue = stop.map(|stop| Reason::Retention { name: &stop.name });
 
         match keeper {
-            Keeper::Snapshot => None,
-            Keeper::Log => overdue.or(Some(Reason::Log)),
-            Keeper::Forks(id) => Some(Reason::Forks { topic: self.topic_of(self.streams.get(&id)?) }),
+            Keeper::Snapshot => Vec::new(),
+            Keeper::Log => vec![overdue.unwrap_or(Reason::Log)],
+            Keeper::Forks(id) => {
+                let Some(&source) = self.streams.get(&id) else { return Vec::new() };
+                vec![Reason::Forks { topic: self.topic_of(source) }]
+            }
             Keeper::Stream(id) => {
-                let stream = *self.streams.get(&id)?;
+                let Some(&stream) = self.streams.get(&id) else { return Vec::new() };
                 let follows_log = stream.retention() == StreamRetention::default() && !stream.is_hidden();
-                overdue.filter(|_| follows_log).or_else(|| Some(self.reason_in(stream, piece.stream_end)))
+                match overdue {
+                    Some(reason) if follows_log => vec![reason],
+                    _ => self.reasons_in(stream, piece.stream_end),
+                }
             }
         }
     }
 
     /// Why `stream` keeps the record before its offset `end`.
-    fn reason_in(&self, stream: &'a Stream, end: u64) -> Reason<'a> {
+    fn reasons_in(&self, stream: &'a Stream, end: u64) -> Vec<Reason<'a>> {
         if let Some(target) = target_of(&stream.info.name).and_then(|id| self.streams.get(&id)) {
-            return Reason::Scheduled { topic: self.topic_of(target) };
+            return vec![Reason::Scheduled { topic: self.topic_of(target) }];
         }
 
         let topic = self.topic_of(stream);
-        match self.survey.consumers.get(&stream.info.id) {
-            Some(Consumer { offset, cursor: Some(cursor) }) if end > *offset => Reason::Cursor { topic, cursor },
-            Some(Consumer { offset, cursor: None }) if end > *offset => Reason::Unread { topic },
-            Some(_) if stream.retention().keep == Keep::UntilRead => Reason::Dead,
-            _ if stream.is_compacted() => Reason::Compacted { topic },
-            _ => Reason::Stream { topic },
+        let survey: &'a HoldSurvey = self.survey;
+        let consumers = survey.consumers.get(&stream.info.id);
+        let mut reasons = Vec::new();
+        for consumer in consumers.into_iter().flatten().filter(|consumer| end > consumer.offset) {
+            reasons.push(match &consumer.cursor {
+                Some(cursor) => Reason::Cursor { topic, cursor },
+                None => Reason::Unread { topic },
+            });
         }
+
+        if reasons.is_empty() {
+            reasons.push(match consumers {
+                Some(_) if stream.retention().keep == Keep::UntilRead => Reason::Dead,
+                _ if stream.is_compacted() => Reason::Compacted { topic },
+                _ => Reason::Stream { topic },
+            });
+        }
+        reasons
+    }
+
+    /// The name of a fork that inherits records of `topic`.
+    fn fork_of(&self, topic: &str) -> Option<&'a str> {
+        let survey: &'a HoldSurvey = self.survey;
+        let is_in_topic = |id: u64| self.streams.get(&id).is_some_and(|&source| self.topic_of(source) == topic);
+        let mut streams = survey.streams.iter().filter(|stream| !stream.info.is_dropped);
+        let fork = streams.find(|stream| stream.sources().iter().any(|source| is_in_topic(source.id)))?;
+        Some(fork.info.name.as_str())
     }
 
     fn topic_of(&self, stream: &'a Stream) -> &'a str {
@@ -307,15 +409,39 @@ impl<'a> Sums<'a> {
     }
 
     fn into_holds(self) -> Vec<Hold> {
-        let mut sums = Vec::from_iter(self.bytes.into_iter().map(|(reason, bytes)| (reason, bytes as u64)));
+        let mut sums = Vec::from_iter(self.bytes.iter().map(|(reason, bytes)| (*reason, *bytes as u64)));
         sums.sort_by_key(|(_, bytes)| Reverse(*bytes));
 
         let mut holds = Vec::new();
+        let mut smaller = Vec::new();
         for (reason, bytes) in sums {
             if matches!(reason, Reason::Retention { .. }) || (bytes > 0 && holds.len() < HOLDS_MAX) {
-                holds.push(reason.hold(bytes, &self.survey.inputs));
+                holds.push(self.hold(reason, bytes));
+            } else if bytes > 0 {
+                smaller.push(bytes);
             }
         }
+
+        if !smaller.is_empty() {
+            holds.push(unlisted(smaller.len(), smaller.iter().sum()));
+        }
         holds
+    }
+
+    fn hold(&self, reason: Reason<'a>, bytes: u64) -> Hold {
+        let mut hold = reason.hold(bytes, &self.survey.inputs);
+        if let Reason::Forks { topic } = reason
+            && let Some(fork) = self.fork_of(topic)
+        {
+            hold.name = format!("{}, such as {fork}", hold.name);
+        }
+
+        for (overlap, &shared_bytes) in self.overlaps.get(&reason).into_iter().flatten() {
+            let percent = (shared_bytes * 100.0 / bytes.max(1) as f64).round().min(100.0) as u64;
+            if percent >= OVERLAP_PERCENT_MIN {
+                hold.remedy.push_str(&overlap.warning(percent));
+            }
+        }
+        hold
     }
 }

@@ -50,7 +50,56 @@ pub(super) enum Reason<'a> {
     Log,
 }
 
+/// Something else that keeps the bytes of a hold, so that the hold's remedy alone frees less.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Overlap {
+    Consumers,
+    Forks,
+    Snapshot,
+    /// The records after a snapshot are live without it.
+    Records,
+    /// Retention would stop again.
+    Stops,
+}
+
+impl Overlap {
+    /// The end of a remedy, if this overlap keeps `percent` of the hold's bytes.
+    pub(super) fn warning(self, percent: u64) -> String {
+        let keepers = match self {
+            Overlap::Consumers => "other consumers keep",
+            Overlap::Forks => "forks keep",
+            Overlap::Snapshot => "a named snapshot keeps",
+            Overlap::Records => "streams or the log keep",
+            Overlap::Stops => "other streams or snapshots that stop retention keep",
+        };
+        format!("; but {keepers} about {percent} % of these bytes too")
+    }
+}
+
+/// The sum of `count` holds that are too small to be listed.
+pub(super) fn unlisted(count: usize, bytes: u64) -> Hold {
+    Hold {
+        kind: "others".to_owned(),
+        name: format!("{count} more"),
+        bytes,
+        remedy: "`graven stream list --topics` shows all topics".to_owned(),
+    }
+}
+
 impl Reason<'_> {
+    /// Whether the reason is why records can still be read, so that its remedy may delete them.
+    pub(super) fn owns_records(self) -> bool {
+        matches!(
+            self,
+            Reason::Cursor { .. }
+                | Reason::Unread { .. }
+                | Reason::Compacted { .. }
+                | Reason::Forks { .. }
+                | Reason::Stream { .. }
+                | Reason::Log
+        )
+    }
+
     pub(super) fn hold(self, bytes: u64, inputs: &HoldInputs) -> Hold {
         let (kind, name) = match self {
             Reason::Readers => ("readers", "deleted segments".to_owned()),
@@ -88,8 +137,8 @@ impl Reason<'_> {
             }
             Reason::Retention { .. } => {
                 "this stream's oldest record has stopped [retention]; give the other streams a retention of their own \
-                with `graven stream set`, or delete that record with `stream trim` or `stream drop`, after which \
-                retention deletes the overdue records of the whole log"
+                with `graven stream set`, or delete this one's records with `stream trim` or `stream drop`, after \
+                which retention deletes the overdue records of the whole log"
             }
             Reason::Readers => "wait: readers that have stalled are disconnected within a minute",
             Reason::Follower { .. } => "wait until the node has caught up",
@@ -110,6 +159,10 @@ impl Reason<'_> {
                 "let its consumer catch up; if nobody needs the records, `graven cursor set` with --topic skips them"
             }
             Reason::Unread { .. } => "start a consumer with a cursor, or delete old records with `graven stream trim`",
+            Reason::Compacted { .. } if !inputs.takes_tombstones => {
+                "`graven archive now` compacts it, except for min.compaction.lag.ms; else enlarge the disks, which \
+                have no space for tombstones now, or delete old records with `graven stream trim` or `stream drop`"
+            }
             Reason::Compacted { .. } => {
                 "`graven archive now` compacts it, except for min.compaction.lag.ms; else enlarge the disks, or write \
                 tombstones"

@@ -3,6 +3,7 @@
 //! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
 
 use crate::snapshots::files::needed_by_snapshot;
+use crate::streams::table::Stream;
 use crate::tables::Tables;
 use crate::work::slowest::topic_of;
 
@@ -53,17 +54,41 @@ pub(crate) fn reach(tables: &Tables, wanted: u64) -> Reach {
     let snapshot = needed_by_snapshot(tables).filter(|(_, offset)| *offset < wanted);
     let limit = snapshot.as_ref().map_or(wanted, |(_, offset)| *offset);
 
-    let Some((before, stream)) = tables.streams.first_kept_for_admin(limit) else {
+    let Some((before, stream)) = tables.streams.kept_for_admin(limit).next() else {
         let stop = snapshot.map(|(name, _)| RetentionStop { cause: StopCause::Snapshot, name, wanted });
         return Reach { before: limit, stop };
     };
 
-    // The leader copies scheduled records to the end of the log, and counts a client's trim soon.
-    let is_passing = stream.is_hidden() || stream.mark().offset < stream.first_offset();
-    let stop = (!is_passing).then(|| RetentionStop {
+    let stop = (!is_passing(stream)).then(|| RetentionStop {
         cause: StopCause::Stream,
         name: topic_of(&tables.streams, stream).to_owned(),
         wanted,
     });
     Reach { before, stop }
+}
+
+/// The log offset at which retention would stop again, once the cause of `stop` is gone.
+pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<u64> {
+    let is_cause = |cause: StopCause, name: &str| stop.cause == cause && stop.name == name;
+    let mut offsets = Vec::new();
+
+    for (offset, stream) in tables.streams.kept_for_admin(stop.wanted) {
+        if !is_passing(stream) && !is_cause(StopCause::Stream, topic_of(&tables.streams, stream)) {
+            offsets.push(offset);
+            break;
+        }
+    }
+
+    for (name, named) in tables.snapshots.latest().iter() {
+        if !is_cause(StopCause::Snapshot, name) {
+            offsets.extend(named.current.iter().chain(&named.offered).map(|snapshot| snapshot.offset));
+        }
+    }
+    offsets.into_iter().min()
+}
+
+/// Whether the leader will move the oldest record of `stream` out of the way by itself: it copies
+/// scheduled records to the end of the log, and counts a client's trim soon.
+fn is_passing(stream: &Stream) -> bool {
+    stream.is_hidden() || stream.mark().offset < stream.first_offset()
 }

@@ -170,6 +170,12 @@ impl LiveRecords {
         }
     }
 
+    /// Whether a fork returns the record of `stream` before the offset `end`.
+    pub(crate) fn is_inherited(&self, stream: u64, end: u64) -> bool {
+        let mut ranges = self.ranges.get(&stream).into_iter().flatten();
+        ranges.any(|live| live.end != u64::MAX && live.start < end && end <= live.end)
+    }
+
     /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
     /// them.
     pub(super) fn dead_bytes(&self, row: &Row) -> u64 {

@@ -349,12 +349,12 @@ impl Streams {
     }
 
     /// Like [`Streams::first_kept`], but only for the streams that admins have created, and only
-    /// below `limit`. Also returns the stream. Hidden streams count too: they block a trim only
-    /// until their scheduled records are copied to the end of the log.
-    pub(crate) fn first_kept_for_admin(&self, limit: u64) -> Option<(u64, &Arc<Stream>)> {
-        let pins = self.summary.pins.iter().take_while(|(place, _)| *place <= limit);
-        let mut kept = pins.filter_map(|(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
-        kept.find(|(offset, row)| *offset < limit && (!row.owner.is_some() || row.is_hidden()))
+    /// below `limit`. Lists each such stream, the oldest record first. Hidden streams count too:
+    /// they block a trim only until their scheduled records are copied to the end of the log.
+    pub(crate) fn kept_for_admin(&self, limit: u64) -> impl Iterator<Item = (u64, &Arc<Stream>)> {
+        let pins = self.summary.pins.iter().take_while(move |(place, _)| *place <= limit);
+        let kept = pins.filter_map(move |(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
+        kept.filter(move |(offset, row)| *offset < limit && (!row.owner.is_some() || row.is_hidden()))
     }
 
     /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also

@@ -289,15 +289,16 @@ impl StreamCursors {
         &self.groups
     }
 
-    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Cursors of
-    /// consumer groups without members are ignored. Retention uses [`super::slowest::Slowest`].
-    pub(super) fn slowest(&self, stream: u64) -> u64 {
-        let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| group.has_members());
+    /// The cursors of a stream, except those of consumer groups without members.
+    pub(crate) fn consumers(&self, stream: u64) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
         self.of_stream(stream, "")
-            .filter(|(name, row)| counts(name, row))
-            .map(|(_, row)| row.offset())
-            .min()
-            .unwrap_or(0)
+            .filter(move |&(name, row)| self.group_of(stream, name, row).is_none_or(|group| group.has_members()))
+    }
+
+    /// The offset of the slowest of a stream's [consumers](Self::consumers); 0 if it has none.
+    /// Retention uses [`super::slowest::Slowest`].
+    pub(super) fn slowest(&self, stream: u64) -> u64 {
+        self.consumers(stream).map(|(_, row)| row.offset()).min().unwrap_or(0)
     }
 
     /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used

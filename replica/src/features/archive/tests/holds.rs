@@ -27,6 +27,13 @@ impl Fixture {
         assert!(holds.len() == expected.len() && holds.iter().zip(expected).all(is_close), "{holds:?}");
     }
 
+    /// The percentage of the largest hold that `keepers` keep too, according to its remedy.
+    fn overlap(&self, keepers: &str) -> Option<u64> {
+        let holds = self.node.replica.hold_survey().run(&self.reader);
+        let (_, rest) = holds[0].remedy.split_once(&format!("{keepers} about "))?;
+        rest.split(' ').next()?.parse().ok()
+    }
+
     fn append_zeroes(&mut self, name: &str, count: u64) {
         let head = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
         let fence = Some(STREAM_BIT | self.row(name).info.id);
@@ -57,6 +64,62 @@ fn the_partitions_of_a_topic_are_one_hold() {
     fixture.assert_holds(&[("stream clicks", 100), ("stream clicks/7", 50)]);
     fixture.drop_stream("clicks/7");
     fixture.assert_holds(&[("stream clicks", 100), ("log dead bytes", 50)]);
+}
+
+#[test]
+fn each_slow_consumer_is_a_hold_whose_remedy_tells_of_the_others() {
+    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    fixture.create_keeping("jobs", Keep::UntilRead);
+    fixture.append_noise("jobs", 100);
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(0))));
+    assert_eq!(fixture.overlap("other consumers keep"), None);
+
+    assert!(fixture.submit(CursorCommand::new(1, "ahead".to_owned(), CursorChange::Create(50))));
+    fixture.assert_holds(&[("cursor slow of jobs", 100), ("cursor ahead of jobs", 50)]);
+    assert!(matches!(fixture.overlap("other consumers keep"), Some(40..=60)));
+}
+
+#[test]
+fn the_remedy_of_a_stop_tells_that_retention_would_stop_again() {
+    let mut fixture = Fixture::with_held_retention();
+    fixture.append_noise("orders", 100);
+    fixture.create_keeping("second", Keep::Forever);
+    fixture.append_noise("second", 1);
+    fixture.append_noise("orders", 164);
+    fixture.first_after_retention();
+    assert!(matches!(fixture.overlap("stop retention keep"), Some(30..=70)));
+
+    fixture.drop_stream("second");
+    fixture.first_after_retention();
+    assert_eq!(fixture.overlap("stop retention keep"), None);
+}
+
+#[test]
+fn the_holds_that_are_not_listed_are_summed_up() {
+    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    for number in 0..30 {
+        let name = format!("device{number}");
+        fixture.create_keeping(&name, Keep::Forever);
+        fixture.append_noise(&name, 4);
+    }
+
+    let holds = fixture.node.replica.hold_survey().run(&fixture.reader);
+    let last = holds.last().expect("some holds");
+    assert!(last.kind == "others" && (30..=70).contains(&(last.bytes / RECORD_BYTES)), "{holds:?}");
+}
+
+#[test]
+fn archive_files_count_for_the_bucket_only_if_their_upload_frees_them() {
+    let mut fixture = Fixture::at_level(FEATURE_LEVEL);
+    fixture.create_keeping("noise", Keep::Forever);
+    fixture.append_noise("noise", 50);
+    fixture.archive_now();
+
+    let largest = |local_bytes: u64| {
+        let mut holds = fixture.node.replica.hold_survey().with_local_bytes(local_bytes).run(&fixture.reader);
+        holds.remove(0).kind
+    };
+    assert_eq!([largest(u64::MAX), largest(0)], ["stream", "bucket"]);
 }
 
 #[test]
@@ -139,4 +202,8 @@ fn a_tight_cluster_takes_tombstones_for_compacted_streams_and_no_other_records()
     assert!(is_accepted("a", &[None]));
     assert!((0..1000).any(|_| !is_accepted("a", &[None])), "they cannot fill the disk");
     assert!(fixture.node.replica.ctx.no_room().is_none());
+
+    let holds = fixture.node.replica.hold_survey().run(&fixture.reader);
+    let remedy = &holds.iter().find(|hold| hold.name == "a").expect("the tombstones are a hold").remedy;
+    assert!(remedy.contains("no space for tombstones"), "{remedy}");
 }
