@@ -73,7 +73,9 @@ fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
     wait_for("the finding", || {
         (bare.run(&append, &noise(1 << 20)).code() == 4 && doctor().contains("no_room")).then_some(())
     });
-    assert!(doctor().contains("billing of jobs") && bare.says(1, "state") == "ok");
+    let said = doctor();
+    assert!(said.contains("other programs' files") && said.contains("billing of jobs"), "{said}");
+    assert!(bare.says(1, "state") == "ok");
 
     bare.run(&["lock", "billing", "--", "true"], b"").expect(0);
     bare.run(&["read", "--stream", "jobs", "--cursor", "billing"], b"").expect(0);

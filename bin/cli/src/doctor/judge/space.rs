@@ -8,8 +8,9 @@ use crate::out::human_size;
 use crate::space::{NodeSpace, describe, problem};
 
 pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
-    let largest = cluster.space.holds.first().map(|hold| format!("{}; ", describe(hold)));
-    let advice = format!("{}see `graven space`", largest.unwrap_or_default());
+    let largest = cluster.space.holds.first().map(|hold| format!(", or release {}", describe(hold)));
+    let advice =
+        format!("remove other programs' files from the disks{}; see `graven space`", largest.unwrap_or_default());
 
     if cluster.status.nodes.iter().any(|node| problem(node).is_some()) {
         found.add(Level::Error, "no_room", None, "new records are refused for lack of disk space", &advice);
@@ -31,11 +32,12 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
         if let Some(quota) = space.quota_bytes {
             let what = format!(
                 "an allocation failed when the node's files had {}, although the file system reports free space: it \
-                has a quota, or cannot use that space",
+                has a quota, has run out of inodes, or cannot use that space",
                 human_size(quota)
             );
             let level = if room < owed { Level::Warning } else { Level::Note };
-            let advice = "the node stays below that size; raise the quota, or see \"Quotas\" in docs/space.md";
+            let advice =
+                "the node stays below that size; raise the quota, check `df -i`, or see \"Quotas\" in docs/space.md";
             found.add(level, "disk_quota", Some(&node.name), what, advice);
         }
         if room < owed {
