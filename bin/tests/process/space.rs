@@ -73,7 +73,9 @@ fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
     wait_for("the finding", || {
         (bare.run(&append, &noise(1 << 20)).code() == 4 && doctor().contains("no_room")).then_some(())
     });
-    assert!(doctor().contains("billing of jobs") && bare.says(1, "state") == "ok");
+    let said = doctor();
+    assert!(said.contains("other programs' files") && said.contains("billing of jobs"), "{said}");
+    assert!(bare.says(1, "state") == "ok");
 
     bare.run(&["lock", "billing", "--", "true"], b"").expect(0);
     bare.run(&["read", "--stream", "jobs", "--cursor", "billing"], b"").expect(0);
@@ -97,7 +99,8 @@ fn forks_hold_the_inherited_records_that_their_source_has_deleted() {
 
     let held = || {
         let space = json(&dev.run(&["space", "--json"]).expect(0));
-        space["holds"].as_array()?.iter().find(|hold| hold["name"] == "forks of source")?["bytes"].as_u64()
+        space["holds"].as_array()?.iter().find(|hold| hold["name"] == "forks of source, such as fork")?["bytes"]
+            .as_u64()
     };
     assert_eq!(held(), None);
 
