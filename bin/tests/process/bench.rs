@@ -3,13 +3,15 @@
 
 use std::path::Path;
 use std::process::Stdio;
+use std::thread;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
 use crate::bare::skipped;
-use crate::common::{PATIENCE, finish, graven, run, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, finish, graven, run, signal, wait_for, wait_for_exit};
 
 fn fsync(dir: &Path, options: &[&str]) -> Vec<String> {
     let dir = dir.to_str().expect("UTF-8");
@@ -67,6 +69,46 @@ fn append_never_reports_more_than_its_rate() {
 
     let [per_second, _] = positive(&report, ["records_per_second", "p99_us"]);
     assert!(per_second <= 600.0, "{report}");
+}
+
+#[test]
+fn append_counts_the_calls_that_it_could_not_send() {
+    let report = measured(&format!("append --dev --rate {} --seconds 1", u64::MAX));
+
+    positive(&report, ["unsent_calls"]);
+}
+
+#[test]
+fn http_never_reports_more_than_its_rate_after_a_stall_in_the_warm_up() {
+    /// Longer than the warm-up, so that its requests are answered in the measured time.
+    const STALL: Duration = Duration::from_millis(1200);
+    let dev = Dev::start(1, &[]);
+    let node = dev.node_pid("n1").expect("the node runs");
+
+    let done = thread::scope(|scope| {
+        let args = ["bench", "http", "--rate", "100", "--batch", "1", "--seconds", "2", "--json"];
+        let dev = &dev;
+        let bench = scope.spawn(move || dev.run(&args));
+
+        dev.run(&["read", "--follow", "--count", "1"]).expect(0);
+        signal(node, Signal::STOP);
+        thread::sleep(STALL);
+        signal(node, Signal::CONT);
+        bench.join().expect("the benchmark ends")
+    });
+
+    let report: Value = serde_json::from_slice(&done.expect(0).stdout).expect("JSON");
+    assert!(report["records_per_second"].as_f64().expect("a rate") <= 100.0, "{report}");
+}
+
+/// Keeping to either schedule would take longer than [`PATIENCE`].
+#[test]
+fn http_ends_on_time_at_any_rate() {
+    let dev = Dev::start(1, &[]);
+
+    for (rate, connections) in [("1", "200"), ("4000000000", "2")] {
+        dev.run(&["bench", "http", "--rate", rate, "--connections", connections, "--seconds", "1"]).expect(0);
+    }
 }
 
 #[test]

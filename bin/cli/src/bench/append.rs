@@ -111,6 +111,9 @@ impl Append {
         }
 
         let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
+        if !is_interrupted && let Some(unsent) = self.load.unsent_calls(self.seconds, &outcome) {
+            figures["unsent_calls"] = json!(unsent);
+        }
         if let Some(stages) = &stages {
             figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();
         }
@@ -150,6 +153,9 @@ impl Append {
             of("/clients_cpu_seconds_per_million_records"),
         );
 
+        if let Some(unsent @ 1..) = figures["unsent_calls"].as_u64() {
+            text.push_str(&format!("behind the rate: {unsent} planned calls were never sent, and have no latency\n"));
+        }
         for node in figures["nodes"].as_array().into_iter().flatten() {
             text.push_str(&format!(
                 "{}: {} syncs, {} frames, {:.1} s of CPU ({:.1} for a million records), {} of memory\n",

@@ -41,7 +41,7 @@ pub(super) struct Http {
     connections: u32,
     #[command(flatten)]
     calls: Calls,
-    /// Requests per second of all connections [default: as many as possible]
+    /// Requests per second of all connections, at even intervals [default: as many as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Connections that follow the log meanwhile
@@ -64,6 +64,13 @@ struct Span {
     epoch: Instant,
     begin: Instant,
     end: Instant,
+}
+
+/// The results of one connection's appends.
+struct Answered {
+    latencies: Latencies,
+    /// Number of requests that were answered in the measured interval.
+    requests: u64,
 }
 
 impl Http {
@@ -91,12 +98,22 @@ impl Http {
             appends.spawn(self.clone().append(sender, address.clone(), number, span));
         }
 
-        let sent = Latencies::sum(&join_all(appends).await?)?;
+        let mut sent = Latencies::new()?;
+        let mut requests = 0;
+        for answered in join_all(appends).await? {
+            sent.add(&answered.latencies);
+            requests += answered.requests;
+        }
+        if let Some(rate) = self.rate {
+            // Requests beyond those offered in the measured time are a backlog of the warm-up.
+            requests = u64::min(requests, u64::from(rate) * self.seconds);
+        }
+
         let received = Latencies::sum(&join_all(followers).await?)?;
-        let records = sent.count() * u64::from(self.calls.batch);
+        let records = requests * u64::from(self.calls.batch);
         let mut figures = sent.with_throughput(records, self.calls.size, self.seconds as f64);
         figures["mean_us"] = json!(sent.mean_us());
-        figures["requests"] = json!(sent.count());
+        figures["requests"] = json!(requests);
         if self.followers > 0 {
             let mut events = json!({"events_per_second": received.count() as f64 / self.seconds as f64});
             received.add_to(&mut events);
@@ -111,19 +128,20 @@ impl Http {
         address: String,
         number: u32,
         span: Span,
-    ) -> CliResult<Latencies> {
-        let mut latencies = Latencies::new()?;
+    ) -> CliResult<Answered> {
+        let mut answered = Answered { latencies: Latencies::new()?, requests: 0 };
         for call in 0_u64.. {
             let due = self.rate.map(|rate| {
                 let nth = call * u64::from(self.connections) + u64::from(number);
                 span.epoch + Duration::from_secs_f64(nth as f64 / f64::from(rate))
             });
+            let at = due.unwrap_or_else(Instant::now);
+            // A connection that is behind its schedule also ends on time.
+            if at.max(Instant::now()) >= span.end {
+                break;
+            }
             if let Some(due) = due {
                 tokio::time::sleep_until(due.into()).await;
-            }
-            let at = due.unwrap_or_else(Instant::now);
-            if at >= span.end {
-                break;
             }
 
             let request =
@@ -134,11 +152,14 @@ impl Http {
             response.into_body().collect().await.map_err(lost)?;
 
             let now = Instant::now();
-            if (span.begin..span.end).contains(&now) {
-                latencies.record(now - at);
+            let is_measured = (span.begin..span.end).contains(&now);
+            answered.requests += u64::from(is_measured);
+            // With a rate, late answers count too, so that a stall at the end shows in the latency.
+            if is_measured || (due.is_some() && now >= span.end) {
+                answered.latencies.record(now - at);
             }
         }
-        Ok(latencies)
+        Ok(answered)
     }
 
     /// A request body of `--batch` lines. Each line is a record that begins with the current time.

@@ -58,6 +58,8 @@ pub(super) struct Outcome {
     /// For each append, the time from its scheduled send time until its acknowledgement.
     pub(super) latencies: Latencies,
     pub(super) records: u64,
+    /// Number of calls that were planned for the measured time, and sent.
+    sent_calls: u64,
     /// Number of clients that stopped early because of an error.
     pub(super) errors: u64,
     first_error: Option<String>,
@@ -70,7 +72,13 @@ impl Load {
 
     /// The number of records that `--rate` offers in `seconds`; `None` without a rate.
     pub(super) fn offered_records(&self, seconds: f64) -> Option<u64> {
-        self.rate.map(|rate| (rate as f64 * seconds) as u64 * u64::from(self.calls.batch))
+        self.rate.map(|rate| ((rate as f64 * seconds) as u64).saturating_mul(u64::from(self.calls.batch)))
+    }
+
+    /// The number of calls that `--rate` planned in `seconds` and that the clients never sent,
+    /// because they fell behind or failed; `None` without a rate.
+    pub(super) fn unsent_calls(&self, seconds: u64, outcome: &Outcome) -> Option<u64> {
+        self.rate.map(|rate| rate.saturating_mul(seconds).saturating_sub(outcome.sent_calls))
     }
 
     pub(super) async fn connect(&self, config: &ClientConfig) -> CliResult<Clients> {
@@ -141,6 +149,7 @@ impl Running {
         while let Some(outcome) = self.tasks.join_next().await {
             let outcome = outcome.map_err(Failure::internal)??;
             total.records += outcome.records;
+            total.sent_calls += outcome.sent_calls;
             total.errors += outcome.errors;
             total.first_error = total.first_error.or(outcome.first_error);
             total.latencies.add(&outcome.latencies);
@@ -215,8 +224,12 @@ impl Schedule {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            // The appends of a client that has failed are dropped.
-            let _ = client.blocking_send(at);
+
+            // The appends of a client that has failed are dropped. Once the time is over, so is the
+            // backlog of a rate that was not reached.
+            if client.blocking_send(at).is_err() && Instant::now() >= self.end {
+                return;
+            }
         }
     }
 }
@@ -280,6 +293,7 @@ impl Appending {
                         records.push(&payload).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
                     }
                     sent_at.push_back(at);
+                    outcome.sent_calls += u64::from(at >= self.begin);
                     if let Err(error) = appender.send(records).await {
                         return outcome.ended_by(error.into());
                     }
@@ -303,7 +317,7 @@ impl Appending {
 
 impl Outcome {
     fn new() -> CliResult<Outcome> {
-        Ok(Outcome { latencies: Latencies::new()?, records: 0, errors: 0, first_error: None })
+        Ok(Outcome { latencies: Latencies::new()?, records: 0, sent_calls: 0, errors: 0, first_error: None })
     }
 
     /// Counts an error that ended a client. An error in the configuration or the credentials ends

@@ -99,6 +99,8 @@ impl Report {
         for warning in &warnings {
             note(global, format_args!("warning: {warning}"));
         }
+        // Every benchmark begins with this note, but the page is read without it.
+        warnings.extend(crate::version::SLOW_BUILD.map(str::to_owned));
 
         let found = context::block_on(global, measure(self, &wanted, &mut warnings, global))?;
         let figures: Vec<Figure> = wanted.iter().map(|row| Figure::of(self, row, &found)).collect();
