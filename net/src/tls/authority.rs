@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use super::{
     Holder, IdentityError, Role, Scope,
     credentials::{decrypt, is_encrypted},
-    holder::parameters,
+    holder::{generate_key, parameters},
     identity::Identity,
 };
 use crate::text_file;
@@ -55,7 +55,7 @@ impl Authority {
     }
 
     fn create_named(cluster: u128, name: String) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
+        let key = generate_key().map_err(AuthorityError::Generate)?;
         let validity = Validity::from_now(AUTHORITY_LIFE);
         let mut params = parameters(&Identity::Authority { cluster }.uri(), &name)?;
         params.not_before = validity.not_before.into();
@@ -198,7 +198,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
 
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key).map_err(AuthorityError::Generate)?;
-        let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
+        let key = generate_key().map_err(AuthorityError::Generate)?;
         let certificate = params.signed_by(&key, &issuer).map_err(AuthorityError::Generate)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }

@@ -77,7 +77,7 @@ impl Holder {
     /// # Errors
     /// [`AuthorityError::Generate`] when the system gives no random bytes.
     pub fn request(&self) -> Result<Requested, AuthorityError> {
-        let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
+        let key = generate_key().map_err(AuthorityError::Generate)?;
         let request = self.params.serialize_request(&key).and_then(|request| request.pem());
         Ok(Requested { request_pem: request.map_err(AuthorityError::Generate)?, key_pem: key.serialize_pem() })
     }
@@ -112,6 +112,12 @@ pub fn requested_identity(file: &Path) -> Option<Identity> {
         _ => None,
     })?;
     Identity::among(names).ok().map(|(identity, _)| identity)
+}
+
+/// A new key for ECDSA with P-256, which receipts need. rcgen's default differs between its
+/// versions, and a program that embeds graven chooses the version.
+pub(super) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// The parameters of a certificate with this identity and common name.
