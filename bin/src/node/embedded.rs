@@ -212,10 +212,11 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.snapshot().await
     }
 
-    /// Returns a client with the role admin, for members, transfers, status and backups. It needs
-    /// no client file: this node serves it in the process, and reaches the others over its
-    /// connections to them. So it works only while this node runs and is a member. Subscriptions,
-    /// snapshots and backups are always read from this node.
+    /// Returns a client with the role admin, for members, transfers, status and
+    /// [backups](crate::backup::create()). It needs no client file: this node serves it in the
+    /// process, and reaches the others over its connections to them. So it works only while this
+    /// node runs and is a member. Subscriptions, snapshots and backups are always read from this
+    /// node.
     ///
     /// # Errors
     /// The node has stopped, or its certificate files cannot be read.

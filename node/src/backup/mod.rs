@@ -1,12 +1,15 @@
 //! Backups: a directory with a cluster's checkpoint, log entries, archive and snapshots, and a
 //! manifest with the digests of all files.
 //!
-//! [`Writer`] writes a backup, and removes it if it is not finished. [`Backup`] opens one, verifies
-//! every byte, and returns the log entries, from which [`crate::init::restore`] makes a new
-//! cluster.
+//! [`create()`] backs up a running cluster. [`Writer`] writes a backup, and removes it if it is not
+//! finished. [`Backup`] opens one, verifies every byte, and returns the log entries, from which
+//! [`crate::init::restore`] makes a new cluster.
 #![doc = "\n\n"]
 #![doc = include_str!("FORMAT.md")]
 
+#[doc(hidden)]
+pub mod copy;
+mod create;
 mod earlier;
 mod manifest;
 mod prefix;
@@ -16,6 +19,8 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use copy::CopyError;
+pub use create::create;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::Disk;
 pub use manifest::{FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile};
