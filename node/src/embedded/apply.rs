@@ -294,6 +294,14 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 return Ok(());
             }
 
+            if self.saving.has_store() && self.leads_alone() {
+                return Err(Stop::Failed(format!(
+                    "its store has {} records, the log begins at offset {first}, and there is no other member to get \
+                     the state from; put the store back, or restore a backup",
+                    self.next
+                )));
+            }
+
             // Every store that is asked writes its whole state, so at first only one is asked.
             let only = context.log.view.borrow().leader.filter(|_| is_first_attempt && self.saving.has_store());
             is_first_attempt = false;
@@ -309,9 +317,19 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                         return Ok(());
                     }
                 }
-                Err(cause) => warn!("the state machine needs a snapshot at offset {first} or later: {cause}"),
+                Err(cause) => warn!(
+                    "the state machine needs a snapshot at offset {first} or later: {cause}; a node that cannot write \
+                     one logs the cause"
+                ),
             }
             tokio::time::sleep(RETRY).await;
         }
+    }
+
+    /// Whether this node is the only member. Only a leader is sure to know the current members.
+    fn leads_alone(&self) -> bool {
+        let own_id = self.context.local.identity.node;
+        let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == own_id);
+        leads && self.context.log.members.borrow().present().all(|member| member.id == own_id)
     }
 }

@@ -1,6 +1,7 @@
 //! Files with snapshots of the embedded state machine: written in the background, listed, removed,
 //! and fetched from other nodes.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -84,7 +85,7 @@ impl<S: WriteSnapshot> Saver<S> {
 
     /// Waits for the result of [`Saver::save`]. Cancel-safe.
     pub(super) async fn written(&mut self) -> Result<(), String> {
-        self.results.recv().await.unwrap_or_else(|| Err("`WriteSnapshot::write` has panicked".to_owned()))
+        self.results.recv().await.unwrap_or_else(|| Err("the thread that writes snapshots has panicked".to_owned()))
     }
 }
 
@@ -127,7 +128,10 @@ fn save_and_log<S: WriteSnapshot>(
     stop: &AtomicBool,
 ) -> Result<(), String> {
     let offset = save.offset;
-    let bytes = write(context, disk, save, stop).map_err(|cause| cause.to_string())?;
+    // This thread must survive a panic of the program's code, or no later snapshot is written.
+    let written = catch_unwind(AssertUnwindSafe(|| write(context, disk, save, stop)));
+    let written = written.map_err(|_| "`WriteSnapshot::write` has panicked".to_owned())?;
+    let bytes = written.map_err(|cause| cause.to_string())?;
     info!(offset, bytes, "wrote a snapshot of the state machine");
 
     if context.state_requests.synced().is_some() {

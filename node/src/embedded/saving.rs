@@ -130,6 +130,8 @@ impl<M: StateMachine> Saving<M> {
             store.unsynced_bytes += frame.encoded_len() as u64;
             let limit = self.context.local.config.keep_bytes() / SYNCS_PER_TAIL;
             store.is_due |= store.unsynced_bytes >= limit.max(SYNC_BYTES_MIN);
+            // A store without a mark fits any log, so the first records are synced at once.
+            store.is_due |= store.synced == 0;
         }
     }
 

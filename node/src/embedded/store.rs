@@ -84,13 +84,14 @@ fn find_mismatch(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader
     }
 
     let Some(mark) = Mark::decode(mark) else { return Ok(Some("has a mark that `sync` did not give it".to_owned())) };
-    // The hash decides where the log still has the entry. A recovery gives the same log a new
-    // cluster id, and a store before the log's front is replaced anyway.
+    // The hash decides where the log still has the entry, because a recovery gives the same log a
+    // new cluster id. A store before the log's front would be overwritten by a restored state, so
+    // it must be this cluster's.
     let is_same = match mark.index {
         index if index > last_index => false,
         index if index > base.index => reader.header(index)?.chain == mark.chain,
         index if index == base.index => base.chain == mark.chain,
-        _ => mark.cluster == cluster || applied < base.next_offset,
+        _ => mark.cluster == cluster,
     };
     Ok((!is_same).then(|| "was made from another log, or from another history of it".to_owned()))
 }

@@ -21,6 +21,8 @@ struct Disk {
     snapshots: AtomicU64,
     /// Whether snapshots can be neither written nor restored.
     is_broken: AtomicBool,
+    /// Whether the next snapshot panics while it is written.
+    panics_once: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ impl Stored {
 
 impl WriteSnapshot for Stored {
     fn write(self, out: &mut dyn Write) -> io::Result<()> {
+        assert!(!self.disk.panics_once.swap(false, Ordering::Relaxed), "the test asked for this panic");
         self.check_disk()?;
         self.ledger.write(out)
     }
@@ -208,6 +211,99 @@ fn a_store_that_is_ahead_of_the_log_or_of_another_history_stops_the_node() {
             }
             cluster.restart("n1", Stored::open(&disks[0])).await.expect("its own store fits");
         }
+    });
+}
+
+#[test]
+fn a_store_gets_its_mark_with_its_first_record() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        n1.submit("x").await.expect("applied");
+
+        // The machine's thread syncs before it takes the query.
+        state(n1).await;
+        assert!(!disks[0].synced.lock().expect("no panic").1.is_empty());
+    });
+}
+
+#[test]
+fn the_only_member_stops_with_a_lost_store_and_leaves_a_foreign_one_alone() {
+    runtime().block_on(async {
+        let (other, other_disks) = start_stores(1).await;
+        fill(&other.nodes()[0], 4, 1).await;
+        assert_eq!(other.nodes()[0].snapshot().await, Ok(4));
+
+        let (cluster, disks) = start_stores(1).await;
+        fill(&cluster.nodes()[0], 200, 2).await;
+        until_short(&cluster).await;
+
+        // This store ends before the log's front, where no hash can be compared.
+        match cluster.restart("n1", Stored::open(&other_disks[0])).await {
+            Err(ClusterError::Start(StartError::Store { why, .. })) => assert!(why.contains("another log"), "{why}"),
+            other => panic!("{other:?}"),
+        }
+
+        let empty = cluster.restart("n1", Stored::open(&Arc::default())).await.expect("starts");
+        let fatal = tokio::time::timeout(PATIENCE, empty.failed()).await.expect("it stops").to_string();
+        assert!(fatal.contains("its store has 0 records") && fatal.contains("restore a backup"), "{fatal}");
+
+        let mended = cluster.restart("n1", Stored::open(&disks[0])).await.expect("its own store fits");
+        assert_eq!(state(&mended).await.records, 200);
+    });
+}
+
+/// The machine of this test has no store, so that [`Node::snapshot`] writes a file.
+#[test]
+fn a_snapshot_is_written_after_one_that_panicked() {
+    struct Fragile(Stored);
+
+    impl StateMachine for Fragile {
+        type Response = u64;
+        type Snapshot = Stored;
+
+        fn apply(&mut self, batch: &[Record], out: &mut Vec<u64>) -> Result<(), ApplyError> {
+            self.0.apply(batch, out)
+        }
+
+        fn snapshot(&mut self) -> Stored {
+            self.0.snapshot()
+        }
+    }
+
+    runtime().block_on(async {
+        let disk = Arc::new(Disk { panics_once: true.into(), ..Disk::default() });
+        let cluster = Cluster::start(1, |_| Fragile(Stored::open(&disk))).await.expect("starts");
+        let n1 = &cluster.nodes()[0];
+        n1.submit("x").await.expect("applied");
+
+        let error = n1.snapshot().await.expect_err("it panics").to_string();
+        assert!(error.contains("`WriteSnapshot::write` has panicked"), "{error}");
+        assert_eq!(n1.snapshot().await, Ok(1));
+    });
+}
+
+#[test]
+fn a_program_makes_a_backup_without_a_client_file() {
+    runtime().block_on(async {
+        let (cluster, _disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 200, 1).await;
+        until_short(&cluster).await;
+        std::fs::remove_file(cluster.dir().join("client.toml")).expect("made by init");
+
+        let path = |name: &str| cluster.dir().join(name).to_str().expect("UTF-8").to_owned();
+        let admin = n1.admin().await.expect("connects");
+        let manifest = graven::backup::create(&admin, path("backup")).await.expect("complete");
+        assert_eq!(manifest.state.map(|file| file.offset), Some(200));
+        let error = graven::backup::create(&admin, path("backup")).await.expect_err("taken").to_string();
+        assert!(error.contains("is not empty"), "{error}");
+
+        let node = format!("n1=127.0.0.1:{}", free_base_port(1));
+        run(["restore", &path("backup"), "--dir", &path("restored"), "--node", &node]).expect(0);
+        let config = NodeConfig::load(path("restored/n1/graven.toml")).expect("restored");
+        let restored = Node::start(config, Stored::open(&Arc::default())).await.expect("starts");
+        assert_eq!(state(&restored).await.sum, state(n1).await.sum);
     });
 }
 
