@@ -1,5 +1,6 @@
 //! `graven certs check`: reports what a node or a client would make of certificate and key files.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, Inspected, Leaves, Role, UnixTime};
@@ -38,7 +39,8 @@ pub(crate) fn check(files: &[PathBuf], leaves: Leaves, global: &Global) -> CliRe
 }
 
 /// The keys to compare with the certificate in `file`. A key among `files` belongs to the last
-/// holder before it, or else to the first. Without any, `NAME.key` beside `NAME.crt` counts.
+/// holder before it, or else to the first. Without any, `NAME.key` beside `NAME.crt` counts,
+/// whatever it holds, if this user may read it.
 fn keys_of(file: &Path, files: &[PathBuf], found: &[Inspected]) -> Vec<PathBuf> {
     let mut owner = files.iter().find(|file| has_holder(file, found)).or(found.last().map(|last| &last.report.file));
     let mut keys = Vec::new();
@@ -54,7 +56,7 @@ fn keys_of(file: &Path, files: &[PathBuf], found: &[Inspected]) -> Vec<PathBuf> 
     if keys.is_empty()
         && has_holder(file, found)
         && file.extension() == Some("crt".as_ref())
-        && tls::is_key_file(&beside)
+        && File::open(&beside).is_ok()
     {
         keys.push(beside);
     }

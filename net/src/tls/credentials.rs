@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use super::{
     ClientIdentity, Dates, Identity, IdentityError, NodeIdentity, UnixTime,
     chain::{self, Chain},
+    format::{other_format, separate_sections},
     identity::dates,
     key,
     reload::{Seen, read_all},
@@ -457,6 +458,9 @@ pub enum TlsError {
     Empty { file: PathBuf },
     #[error("{} cannot be parsed: {what}; make a new pair with `graven certs`", file.display())]
     Parse { file: PathBuf, what: String },
+    /// The file has a known format that graven does not read, such as DER.
+    #[error("{} {what}", file.display())]
+    OtherFormat { file: PathBuf, what: &'static str },
     #[error("{} is encrypted, and graven cannot ask for its passphrase; {}", file.display(), decrypt(file))]
     Encrypted { file: PathBuf },
     /// The certificate has no valid `graven://` URI that names its holder.
@@ -522,7 +526,7 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
     }
     // Strip a UTF-8 byte order mark: the PEM parser would not recognise a `-----BEGIN` line that
     // follows it.
-    Ok(without_mark(&bytes).to_vec())
+    Ok(separate_sections(without_mark(&bytes)))
 }
 
 /// Whether `pem` holds a private key that needs a passphrase, in either of the two encrypted
@@ -543,7 +547,7 @@ pub(super) fn parse_certificates(file: &Path, pem: &[u8]) -> Result<Vec<Certific
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let parsed = parsed.map_err(|cause| TlsError::Parse { file: file.to_owned(), what: pem_flaw(&cause, pem) })?;
     if parsed.is_empty() {
-        return Err(TlsError::Empty { file: file.to_owned() });
+        return Err(other_format(file, pem).unwrap_or_else(|| TlsError::Empty { file: file.to_owned() }));
     }
     Ok(parsed)
 }

@@ -11,6 +11,7 @@ use rustls::sign::CertifiedKey;
 
 use super::chain::{self, Chain};
 use super::credentials::{is_encrypted, parse_certificates, pem_flaw, read_small};
+use super::format::other_format;
 use super::{TlsError, verifier};
 
 /// Pairs `chain`, which was read from the file `certificate`, with its key from the text `pem` of
@@ -24,7 +25,7 @@ pub(super) fn pair(chain: &Chain, certificate: &Path, key: &Path, pem: &[u8]) ->
         }
     };
 
-    let mut error = unparsed(pem::Error::NoItemsFound);
+    let mut error = other_format(key, pem).unwrap_or_else(|| unparsed(pem::Error::NoItemsFound));
     for der in PrivateKeyDer::pem_slice_iter(pem) {
         let Ok(signer) = verifier::provider().key_provider.load_private_key(der.map_err(unparsed)?) else {
             error = TlsError::Unusable { file: key.to_owned(), why: SUPPORTED.to_owned() };

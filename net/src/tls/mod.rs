@@ -21,6 +21,7 @@ mod authority;
 mod chain;
 mod check;
 mod credentials;
+mod format;
 mod holder;
 mod identity;
 mod key;

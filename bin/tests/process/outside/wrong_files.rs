@@ -1,5 +1,8 @@
 //! A wrong file is named by `certs check`, at the start and at a reload.
 
+use std::fs;
+use std::path::Path;
+
 use super::company::{AUTHORITY, CURRENT, EXPIRED, ISSUING, P256, POLICY, RSA, extensions, node_names};
 use super::{Site, read, reload, text, write};
 use crate::common::{run, wait_for};
@@ -53,6 +56,7 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         Wrong { key: company.key("rsa"), ..chain(&["rsa", ISSUING, POLICY], "P-256") },
         key(company.key(ISSUING), "is not the key of"),
         key(company.openssl("pkey -in good.key -aes128 -passout pass:secret"), "is encrypted"),
+        key(String::new(), "no PEM section"),
     ]
 }
 
@@ -88,6 +92,43 @@ fn each_wrong_file_is_named_and_the_old_pair_stays_in_use() {
     }
     site.bare.run(&["append"], b"still here\n").expect(0);
     assert!(site.bare.words(1).contains("the old one stays in use"));
+}
+
+#[test]
+fn other_formats_are_named_and_files_joined_without_a_line_break_work() {
+    let Some(mut site) = Site::made(1, &[]) else { return };
+    let [ca, certificate, key, config] =
+        ["ca.crt", "node.crt", "node.key", "graven.toml"].map(|file| site.bare.path(1, file));
+    let company = &site.company;
+    let converted = |words: &str, file: &Path| {
+        company.openssl(&format!("{words} {} -out converted", text(file)));
+        fs::read(company.path("converted")).expect("converted")
+    };
+    let cases = [
+        (&certificate, converted("x509 -outform der -in", &certificate), "node.crt is binary"),
+        (&certificate, converted("crl2pkcs7 -nocrl -certfile", &certificate), "node.crt is a PKCS 7 bundle"),
+        (&certificate, read(&site.bare.path(1, "node.csr")).into_bytes(), "node.crt is a request"),
+        (&certificate, read(&certificate).replace('\n', "\n  ").into_bytes(), "node.crt is indented"),
+        (&key, converted("pkey -outform der -in", &key), "node.key is binary"),
+    ];
+    for (file, contents, says) in cases {
+        let good = read(file);
+        fs::write(file, contents).expect("written");
+        let checked = run(["certs", "check", text(&ca), text(&certificate)]);
+        assert!(checked.code() != 0 && checked.stderr.contains(says), "{says}: {}", checked.stderr);
+        let started = run(["start", "--config", text(&config)]).expect(2).stderr;
+        assert!(started.contains(says), "{says}: {started}");
+        write(file, &good);
+    }
+
+    // As `cat` joins files that lack their last line break.
+    let chain = read(&certificate);
+    let section = |rest: &str| format!("-----BEGIN {}", &rest[..rest.rfind("-----").expect("an end") + 5]);
+    let sections: Vec<_> = chain.split("-----BEGIN ").skip(1).map(section).collect();
+    assert_eq!(sections.len(), 3);
+    write(&certificate, &sections.concat());
+    run(["certs", "check", text(&ca), text(&certificate)]).expect(0);
+    site.bare.start(1, &[]);
 }
 
 #[test]
