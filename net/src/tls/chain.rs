@@ -139,6 +139,10 @@ pub(super) fn check_holder(leaf: &CertificateDer<'_>, identity: &Identity) -> Re
         return Err("it is the certificate of an authority (CA:TRUE), not of a node or a client".to_owned());
     }
 
+    if let Err(cause) = ParsedCertificate::try_from(leaf) {
+        return Err(verifier::unsupported(&cause).map_or_else(|| verifier::reason(&cause), str::to_owned));
+    }
+
     let usages = parsed.extended_key_usage().ok().flatten().map(|extension| extension.value);
     if !usages.is_some_and(|usages| usages.client_auth) {
         return lacks("the extended key usage clientAuth");

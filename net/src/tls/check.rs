@@ -219,7 +219,10 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
             let issuer = chain::issuer(&last[0])?;
             Err(format!("the issuer {issuer:?} is not a given root, so an intermediate is missing; {}", chain::ORDER))
         }
-        Err(cause) => Err(cause.to_string()),
+        Err(cause) => match verifier::unsupported(&cause) {
+            Some(why) => Err(format!("{why}; a port would still present it, so check it with `openssl verify`")),
+            None => Err(verifier::reason(&cause)),
+        },
     }
 }
 

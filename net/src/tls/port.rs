@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
+use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use super::chain::{self, Chain};
@@ -151,10 +152,13 @@ impl TlsIdentity {
         self.port(port).own.get().is_some()
     }
 
-    /// Whether the certificate that `port` presents is valid for `host`.
+    /// Whether the certificate that `port` presents is valid for `host`. Also `true` if rustls
+    /// cannot parse it, since other programs may.
     #[must_use]
     pub fn port_names_host(&self, port: Port, host: &str) -> bool {
-        self.presented(port, &self.current()).cert.first().is_some_and(|leaf| chain::names_host(leaf, host))
+        let presented = self.presented(port, &self.current());
+        let Some(leaf) = presented.cert.first() else { return false };
+        ParsedCertificate::try_from(leaf).is_err() || chain::names_host(leaf, host)
     }
 
     /// The current TLS configuration of `port`.

@@ -76,6 +76,27 @@ pub(super) fn reason(error: &Error) -> String {
     }
 }
 
+/// Describes an error for a chain that graven cannot verify, or that breaks a constraint of one of
+/// its authorities; `None` for all other errors.
+pub(super) fn unsupported(error: &Error) -> Option<&'static str> {
+    let Error::InvalidCertificate(kind) = error else { return None };
+    match kind {
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => Some(
+            "the chain has a signature that graven cannot verify; it supports RSA with SHA-256 or above, and P-256 and \
+             P-384 with SHA-256 or SHA-384",
+        ),
+        // rustls passes these errors of webpki on without variants of its own.
+        CertificateError::Other(OtherError(cause)) => match cause.to_string().as_str() {
+            "UnsupportedCriticalExtension" => Some("the chain has a critical extension that graven does not support"),
+            "NameConstraintViolation" => Some("the name constraints of an authority exclude one of its names"),
+            "PathLenConstraintViolated" => Some("the chain has more intermediates than one of them allows"),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
 /// Extracts the readable message from a QUIC close reason that reports a refused certificate. The
 /// result is a single line, because it is written to logs and terminals.
 ///
@@ -306,7 +327,10 @@ fn explain(cause: Error, der: &CertificateDer<'_>, intermediates: &[CertificateD
         (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, _) => {
             refused(of_unexpected(&identity))
         }
-        (other, _) => refused(format!("certificate of {identity} is refused: {other}")),
+        (other, _) => {
+            let why = unsupported(&cause).map_or_else(|| other.to_string(), str::to_owned);
+            refused(format!("certificate of {identity} is refused: {why}"))
+        }
     }
 }
 

@@ -29,10 +29,14 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         ("no-client", extensions(&names, "serverAuth")),
         ("no-server", extensions(&names, "clientAuth")),
         ("no-usage", extensions(&names, "")),
+        ("critical", extensions(&names, BOTH) + "certificatePolicies=critical,1.2.3\n"),
     ];
     for (name, extensions) in variants {
         company.reissue(name, "good", ISSUING, &extensions, CURRENT);
     }
+
+    company.issue("p521", POLICY, &P256.replace("256", "521"), AUTHORITY, CURRENT);
+    company.reissue("by-p521", "good", "p521", &extensions(&names, BOTH), CURRENT);
 
     let chain = |names: &[&str], says| Wrong {
         certificate: company.chain(names),
@@ -53,6 +57,8 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         chain(&["no-client", ISSUING, POLICY], "clientAuth"),
         chain(&["no-server", ISSUING, POLICY], "serverAuth"),
         chain(&["no-usage", ISSUING, POLICY], "extended key usage"),
+        chain(&["critical", ISSUING, POLICY], "a critical extension"),
+        chain(&["by-p521", "p521", POLICY], "a signature that graven cannot verify"),
         Wrong { key: company.key("rsa"), ..chain(&["rsa", ISSUING, POLICY], "P-256") },
         key(company.key(ISSUING), "is not the key of"),
         key(company.openssl("pkey -in good.key -aes128 -passout pass:secret"), "is encrypted"),
