@@ -119,7 +119,9 @@ async fn start_once(config: NodeConfig, announce: Announce) -> Result<Started, S
 fn retry_limit(cause: &StartError) -> Option<Duration> {
     match cause {
         // The host's clock may not be set yet, or the operator is about to renew the certificate.
-        StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. }) => Some(Duration::MAX),
+        StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. } | TlsError::PortNotCurrent { .. }) => {
+            Some(Duration::MAX)
+        }
         // The directory is locked by a process that was killed but is still blocked in disk I/O.
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.

@@ -198,8 +198,14 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
     let (leaf, intermediates) = links.split_first().ok_or("there is no certificate")?;
     chain::check_dates(&links[..1], "certificate", now)?;
     chain::check_dates(intermediates, "intermediate", now)?;
-    if chain::parse(leaf)?.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {
+
+    let parsed = chain::parse(leaf)?;
+    if parsed.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {
         return Err("the certificate lacks the extended key usage serverAuth; have it issued with that".to_owned());
+    }
+    // TLS 1.3 needs this usage. Java enforces it, and OpenSSL does not.
+    if parsed.key_usage().ok().flatten().is_some_and(|usage| !usage.value.digital_signature()) {
+        return Err("the certificate lacks the key usage digitalSignature; have it issued with that".to_owned());
     }
 
     let last = &links[links.len() - 1..];

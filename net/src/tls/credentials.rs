@@ -480,6 +480,9 @@ pub enum TlsError {
     Expired { file: PathBuf, identity: Identity, not_after: UnixTime },
     #[error("{} is valid from {not_before} on; set this host's clock, or issue a new one with `graven certs`", file.display())]
     NotYetValid { file: PathBuf, not_before: UnixTime },
+    /// The own certificate of the HTTP or Kafka port has expired, or is not valid yet.
+    #[error("{} cannot be used: {why}", file.display())]
+    PortNotCurrent { file: PathBuf, why: String },
     /// The certificate fails verification against the CA file, usually because another authority
     /// signed it.
     #[error("{} cannot be verified with {}: {reason}", certificate.display(), ca.display())]

@@ -217,7 +217,11 @@ impl TlsIdentity {
     ) -> Result<Arc<CertifiedKey>, TlsError> {
         let unusable = |why| TlsError::Unusable { file: files.certificate.clone(), why };
         let in_file = parse_certificates(&files.certificate, certificate)?;
-        let chain = check_port_chain(&in_file, &[], UnixTime::now()).map_err(unusable)?;
+        let now = UnixTime::now();
+        let ordered = chain::in_order(&in_file, &[]).map_err(unusable)?;
+        chain::check_dates(&ordered[..1], "certificate", now)
+            .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
+        let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 
         // The chain's root is unknown here. So a lone certificate is known to lack an intermediate
         // only if its issuer is one in another chain.

@@ -1,11 +1,13 @@
 //! The HTTP and Kafka ports with chains of their own, and uploads over HTTP/2.
 
+use std::fs::File;
 use std::os::unix::fs::symlink;
 
-use super::company::{CURRENT, Company, ISSUING, P256, POLICY, RSA, extensions};
-use super::{Site, curl, has, kcat_login, reload, text, write};
+use super::company::{CURRENT, Company, EXPIRED, ISSUING, P256, POLICY, RSA, extensions};
+use super::{Site, curl, has, kcat_login, read, reload, text, write};
 use crate::bare::lines;
-use crate::common::{finish, isolated, run, wait_for};
+use crate::common::{finish, graven, isolated, run, wait_for};
+use crate::work::Running;
 
 const SETTINGS: [&str; 4] = [
     "http.certificate=public/tls.crt",
@@ -70,6 +72,34 @@ fn both_ports_present_and_reload_a_chain_of_another_authority() {
     };
     check("p384").expect(0);
     assert!(check("lone").expect(5).stderr.contains("an intermediate is missing"));
+}
+
+#[test]
+fn a_node_refuses_a_port_certificate_that_may_not_sign_and_waits_for_an_expired_one() {
+    let Some(site) = Site::made(1, &SETTINGS) else { return };
+    let company = &site.company;
+    let server = extensions("IP:127.0.0.1", "serverAuth");
+    company.issue("good", ISSUING, P256, &server, CURRENT);
+    company.reissue("expired", "good", ISSUING, &server, EXPIRED);
+    company.reissue("agreement", "good", ISSUING, &server.replace("digitalSignature", "keyAgreement"), CURRENT);
+    let install = |name: &str| publish(&site, name, &company.chain(&[name, ISSUING, POLICY]), &company.key("good"));
+    let config = site.bare.path(1, "graven.toml");
+    let start = ["start", "--config", text(&config)];
+
+    install("agreement");
+    let said = run(start).expect(2).stderr;
+    assert!(said.contains("tls.crt") && said.contains("digitalSignature"), "{said}");
+
+    install("expired");
+    let output = company.path("output");
+    let file = File::create(&output).expect("a file");
+    let mut command = graven();
+    command.args(start).stdout(file.try_clone().expect("a copy")).stderr(file);
+    let _node = Running(command.spawn().expect("it starts"));
+    let is_named = |line: &str| line.contains("tls.crt") && line.contains("expired at");
+    wait_for("the expired file to be named", || read(&output).lines().any(is_named).then_some(()));
+    install("good");
+    wait_for("the node to start", || read(&output).contains("ready\n").then_some(()));
 }
 
 /// The uploads need more memory than there is, so most of them wait without reading.
