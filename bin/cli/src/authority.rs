@@ -168,7 +168,7 @@ impl Replace {
                 ErrorCode::Conflict,
                 format!(
                     "the cluster is at feature level {level}, and an outside authority needs \
-                     {OUTSIDE_AUTHORITY_LEVEL}; upgrade all nodes and clients first"
+                     {OUTSIDE_AUTHORITY_LEVEL}; upgrade all nodes and clients, and run `graven member finish-upgrade`"
                 ),
             )),
         }
@@ -227,7 +227,10 @@ impl Replace {
             let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
             match second.authority() {
                 Some(_) => format!("   graven certs node {} --address {host} --dir {dir}\n", member.name),
-                None => format!("   have {}/node.csr signed, and save the chain as node.crt beside it\n", member.name),
+                None => {
+                    let request = quoted(&self.dir.join(&member.name).join("node.csr"));
+                    format!("   have {request} signed, and save the chain as node.crt beside it\n")
+                }
             }
         };
         let (option, own) = match second.authority() {

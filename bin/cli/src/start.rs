@@ -240,7 +240,11 @@ fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) ->
     match error {
         OpenError::Missing => replacement.of_missing(format!("{dir} does not exist; is its disk mounted?")),
         OpenError::Empty => replacement.of_missing(format!("{dir} contains no log; is its disk mounted?")),
-        OpenError::NotALog { .. } | OpenError::WrongCluster { .. } => replacement.of_missing(format!("{dir}: {error}")),
+        OpenError::NotALog { .. } => replacement.of_missing(format!("{dir}: {error}")),
+        // An outside authority also signs for other clusters, so a wrong certificate gets this far.
+        OpenError::WrongCluster { .. } => replacement.of_missing(format!(
+            "{dir}: {error}; first check with `graven certs check` that tls.certificate is that of this cluster and node"
+        )),
         OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),
         OpenError::Config { .. }
         | OpenError::NewerVersion { .. }

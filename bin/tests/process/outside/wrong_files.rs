@@ -86,6 +86,14 @@ fn each_wrong_file_is_named_and_the_old_pair_stays_in_use() {
         assert!(is_named(&checked, wrong) && is_named(&started, wrong), "{}: {checked}{started}", wrong.says);
     }
 
+    // Only the data directory shows that a certificate is for another cluster.
+    let foreign = extensions(&node_names(&format!("{:032x}", 7), 1), BOTH);
+    site.company.reissue("foreign", "good", ISSUING, &foreign, CURRENT);
+    write(&key, &site.company.key("good"));
+    write(&certificate, &site.company.chain(&["foreign", ISSUING, POLICY]));
+    let started = run(["start", "--config", text(&config)]).expect(2).stderr;
+    assert!(started.contains("tls.certificate"), "{started}");
+
     // CRLF, text around the sections, one file for chain and key, and the root at its end.
     let unusual = format!("subject=n1\n{good}{}the end\n", read(&ca)).replace('\n', "\r\n");
     [&certificate, &key].into_iter().for_each(|file| write(file, &unusual));
