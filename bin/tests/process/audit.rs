@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::backup::restore_command;
-use crate::bare::Bare;
+use crate::bare::{Bare, SMALL_SEGMENTS};
 use crate::common::{Dev, finish, run, wait_for};
 
 fn parse(lines: &str) -> Vec<Value> {
@@ -107,4 +107,18 @@ fn trims_by_retention_are_one_event_an_hour() {
         wait_for("a trim", || (info()["first_offset"] == 2 * round - 1 && automatic() > 0).then_some(()));
     }
     assert_eq!(automatic(), 1);
+}
+
+#[test]
+fn a_repeated_request_to_remove_the_leader_is_one_event_a_minute() {
+    const REQUESTS: usize = 4;
+    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    bare.start_all();
+    for _ in 0..REQUESTS {
+        bare.run(&["member", "remove", "n1"], b"").expect(4);
+    }
+
+    let events = parse(&bare.run(&["audit", "--json"], b"").expect(0).text());
+    let requested = events.iter().filter(|event| event["target"] == "remove n1 (requested)").count();
+    assert!((1..REQUESTS).contains(&requested), "{events:?}");
 }

@@ -43,6 +43,7 @@ const PAGE_EVENTS: usize = 1000;
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRIES: u32 = 3600;
+const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 
 /// The audit log's description of a request; `None` for requests that are reversible or routine.
@@ -121,7 +122,9 @@ pub(super) async fn audited<T: Send + 'static>(
         let is_own_removal = event.what == "members" && removes(&event.target, &context.local.config.name);
         if is_own_removal && context.log.view.borrow().role == graven_raft::Role::Leader {
             let asked = AuditEvent { target: format!("{} (requested)", event.target), ..event.clone() };
-            let _ = record(&context.log, &asked).await;
+            if !is_just_recorded(&context.log, &asked).await {
+                let _ = record(&context.log, &asked).await;
+            }
             return work.await;
         }
 
@@ -144,6 +147,18 @@ pub(super) async fn audited<T: Send + 'static>(
         result
     });
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
+}
+
+/// Whether the audit log has the same request of the same caller from the last minute. A command
+/// repeats a replacement several times a second until the new node has caught up.
+async fn is_just_recorded(log: &ReplicatedLog, asked: &AuditEvent) -> bool {
+    let asked = asked.clone();
+    let has_same = move |replica: &Replica| {
+        let since = asked.time_ms.saturating_sub(MINUTE_MS);
+        let mut recent = replica.audit().after(0).rev().take_while(|event| event.time_ms > since);
+        recent.any(|event| event.target == asked.target && event.fingerprint == asked.fingerprint)
+    };
+    look(log, has_same).await.unwrap_or(false)
 }
 
 /// Whether `target` is a repeated stream trim: the trim has no effect, and the audit event of the
