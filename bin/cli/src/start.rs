@@ -242,9 +242,8 @@ fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) ->
         OpenError::Empty => replacement.of_missing(format!("{dir} contains no log; is its disk mounted?")),
         OpenError::NotALog { .. } => replacement.of_missing(format!("{dir}: {error}")),
         // An outside authority also signs for other clusters, so a wrong certificate gets this far.
-        OpenError::WrongCluster { .. } => replacement.of_missing(format!(
-            "{dir}: {error}; first check with `graven certs check` that tls.certificate is that of this cluster and node"
-        )),
+        OpenError::WrongCluster { .. } => replacement
+            .of_missing(format!("{dir}: {error}; first make sure that tls.certificate is for this cluster and node")),
         OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),
         OpenError::Config { .. }
         | OpenError::NewerVersion { .. }
