@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
+use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use super::chain::{self, Chain};
@@ -151,10 +152,13 @@ impl TlsIdentity {
         self.port(port).own.get().is_some()
     }
 
-    /// Whether the certificate that `port` presents is valid for `host`.
+    /// Whether the certificate that `port` presents is valid for `host`. Also `true` if rustls
+    /// cannot parse it, since other programs may.
     #[must_use]
     pub fn port_names_host(&self, port: Port, host: &str) -> bool {
-        self.presented(port, &self.current()).cert.first().is_some_and(|leaf| chain::names_host(leaf, host))
+        let presented = self.presented(port, &self.current());
+        let Some(leaf) = presented.cert.first() else { return false };
+        ParsedCertificate::try_from(leaf).is_err() || chain::names_host(leaf, host)
     }
 
     /// The current TLS configuration of `port`.
@@ -213,7 +217,11 @@ impl TlsIdentity {
     ) -> Result<Arc<CertifiedKey>, TlsError> {
         let unusable = |why| TlsError::Unusable { file: files.certificate.clone(), why };
         let in_file = parse_certificates(&files.certificate, certificate)?;
-        let chain = check_port_chain(&in_file, &[], UnixTime::now()).map_err(unusable)?;
+        let now = UnixTime::now();
+        let ordered = chain::in_order(&in_file, &[]).map_err(unusable)?;
+        chain::check_dates(&ordered[..1], "certificate", now)
+            .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
+        let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 
         // The chain's root is unknown here. So a lone certificate is known to lack an intermediate
         // only if its issuer is one in another chain.

@@ -1,5 +1,8 @@
 //! A wrong file is named by `certs check`, at the start and at a reload.
 
+use std::fs;
+use std::path::Path;
+
 use super::company::{AUTHORITY, CURRENT, EXPIRED, ISSUING, P256, POLICY, RSA, extensions, node_names};
 use super::{Site, read, reload, text, write};
 use crate::common::{run, wait_for};
@@ -26,10 +29,14 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         ("no-client", extensions(&names, "serverAuth")),
         ("no-server", extensions(&names, "clientAuth")),
         ("no-usage", extensions(&names, "")),
+        ("critical", extensions(&names, BOTH) + "certificatePolicies=critical,1.2.3\n"),
     ];
     for (name, extensions) in variants {
         company.reissue(name, "good", ISSUING, &extensions, CURRENT);
     }
+
+    company.issue("p521", POLICY, &P256.replace("256", "521"), AUTHORITY, CURRENT);
+    company.reissue("by-p521", "good", "p521", &extensions(&names, BOTH), CURRENT);
 
     let chain = |names: &[&str], says| Wrong {
         certificate: company.chain(names),
@@ -50,9 +57,12 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         chain(&["no-client", ISSUING, POLICY], "clientAuth"),
         chain(&["no-server", ISSUING, POLICY], "serverAuth"),
         chain(&["no-usage", ISSUING, POLICY], "extended key usage"),
+        chain(&["critical", ISSUING, POLICY], "a critical extension"),
+        chain(&["by-p521", "p521", POLICY], "a signature that graven cannot verify"),
         Wrong { key: company.key("rsa"), ..chain(&["rsa", ISSUING, POLICY], "P-256") },
         key(company.key(ISSUING), "is not the key of"),
         key(company.openssl("pkey -in good.key -aes128 -passout pass:secret"), "is encrypted"),
+        key(String::new(), "no PEM section"),
     ]
 }
 
@@ -76,6 +86,14 @@ fn each_wrong_file_is_named_and_the_old_pair_stays_in_use() {
         assert!(is_named(&checked, wrong) && is_named(&started, wrong), "{}: {checked}{started}", wrong.says);
     }
 
+    // Only the data directory shows that a certificate is for another cluster.
+    let foreign = extensions(&node_names(&format!("{:032x}", 7), 1), BOTH);
+    site.company.reissue("foreign", "good", ISSUING, &foreign, CURRENT);
+    write(&key, &site.company.key("good"));
+    write(&certificate, &site.company.chain(&["foreign", ISSUING, POLICY]));
+    let started = run(["start", "--config", text(&config)]).expect(2).stderr;
+    assert!(started.contains("tls.certificate"), "{started}");
+
     // CRLF, text around the sections, one file for chain and key, and the root at its end.
     let unusual = format!("subject=n1\n{good}{}the end\n", read(&ca)).replace('\n', "\r\n");
     [&certificate, &key].into_iter().for_each(|file| write(file, &unusual));
@@ -88,6 +106,43 @@ fn each_wrong_file_is_named_and_the_old_pair_stays_in_use() {
     }
     site.bare.run(&["append"], b"still here\n").expect(0);
     assert!(site.bare.words(1).contains("the old one stays in use"));
+}
+
+#[test]
+fn other_formats_are_named_and_files_joined_without_a_line_break_work() {
+    let Some(mut site) = Site::made(1, &[]) else { return };
+    let [ca, certificate, key, config] =
+        ["ca.crt", "node.crt", "node.key", "graven.toml"].map(|file| site.bare.path(1, file));
+    let company = &site.company;
+    let converted = |words: &str, file: &Path| {
+        company.openssl(&format!("{words} {} -out converted", text(file)));
+        fs::read(company.path("converted")).expect("converted")
+    };
+    let cases = [
+        (&certificate, converted("x509 -outform der -in", &certificate), "node.crt is binary"),
+        (&certificate, converted("crl2pkcs7 -nocrl -certfile", &certificate), "node.crt is a PKCS 7 bundle"),
+        (&certificate, read(&site.bare.path(1, "node.csr")).into_bytes(), "node.crt is a request"),
+        (&certificate, read(&certificate).replace('\n', "\n  ").into_bytes(), "node.crt is indented"),
+        (&key, converted("pkey -outform der -in", &key), "node.key is binary"),
+    ];
+    for (file, contents, says) in cases {
+        let good = read(file);
+        fs::write(file, contents).expect("written");
+        let checked = run(["certs", "check", text(&ca), text(&certificate)]);
+        assert!(checked.code() != 0 && checked.stderr.contains(says), "{says}: {}", checked.stderr);
+        let started = run(["start", "--config", text(&config)]).expect(2).stderr;
+        assert!(started.contains(says), "{says}: {started}");
+        write(file, &good);
+    }
+
+    // As `cat` joins files that lack their last line break.
+    let chain = read(&certificate);
+    let section = |rest: &str| format!("-----BEGIN {}", &rest[..rest.rfind("-----").expect("an end") + 5]);
+    let sections: Vec<_> = chain.split("-----BEGIN ").skip(1).map(section).collect();
+    assert_eq!(sections.len(), 3);
+    write(&certificate, &sections.concat());
+    run(["certs", "check", text(&ca), text(&certificate)]).expect(0);
+    site.bare.start(1, &[]);
 }
 
 #[test]
