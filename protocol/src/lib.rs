@@ -20,6 +20,7 @@ pub mod bucket;
 pub mod call;
 mod failure;
 pub mod feed;
+pub mod first_append;
 pub mod group_header;
 mod health;
 #[doc(hidden)]

@@ -55,10 +55,20 @@ pub enum Semantics {
 pub fn seal<O: Operation>(operation: &O) -> Result<Bytes, Failure> {
     let body = wire::encode::<DECODED_BYTES_MAX>(operation).ok();
     let envelope = body.map(|body| [&[O::NAME.len() as u8], O::NAME.as_bytes(), &body].concat());
-    envelope.filter(|envelope| envelope.len() <= OPERATION_BYTES_MAX).map(Bytes::from).ok_or_else(|| {
-        let message = format!("the request has more than {OPERATION_BYTES_MAX} bytes; send less at once");
-        Failure::refused(ErrorCode::TooLarge, message).with("limit", OPERATION_BYTES_MAX as u64)
-    })
+    check_fits(envelope.as_ref().map_or(usize::MAX, Vec::len))?;
+    Ok(envelope.unwrap_or_default().into())
+}
+
+/// Checks the size of an encoded operation.
+///
+/// # Errors
+/// `too_large` for more than [`OPERATION_BYTES_MAX`] bytes.
+pub fn check_fits(bytes: usize) -> Result<(), Failure> {
+    if bytes <= OPERATION_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("the request has more than {OPERATION_BYTES_MAX} bytes; send less at once");
+    Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", OPERATION_BYTES_MAX as u64))
 }
 
 /// Splits a received operation into its name and its bincode body; `None` if it is malformed.

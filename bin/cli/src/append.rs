@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use graven_net::client::{
-    Ack, AckStream, AppendError, AppendOptions, AppendSender, Appender, Batch, Client, Due, TopicWriter,
+    Ack, AckStream, AppendError, AppendOptions, AppendSender, Batch, Client, Due, NamedStream, TopicWriter,
 };
 use graven_net::task;
 use graven_net::task::JoinHandle;
@@ -26,6 +26,7 @@ use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::scheduled::Placement;
+use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::partition_name;
 use serde_json::Value;
 
@@ -159,16 +160,18 @@ impl Append {
         if self.receipt {
             signals.interrupt(check_receipts(&client)).await.map_err(nothing_acknowledged)?;
         }
-        let (appender, route) = signals.interrupt(self.open(&client)).await.map_err(nothing_acknowledged)?;
+        let route = signals.interrupt(self.route(&client)).await.map_err(nothing_acknowledged)?;
         let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing_acknowledged)?;
         let split = if takes_json || !matches!(format, InputFormat::Raw(_)) { split.for_json() } else { split };
 
         if let Some(schedule) = self.schedule() {
             let queue = Queue::start(sources, split, format, grouping)?;
-            return Box::pin(schedule.run(&client, global, &queue, &mut signals)).await;
+            let count = Box::pin(schedule.run(&client, global, &queue, &mut signals)).await?;
+            return if count == 0 { signals.interrupt(self.create_empty(&client)).await } else { Ok(()) };
         }
 
-        let (sender, acks) = appender.split();
+        let appender = async { CliResult::Ok(client.appender().await?) };
+        let (sender, acks) = signals.interrupt(appender).await.map_err(nothing_acknowledged)?.split();
         let under_lock = async {
             match self.lock {
                 Some(fence) => Ok(client.under_lock(fence).await?),
@@ -194,7 +197,10 @@ impl Append {
             json: global.json,
         };
 
-        let result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
+        let mut result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
+        if result.is_ok() && run.acknowledged.records == 0 {
+            result = signals.interrupt(self.create_empty(&client)).await;
+        }
         let Run { mut out, acknowledged, progress, .. } = run;
         drop(progress);
 
@@ -227,19 +233,23 @@ impl Append {
         }
     }
 
-    /// Opens the appender, and creates the stream or topic if necessary.
-    async fn open(&self, client: &Client) -> CliResult<(Appender, Route)> {
+    /// Finds the destination. A missing stream or topic is created only with the first batch, so
+    /// that a refused command creates nothing.
+    async fn route(&self, client: &Client) -> CliResult<Route> {
         Ok(match (&self.stream, &self.topic, self.partition) {
-            (Some(name), ..) => (client.stream(name).appender().await?, Route::Fixed(0)),
-            (_, Some(name), Some(number)) => {
-                (client.topic_writer(name).partition(number).await?.appender().await?, Route::Fixed(number))
-            }
-            (_, Some(name), None) => {
-                let topic = client.topic_writer(name);
-                (topic.partition(0).await?.appender().await?, Route::ByKey(topic))
-            }
-            (None, None, _) => (client.appender().await?, Route::Fixed(0)),
+            (Some(name), ..) | (_, Some(name), Some(0)) => Route::Stream(0, client.stream(name)),
+            (_, Some(name), Some(number)) => Route::Stream(number, client.topic_writer(name).partition(number).await?),
+            (_, Some(name), None) => Route::ByKey(client.topic_writer(name)),
+            (None, None, _) => Route::Log,
         })
+    }
+
+    /// Creates the stream or topic after an input without records, unless it exists.
+    async fn create_empty(&self, client: &Client) -> CliResult {
+        if let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) {
+            client.stream(name).create(StreamAttributes::default()).await?;
+        }
+        Ok(())
     }
 
     /// Whether the target stream accepts only JSON records. Also tells the user if `--stream` names
@@ -325,9 +335,9 @@ async fn check_receipts(client: &Client) -> CliResult {
 
 /// Where the records go.
 enum Route {
-    /// All records go to the one log or stream that the appender was opened for. Holds the
-    /// partition number to report.
-    Fixed(u32),
+    Log,
+    /// All records go to one stream. Holds the partition number to report.
+    Stream(u32, NamedStream),
     /// The records go to a topic, and each record's key selects the partition.
     ByKey(TopicWriter),
 }
@@ -360,12 +370,16 @@ impl Sender {
         // Ignore errors from sending on the `partitions` channel: its receiver is dropped when the
         // command ends.
         match &self.route {
-            Route::Fixed(partition) => {
-                let _ = self.partitions.send(*partition);
+            Route::Log => {
+                let _ = self.partitions.send(0);
                 self.sender.send_with(batch, options).await
             }
+            Route::Stream(partition, stream) => {
+                let _ = self.partitions.send(*partition);
+                self.sender.send_to(stream, batch, options).await
+            }
             Route::ByKey(topic) => {
-                for (partition, stream, batch) in topic.split(batch).await? {
+                for (partition, stream, batch) in topic.split_with(batch, options).await? {
                     let _ = self.partitions.send(partition);
                     self.sender.send_to(&stream, batch, options).await?;
                 }

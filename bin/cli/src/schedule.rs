@@ -28,15 +28,15 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules all records of `queue`, and prints their count. After an error or a signal, the
-    /// scheduled records are a prefix of the input.
+    /// Schedules all records of `queue`, prints their count and returns it. After an error or a
+    /// signal, the scheduled records are a prefix of the input.
     pub(crate) async fn run(
         &self,
         client: &Client,
         global: &Global,
         queue: &Queue,
         signals: &mut Signals,
-    ) -> CliResult {
+    ) -> CliResult<u64> {
         let mut count = 0;
         let result = self.send(client, queue, signals, &mut count).await;
         queue.stop();
@@ -49,7 +49,7 @@ impl Schedule {
             // report them as refused.
             printed.map_err(|failure| failure.with_outcome(Outcome::Unknown))
         });
-        printed.map_err(|failure| {
+        printed.map(|()| count).map_err(|failure| {
             let mut failure = failure.with("scheduled", count);
             if let Failure::Error(error) = &mut failure {
                 error.message = format!("{}; {count} records were scheduled before that", error.message);

@@ -161,7 +161,8 @@ impl AppendSender {
         batch: Batch,
         options: AppendOptions,
     ) -> Result<(), AppendError> {
-        self.sending.send_to(Some(&stream.mark().await?), batch, options).await
+        let batch = batch.check(self.sending.inner.max_record_bytes())?;
+        self.sending.send_to(Some(&stream.mark(&batch, options).await?), batch, options).await
     }
 
     /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.

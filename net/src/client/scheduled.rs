@@ -1,7 +1,7 @@
 //! Scheduled records: stored now, and appended when they are due.
 
+use graven_protocol::first_append::{FirstAppend, Form};
 use graven_protocol::scheduled::{DescribeScheduled, Due, Placement, Scheduled};
-use graven_protocol::streams::StreamAttributes;
 use graven_protocol::{ErrorCode, Failure, Outcome};
 
 use super::{AppendError, Batch, Client, IntoBatch, NamedStream, RequestError, TopicWriter, Transaction};
@@ -64,15 +64,14 @@ impl Client {
     ) -> Result<u64, AppendError> {
         let batch = batch.check(self.max_record_bytes())?;
         let count = batch.len() as u64;
+        let bytes = batch.len_bytes() as u32;
         let (placement, due) = when;
         let transaction = Transaction::new().schedule_batch(name, placement, due, batch).under_lock(lock);
 
         let mut answer = self.inner.transact(transaction.clone()).await;
         if let Err(Failure { code: ErrorCode::NotFound, outcome: Outcome::Refused, .. }) = answer {
-            // The request is reported as refused: no records were scheduled, even though the stream
-            // may have been created.
-            let created = self.stream(name).create(StreamAttributes::default()).await;
-            created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
+            let form = Form::Scheduled { due, count: count as u32 };
+            self.stream(name).open_for(FirstAppend { bytes, lock, form, ..FirstAppend::default() }).await?;
             answer = self.inner.transact(transaction).await;
         }
         Ok(answer.map(|_| count).map_err(Failure::without_line)?)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
+use graven_protocol::first_append::{CreateForAppend, FirstAppend};
 use graven_protocol::group_header::Fence;
 use graven_protocol::stream_retention::{
     CreateStream, DescribeLocalStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention,
@@ -19,6 +20,7 @@ use tokio::sync::OnceCell;
 
 use super::batch::{Batch, IntoBatch};
 use super::call::if_supported;
+use super::session::Conditions;
 use super::subscribe_options::SubscribedStream;
 use super::{
     AppendError, AppendOptions, Appender, Client, Consistency, Inner, RequestError, StreamCursor, SubscribeError,
@@ -357,13 +359,29 @@ impl NamedStream {
         self
     }
 
-    pub(super) async fn mark(&self) -> Result<StreamMark, Failure> {
-        let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
-        // The append is reported as refused: no records were sent, even though the stream may have
-        // been created.
-        let refused = |failure| Failure { outcome: graven_protocol::Outcome::Refused, ..failure };
-        let id = *self.shared.id.get_or_try_init(open).await.map_err(refused)?;
-        Ok(StreamMark { id, name: self.shared.name.as_str().into() })
+    /// Creates the stream unless it exists, or the leader would refuse `append`. Returns its id.
+    pub(super) async fn open_for(&self, append: FirstAppend) -> Result<u64, Failure> {
+        let (id, _) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
+            // The leader is too old to check the append.
+            Err(failure) if failure.code == ErrorCode::Usage => self.open(StreamAttributes::default()).await?,
+            reply => reply??,
+        };
+        Ok(id)
+    }
+
+    /// Identifies the stream for appending `batch`. The first call creates the stream if necessary.
+    pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
+        let mark = |id| StreamMark { id, name: self.name().into() };
+        let open = async || {
+            let unopened = mark(0);
+            unopened.check(batch, options)?;
+            self.inner.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
+
+            let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
+            let bytes = batch.len_bytes() as u32;
+            self.open_for(FirstAppend { bytes, expected_offset: options.expect, lock, ..FirstAppend::default() }).await
+        };
+        Ok(mark(*self.shared.id.get_or_try_init(|| Box::pin(open())).await?))
     }
 
     /// Appends `records` as one batch, like [`Client::append`]. The acknowledged offsets are those
@@ -388,18 +406,19 @@ impl NamedStream {
     /// As [`Client::append`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
         let batch = records.into_batch().check(self.inner.max_record_bytes())?;
-        let mark = self.mark().await?;
+        let mark = self.mark(&batch, options).await?;
         mark.check(&batch, options)?;
         Ok(self.inner.append_to_stream(batch, options, &mark).await?)
     }
 
     /// Opens an [`Appender`], which pipelines batches to this stream in order. Creates the stream
-    /// if necessary.
+    /// if necessary, before any batch is sent.
     ///
     /// # Errors
     /// As [`Client::appender`].
     pub async fn appender(&self) -> Result<Appender, AppendError> {
-        let mark = self.mark().await?;
+        let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
+        let mark = StreamMark { id: *self.shared.id.get_or_try_init(open).await?, name: self.name().into() };
         let session = self.inner.open_session().await?;
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }

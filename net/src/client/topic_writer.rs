@@ -7,13 +7,12 @@ use graven_frame::GroupHeaderSpec;
 use graven_protocol::append::Ack;
 use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition, partition_for_key};
 use graven_protocol::record_fields::RecordFields;
-use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::partition_name;
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use super::{AppendError, Batch, Client, IntoBatch, NamedStream};
+use super::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream};
 use crate::task;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
@@ -123,11 +122,25 @@ impl TopicWriter {
     /// batches to [`AppendSender::send_to`](super::AppendSender::send_to) to pipeline them.
     ///
     /// # Errors
-    /// As [`NamedStream::append`], always *refused*.
+    /// As [`NamedStream::append`]. No record is stored, but with the outcome *unknown* the topic may
+    /// have been created.
     pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
+        self.split_with(batch, AppendOptions::default()).await
+    }
+
+    /// [`TopicWriter::split`] for batches that will be sent with `options`. A missing topic is not
+    /// created if these conditions fail.
+    ///
+    /// # Errors
+    /// As [`TopicWriter::split`].
+    pub async fn split_with(
+        &self,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
         let mut batch = batch.check(self.client.max_record_bytes())?;
         let mut cache = self.cache.lock().await;
-        self.refresh(&mut cache, true).await?;
+        self.refresh(&mut cache, Some((&batch, options))).await?;
         if let [only] = &cache.partitions[..] {
             return Ok(vec![(0, only.clone(), batch)]);
         }
@@ -151,13 +164,14 @@ impl TopicWriter {
     /// `not_found`; otherwise as [`TopicWriter::split`].
     pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
         let mut cache = self.cache.lock().await;
-        self.refresh(&mut cache, number == 0).await?;
+        self.refresh(&mut cache, (number == 0).then_some((&Batch::new(), AppendOptions::default()))).await?;
         let stream = cache.partitions.get(number as usize).cloned();
         Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
     }
 
-    /// Refreshes the cached list of partitions, unless it is still fresh.
-    async fn refresh(&self, cache: &mut PartitionCache, creates: bool) -> Result<(), Failure> {
+    /// Refreshes the cached list of partitions, unless it is still fresh. Creates a missing topic
+    /// only for the append `first`.
+    async fn refresh(&self, cache: &mut PartitionCache, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
         if cache.lookup.is_some_and(|lookup| Instant::now() < lookup.expires) {
             return Ok(());
         }
@@ -166,11 +180,8 @@ impl TopicWriter {
         let skip = cache.partitions.len() as u32;
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
-        if found.is_none() && cache.lookup.is_none() && creates {
-            // The append is reported as refused: no records were sent, even though the topic may
-            // have been created.
-            let created = self.client.stream(&self.name).create(StreamAttributes::default()).await;
-            created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
+        if let Some((batch, options)) = first.filter(|_| found.is_none() && cache.lookup.is_none()) {
+            self.client.stream(&self.name).mark(batch, options).await?;
             found = self.client.inner.run(&find).await?;
         }
 

@@ -3,13 +3,15 @@
 
 use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
-use graven_net::server::{Ack, Failure, Outcome, Request, Response as Answer};
+use graven_net::server::{Ack, Failure};
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
+use graven_protocol::first_append::{CreateForAppend, FirstAppend, Form, Identity};
 use graven_protocol::group_header::Fence;
+use graven_protocol::operation::check_fits;
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
-use graven_protocol::streams::{StreamAttributes, StreamHead};
+use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::{partition_name, split_partition};
 use graven_protocol::transactions::{Line, PackedRecords, Transact};
 use graven_replica::Rejection;
@@ -17,12 +19,16 @@ use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
 use serde_json::{Value, json};
 
-use super::append::{LogAppend, append, check_group_size, check_receipt_size, digest, offsets, receipt};
+use super::append::{LogAppend, append, check_group_size, check_receipt_size, digest, not_stored, offsets, receipt};
 use super::append_sessions::Sequenced;
 use super::body::{Body, json_response};
 use super::errors::HttpError;
 use super::query::Query;
 use super::schedule::Destination;
+
+/// Upper bound of the size of a transaction with one line of records and a lock, apart from those
+/// records and the stream's name.
+const TRANSACTION_FRAMING_BYTES: usize = 128;
 
 /// The stream or topic of an append.
 pub(crate) struct Target {
@@ -141,27 +147,43 @@ impl Target {
         Ok(Some(Streams { partitions, is_json: is_json_type(&found.content_type) }))
     }
 
-    /// Creates a stream without partitions, unless the request is invalid.
+    /// Creates a stream without partitions, unless the request would be refused.
     async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<Streams, HttpError> {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
-        request.undivided_records(body, false)?;
+        // A leader below feature level 14 does not check this.
         if request.expected_offset.is_some_and(|expected| expected > 0) {
             return Err(client_error(Rejection::Conflict { next_offset: 0 }).into());
         }
 
-        let name = self.name.clone();
-        let attributes = StreamAttributes::default();
-        // Report a failure here as refused, even if the stream may have been created, because no
-        // records were sent.
-        let created = by.request(&Request::CreateStream { name, attributes, is_closed: false, source: None }).await;
-        match created.map_err(|failure| Failure { outcome: Outcome::Refused, ..failure })? {
-            Answer::StreamOpened { .. } => {
-                Ok(self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?)
-            }
-            other => Err(Failure::unexpected(&other).into()),
+        let CreateForAppend { stream, append } =
+            CreateForAppend::new(&self.name, self.first_append(by, request, body)?);
+        by.create_stream(stream, Some(append)).await.map_err(not_stored)?;
+        Ok(self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?)
+    }
+
+    /// Describes the request to the leader. Fails if this node would refuse its records.
+    fn first_append(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<FirstAppend, HttpError> {
+        let streams = Streams { partitions: vec![Partition { number: 0, stream_id: 0 }], is_json: false };
+        let group = self.parts(by, &streams, request, body)?.remove(0).group;
+
+        let identity = match request.sequenced {
+            Some(Sequenced { session, sequence }) => Identity::Session { session, sequence },
+            None if request.idempotency_key.is_some() => Identity::NewKey,
+            None => Identity::Unchecked,
+        };
+        let form = match &request.when {
+            Some(when) => Form::Scheduled { due: when.due, count: group.header().count },
+            None if request.sequenced.is_some() && self.kind == Kind::Topic => Form::Transaction,
+            None => Form::Append,
+        };
+        if form != Form::Append {
+            check_fits(PackedRecords::of(&group).len_bytes() + TRANSACTION_FRAMING_BYTES)?;
         }
+
+        let bytes = group.header().len;
+        Ok(FirstAppend { bytes, expected_offset: request.expected_offset, lock: request.lock, identity, form })
     }
 
     async fn append_to(

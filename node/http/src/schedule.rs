@@ -17,7 +17,7 @@ use super::query::Query;
 
 /// The time at which an append is due.
 pub(crate) struct When {
-    due: Due,
+    pub(crate) due: Due,
     /// The original text of the `at` or `in` parameter. Retries are recognised by this text instead
     /// of by the due time, because a relative time such as `at=@-1m` resolves differently each
     /// time.

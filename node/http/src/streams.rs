@@ -8,13 +8,14 @@
 //! repeated append no matter which node received the request.
 
 use bytes::Bytes;
-use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
+use graven_frame::{Group, GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as Answer};
 use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
+use graven_protocol::first_append::FirstAppend;
 use graven_protocol::group_header::Fence;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::stream_retention::{
@@ -249,8 +250,30 @@ impl StreamRequest<'_> {
             return Err(HttpError::usage(message));
         }
 
-        let (id, is_new) =
-            self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes, topic).await?;
+        let head = StreamHead { name: self.name.clone(), closes: is_closed, ..StreamHead::default() };
+        let append = if messages.is_empty() {
+            None
+        } else {
+            let bytes = self.records(0, &head, &messages, GroupHeaderSpec::default())?.header().len;
+            Some(FirstAppend { bytes, ..FirstAppend::default() })
+        };
+
+        let usual = if topic.is_compacted() { Keep::Forever } else { Keep::default() };
+        let stream = CreateStream {
+            name: self.name.clone(),
+            attributes: attributes.clone(),
+            is_closed: is_closed && messages.is_empty(),
+            source,
+            retention: StreamRetention {
+                keep: changes.keep.unwrap_or(usual),
+                keep_bytes: changes.keep_bytes.flatten(),
+            },
+        };
+        let (id, is_new) = if topic.is_plain() {
+            self.by.create_stream(stream, append).await?
+        } else {
+            topic.create(self.by, stream).await?
+        };
         if !is_new {
             topic.check_existing(self.by, &self.name).await?;
         }
@@ -277,7 +300,6 @@ impl StreamRequest<'_> {
             self.by.run(&SetStream { name: self.name.clone(), changes }).await?;
         }
         if is_fresh && !messages.is_empty() {
-            let head = StreamHead { name: self.name.clone(), closes: is_closed, ..StreamHead::default() };
             let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
             self.send(id, &head, messages, spec).await?;
             info = self.existing().await?;
@@ -292,34 +314,6 @@ impl StreamRequest<'_> {
         let location = format!("{scheme}://{}{}", host.unwrap_or_default(), self.parts.uri.path());
         headers.extend(HeaderValue::try_from(location).ok().map(|location| (LOCATION, location)));
         Ok(response)
-    }
-
-    /// Creates the stream unless it exists. Returns the stream's id, and whether this call created
-    /// the stream.
-    async fn open(
-        &self,
-        attributes: StreamAttributes,
-        is_closed: bool,
-        source: Option<StreamSource>,
-        changes: StreamChanges,
-        topic: TopicHeaders,
-    ) -> Result<(u64, bool), Failure> {
-        let name = self.name.clone();
-        let usual = if topic.is_compacted() { Keep::Forever } else { Keep::default() };
-        let retention =
-            StreamRetention { keep: changes.keep.unwrap_or(usual), keep_bytes: changes.keep_bytes.flatten() };
-
-        if !topic.is_plain() {
-            return topic.create(self.by, CreateStream { name, attributes, is_closed, source, retention }).await;
-        }
-        if retention != StreamRetention::default() {
-            return self.by.run(&CreateStream { name, attributes, is_closed, source, retention }).await;
-        }
-        // Use the old request type, which nodes of earlier versions understand too.
-        match self.by.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
-            Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
-            other => Err(Failure::unexpected(&other)),
-        }
     }
 
     /// Parses the stream retention from the request's headers.
@@ -549,6 +543,17 @@ impl StreamRequest<'_> {
         messages: Vec<Bytes>,
         spec: GroupHeaderSpec,
     ) -> Result<Ack, HttpError> {
+        append(self.by, &self.records(id, head, &messages, spec)?, head.producer.is_some()).await
+    }
+
+    /// Encodes `messages` as an append to the stream `id`, and checks their size.
+    fn records(
+        &self,
+        id: u64,
+        head: &StreamHead,
+        messages: &[Bytes],
+        spec: GroupHeaderSpec,
+    ) -> Result<Group, HttpError> {
         let record_bytes = self.by.node.config().limits.max_record_bytes;
         let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
         let records = records.with_first_meta(&head.encode(), Fence::Stream(id).encode());
@@ -561,7 +566,7 @@ impl StreamRequest<'_> {
         if self.has_receipt {
             check_receipt_size(&records)?;
         }
-        append(self.by, &records, head.producer.is_some()).await
+        Ok(records)
     }
 
     fn producer(&self) -> Result<Option<Producer>, HttpError> {

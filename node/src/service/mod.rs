@@ -136,6 +136,15 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
 /// streams.
 const ONE_THREAD_PROCESSORS_MAX: usize = 2;
 
+/// Fails if only the program in the nodes may append, and `caller` is someone else.
+fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    if context.local.config.limits.direct_appends || *caller.name == *own_appends::PROGRAM {
+        return Ok(());
+    }
+    let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
+    Err(Failure::refused(ErrorCode::Forbidden, message))
+}
+
 impl Service for NodeService {
     type Feed = GuardedFeed<ClientFeed>;
 
@@ -175,11 +184,7 @@ impl Service for NodeService {
     }
 
     fn may_append(&self, caller: &Caller) -> Result<(), Failure> {
-        if self.context.local.config.limits.direct_appends || *caller.name == *own_appends::PROGRAM {
-            return Ok(());
-        }
-        let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
-        Err(Failure::refused(ErrorCode::Forbidden, message))
+        may_append(&self.context, caller)
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {

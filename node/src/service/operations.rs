@@ -34,6 +34,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
     entry::<graven_protocol::bucket::VerifyBucket>(),
+    entry::<graven_protocol::first_append::CreateForAppend>(),
     entry::<graven_protocol::inventory::ChangeAllowingLoss>(),
     entry::<graven_protocol::inventory::ListShortfalls>(),
     entry::<topics::ChangeTopic>(),

@@ -278,7 +278,7 @@ struct Target<'a> {
 }
 
 /// The refusal of an append whose sequence number belongs to a transaction of the same session.
-fn used_by_transaction(sequence: u64) -> Rejection {
+pub(crate) fn used_by_transaction(sequence: u64) -> Rejection {
     let message = format!(
         "the session has used the sequence number {sequence} for a transaction or an append to a topic, so these \
          records were not stored; use the next number"

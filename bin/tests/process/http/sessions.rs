@@ -143,3 +143,45 @@ fn doctor_reports_a_table_that_is_three_quarters_full() {
     }
     assert!(is_reported());
 }
+
+#[test]
+fn a_refused_first_append_creates_no_stream() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(3, &["limits.max_record_bytes=1024"]);
+    let session = open_session(&dev);
+    post(&dev, 1, &format!("/v1/transactions?session={session}&sequence=1"), r#"{"key":"k","value":"v"}"#).expect(200);
+    let (cluster, _) = session.split_once('-').expect("two parts");
+
+    let requests = [
+        ("stream=new&lock=77".to_owned(), "fenced"),
+        ("topic=new&in=1h&lock=77".to_owned(), "fenced"),
+        ("stream=new&in=3000000d".to_owned(), "usage"),
+        (format!("stream=new&session={session}&sequence=1"), "conflict"),
+        (format!("topic=new&session={session}&sequence=3"), "conflict"),
+        (format!("stream=new&session={cluster}-fffff&sequence=1"), "session_expired"),
+    ];
+    for (node, (query, code)) in [1, 2, 3].into_iter().cycle().zip(requests) {
+        assert_eq!(post(&dev, node, &format!("/v1/log?{query}"), "never").code(), code, "{query}");
+        curl(&[&dev.url(node, "/v1/streams/new")]).expect(404);
+    }
+    curl(&["-X", "PUT", &dev.url(1, "/v1/stream/new"), "--data-binary", &"x".repeat(2000)]).expect(413);
+
+    // A file whose lines are not JSON.
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    let commands: [&[&str]; 4] = [
+        &["--stream=new", "--expect=5"],
+        &["--topic=new", "--partition=0", "--expect=5"],
+        &["--topic=new", "--format=json"],
+        &["--stream=new", "--in=3000000d"],
+    ];
+    for flags in commands {
+        let refused = dev.run(&[&["append", "--json", file], flags].concat());
+        assert_eq!(refused.error()["outcome"], "refused", "{flags:?}");
+        curl(&[&dev.url(1, "/v1/streams/new")]).expect(404);
+    }
+
+    dev.run(&["append", "--stream=new", "/dev/null"]).expect(0);
+    curl(&[&dev.url(1, "/v1/streams/new")]).expect(200);
+}

@@ -2,6 +2,7 @@
 
 mod compacted;
 pub(crate) mod feed;
+mod first_append;
 pub(crate) mod reads;
 pub(crate) mod retention;
 pub(crate) mod set_feed;
@@ -56,15 +57,19 @@ pub(super) fn check(attributes: &StreamAttributes, retention: StreamRetention) -
     Ok(())
 }
 
+/// Checks the caller's rights and the settings of a stream that is to be created.
+async fn new_stream(log: &ReplicatedLog, caller: &Caller, request: CreateStream) -> Result<NewStream, Failure> {
+    let CreateStream { name, attributes, is_closed, source, retention } = request;
+    check_create(log, caller, &name, source.map(|source| source.id)).await?;
+    check(&attributes, retention)?;
+    Ok(NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() })
+}
+
 impl Execute for CreateStream {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        let CreateStream { name, attributes, is_closed, source, retention } = self;
-        check_create(&context.log, caller, &name, source.map(|source| source.id)).await?;
-        check(&attributes, retention)?;
-
-        let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
+        let new = new_stream(&context.log, caller, self).await?;
         match submit(&context.log, caller, StreamCommand::Create(new)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),

@@ -116,18 +116,17 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
         return Err(Rejection::Stream(StreamRefusal::Closed));
     }
 
-    let wanted_ms = match new.due {
-        Due::AtMs(at_ms) => at_ms,
-        Due::InMs(ms) => now.wall_ms.clamp(time_ms, time_ms.saturating_add(CLOCK_AHEAD_MS_MAX)).saturating_add(ms),
-    };
-    check_due(target, wanted_ms)?;
+    let wanted_ms = due_ms(new.due, now, time_ms);
+    check_due(wanted_ms, target.info.attributes.expires_ms)?;
 
-    let Some(hidden) = streams.hidden_of(new.target) else {
+    // Check the room first, so that no hidden stream is created for records that are refused.
+    let hidden = streams.hidden_of(new.target);
+    check_room(streams, by, hidden.map_or(0, |hidden| hidden.schedule().records), new.count)?;
+    let Some(hidden) = hidden else {
         let failure = Failure::refused(ErrorCode::Unavailable, "the stream has no schedule yet; try again");
         return Err(failure.with(NO_HIDDEN, new.target).into());
     };
     let before = hidden.schedule();
-    check_room(streams, by, before.records, new.count)?;
 
     let watermark_ms = watermark_in_force(leader.ctx, now).map_or(0, |watermark| watermark.time_ms);
     let due_ms = wanted_ms.max(time_ms).max(watermark_ms).max(before.moved.due_ms).max(1);
@@ -144,16 +143,30 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     Ok((batch.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
+/// Like [`admit`], but only checks `count` records for a stream that does not exist yet.
+pub(crate) fn check_first(streams: &Streams, by: &Submitter, due_ms: u64, count: u64) -> Result<(), Rejection> {
+    check_due(due_ms, None)?;
+    Ok(check_room(streams, by, 0, count)?)
+}
+
+/// The time that `due` asks for. `time_ms` is the cluster's time.
+pub(crate) fn due_ms(due: Due, now: Now, time_ms: u64) -> u64 {
+    match due {
+        Due::AtMs(at_ms) => at_ms,
+        Due::InMs(ms) => now.wall_ms.clamp(time_ms, time_ms.saturating_add(CLOCK_AHEAD_MS_MAX)).saturating_add(ms),
+    }
+}
+
 /// The earlier of two times, where 0 means none.
 fn earliest(one_ms: u64, other_ms: u64) -> u64 {
     [one_ms, other_ms].into_iter().filter(|ms| *ms > 0).min().unwrap_or(0)
 }
 
-fn check_due(target: &Stream, due_ms: u64) -> Result<(), Rejection> {
+fn check_due(due_ms: u64, expires_ms: Option<u64>) -> Result<(), Rejection> {
     if due_ms > DUE_MS_MAX {
         return Err(Rejection::refused(ErrorCode::Usage, "the records would be due after the year 9999"));
     }
-    if target.info.attributes.expires_ms.is_some_and(|expires_ms| expires_ms <= due_ms) {
+    if expires_ms.is_some_and(|expires_ms| expires_ms <= due_ms) {
         return Err(Rejection::refused(ErrorCode::Conflict, "the stream expires before the records would be due"));
     }
     Ok(())

@@ -356,6 +356,11 @@ impl Queue for StreamQueue {
     }
 }
 
+/// Checks that the table, and the share of `by`, have room for `count` new streams.
+pub(super) fn check_room(streams: &Streams, by: &Submitter, count: usize) -> Result<(), Rejection> {
+    Validator::new(streams).grow(by, count, count * COMMAND_BYTES_MAX)
+}
+
 /// Charges a command to the space that a full disk has in reserve.
 fn spend_reserve(ctx: &mut Context, streams: &Streams, by: &Submitter, command: &StreamCommand) -> Result<(), Failure> {
     let purpose = match command {

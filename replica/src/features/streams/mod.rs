@@ -3,8 +3,9 @@
 //! # Where the code is
 //!
 //! - **Streams**: `table.rs`, `table/append.rs` and `row.rs` (appends and their conditions),
-//!   `entry.rs` (bytes of commands), `commands.rs` (requests), `reader.rs` (lookup of records),
-//!   `time_search.rs` (by their timestamps). Elsewhere: `node/src/service/streams/feed.rs`,
+//!   `entry.rs` (bytes of commands), `commands.rs` (requests), `first_append.rs` (creation by an
+//!   append), `reader.rs` (lookup of records), `time_search.rs` (by their timestamps). Elsewhere:
+//!   `node/src/service/streams/feed.rs`,
 //!   `node/src/context/stream_followers.rs`; over HTTP `node/http/src/streams.rs`,
 //!   `stream_reads.rs`.
 //! - **Reading a topic or a prefix, Kafka's fetches**: `directory.rs` (the cache of verified
@@ -21,6 +22,7 @@ mod archived;
 pub mod commands;
 pub mod directory;
 pub(crate) mod entry;
+pub mod first_append;
 pub(crate) mod front;
 pub mod merge;
 pub mod part;

@@ -183,7 +183,12 @@ impl Replica {
 
     /// If the transaction is a retry, returns the answer to it. Returns `None` if no earlier
     /// attempt is in the log.
-    fn earlier_answer(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
+    pub(crate) fn earlier_answer(
+        &mut self,
+        client: u64,
+        attempt: Attempt,
+        now_ms: u64,
+    ) -> Result<Option<Answer>, Rejection> {
         let group = attempt.as_group();
         match self.sessions.validate_at(&group, 0, now_ms) {
             Verdict::Accept if has_key(&group) => {

@@ -1,0 +1,95 @@
+//! Creates a stream for its [first append](graven_protocol::first_append).
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, ErrorCode, Failure, Request, Response};
+use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity};
+use graven_protocol::stream_retention::{CreateStream, StreamRetention};
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::streams::first_append::Creation;
+use graven_replica::{Answer, Rejection};
+
+use super::{info, new_stream};
+use crate::ask::{ask, submitter};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+use crate::service::Admitted;
+use crate::service::execute::Execute;
+
+impl Admitted {
+    /// Creates `stream` unless it exists, or the leader would refuse `append`, the append that is
+    /// to follow. Returns the stream's id, and whether this call created the stream.
+    pub fn create_stream(
+        &self,
+        stream: CreateStream,
+        append: Option<FirstAppend>,
+    ) -> BoxFuture<'_, Result<(u64, bool), Failure>> {
+        Box::pin(async move {
+            let level = self.node.members().borrow().feature_level;
+            if let Some(append) = append.filter(|_| level >= FIRST_APPEND_LEVEL) {
+                return self.run(&CreateForAppend { stream, append }).await?;
+            }
+            if stream.retention != StreamRetention::default() {
+                return self.run(&stream).await;
+            }
+
+            // Use the old request type, which nodes of earlier versions understand too.
+            let CreateStream { name, attributes, is_closed, source, .. } = stream;
+            match self.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
+                Response::StreamOpened { id, is_new } => Ok((id, is_new)),
+                other => Err(Failure::unexpected(&other)),
+            }
+        })
+    }
+}
+
+impl Execute for CreateForAppend {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
+        let failure = match create(context, caller, self).await {
+            Ok(opened) => return Ok(Ok(opened)),
+            Err(Refused::Failed(failure)) => failure,
+            Err(Refused::Rejected(Rejection::Failed(failure))) => *failure,
+            // The records were not sent yet.
+            Err(Refused::Rejected(Rejection::SessionExpired)) => {
+                Failure::refused(ErrorCode::SessionExpired, "the session has expired; open a new one")
+            }
+            Err(refused) => return Err(refused),
+        };
+        if failure.code == ErrorCode::Usage { Ok(Err(failure)) } else { Err(failure.into()) }
+    }
+}
+
+async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend) -> Result<(u64, bool), Refused> {
+    let CreateForAppend { stream, append } = request;
+    let stream = new_stream(&context.log, caller, stream).await?;
+    if let Identity::Session { session, .. } = append.identity {
+        if session & KEY_BIT != 0 {
+            return Err(Failure::refused(ErrorCode::Usage, "no session has this id").into());
+        }
+        caller.check_session(session)?;
+    }
+
+    // An existing stream may still accept the append: a retry, or tombstones beyond the quota.
+    if let Err(failure) = check_caller(context, caller, append.form).await {
+        let existing = info(&context.log, stream.name).await?.filter(|info| !info.is_dropped);
+        return Ok((existing.ok_or(failure)?.id, false));
+    }
+
+    let client = context.clients.forwarded.number(caller)?;
+    let creation = Creation { client, by: submitter(caller), stream, append };
+    match ask(&context.log, move |replica, now, request| replica.create_for_append(now, request, creation)).await? {
+        Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
+        other => Err(Failure::unexpected(&other).into()),
+    }
+}
+
+/// Makes the checks that an append meets before it reaches the replica.
+async fn check_caller(context: &NodeContext, caller: &Caller, form: Form) -> Result<(), Failure> {
+    if form == Form::Append {
+        crate::service::may_append(context, caller)?;
+    }
+    context.clients.forwarded.check_quota(caller).await
+}

@@ -1,0 +1,87 @@
+//! Creates a stream for its first append, unless the leader would refuse that append.
+//!
+//! The checks are those of the append itself, made against the tables at the end of the log. They
+//! change nothing, and the append is validated again when it arrives.
+
+use graven_frame::HEADER_BYTES;
+use graven_protocol::first_append::{FirstAppend, Form, Identity};
+
+use super::commands::check_room;
+use super::table::{NewStream, StreamCommand};
+use crate::append::draft::used_by_transaction;
+use crate::append::idempotency_keys::KEY_BIT;
+use crate::append::sessions::Verdict;
+use crate::effect::{Now, Rejection, RequestId};
+use crate::replica::Replica;
+use crate::scheduled::leader as scheduled;
+use crate::shares::Submitter;
+use crate::space::Demand;
+use crate::transactions::entry::Attempt;
+use crate::trims::retention::timestamp;
+
+/// The request of [`Replica::create_for_append`].
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Creation {
+    /// The number under which the caller's appends are queued.
+    pub client: u64,
+    pub by: Submitter,
+    pub stream: NewStream,
+    pub append: FirstAppend,
+}
+
+impl Replica {
+    /// Submits the command that creates a stream. If the stream is missing and its first append
+    /// would be refused, answers with that refusal instead.
+    pub fn create_for_append(&mut self, now: Now, request: RequestId, creation: Creation) {
+        let is_missing = self.tables.streams.latest_named(&creation.stream.name).is_none();
+        if is_missing
+            && self.ctx.refusal().is_none()
+            && let Err(rejection) = self.check_first_append(now, &creation)
+        {
+            self.ctx.hold_one(now, request, Err(rejection));
+            return self.settle(now);
+        }
+        self.submit(now, request, creation.by, StreamCommand::Create(creation.stream));
+    }
+
+    fn check_first_append(&mut self, now: Now, creation: &Creation) -> Result<(), Rejection> {
+        let Creation { client, by, stream, append } = creation;
+        let now_ms = timestamp(&self.ctx, &self.reports, now);
+        self.check_identity(*client, append, now_ms)?;
+
+        let next_offset = stream.source.map_or(0, |source| source.next_offset());
+        if append.expected_offset.is_some_and(|expected| expected != next_offset) {
+            return Err(Rejection::Conflict { next_offset });
+        }
+        if append.lock.is_some_and(|token| !self.tables.locks.latest().is_held(token)) {
+            return Err(Rejection::LockLost);
+        }
+
+        let frame_len = HEADER_BYTES + append.bytes as usize;
+        let Form::Scheduled { due, count } = append.form else {
+            return self.ctx.admit(Demand::Data(frame_len), frame_len);
+        };
+        scheduled::check_first(&self.tables.streams, by, scheduled::due_ms(due, now, now_ms), count.into())?;
+        // Scheduled records wait in a second, hidden stream.
+        check_room(&self.tables.streams, by, 2)?;
+        self.ctx.admit(Demand::Deferred(frame_len), frame_len)
+    }
+
+    fn check_identity(&mut self, client: u64, append: &FirstAppend, now_ms: u64) -> Result<(), Rejection> {
+        let attempt = match append.identity {
+            Identity::Unchecked => return Ok(()),
+            // A key that no hash yields stands for the new key.
+            Identity::NewKey => Attempt { session: KEY_BIT, sequence: 1 },
+            Identity::Session { session, sequence } => Attempt { session, sequence },
+        };
+
+        if append.form == Form::Append
+            && let Verdict::Duplicate(placed) = self.sessions.validate(&attempt.as_group(), 0)
+            && placed.is_of_transaction()
+        {
+            return Err(used_by_transaction(placed.sequence));
+        }
+        self.earlier_answer(client, attempt, now_ms).map(drop)
+    }
+}
