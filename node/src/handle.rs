@@ -21,6 +21,7 @@ use graven_replica::membership::Members;
 use graven_replica::topics::producers::KafkaProducer;
 use tokio::sync::watch;
 
+pub use super::append_unit::{AppendResults, Appending};
 use super::ask;
 pub use super::budget::{Budget, Charge};
 pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label};
@@ -33,7 +34,7 @@ pub use super::last_answer::LastAnswer;
 use super::metrics::Stat;
 pub use super::open::load_tls;
 pub use super::refused::client_error;
-pub use super::service::positions::ReadPosition;
+pub use super::service::positions::{IssuedPosition, ReadPosition, lost_in_stream};
 pub use super::service::status_fields::KAFKA_ADDRESS;
 pub use super::service::streams::feed::{ClientFeed, StreamFeed};
 pub use super::service::streams::reads::{Reading, StreamReads};
@@ -42,9 +43,9 @@ use super::service::subscriptions::Expired;
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
-pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
+pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{
-    AppendRounds, DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+    AppendRounds, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -62,19 +63,11 @@ pub struct NodeHandle {
     /// tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
     pub(crate) rounds: Arc<AppendRounds>,
-    /// Checks each caller's disk quota for the batches of Kafka transactions. These batches bypass
-    /// the quota check in the client listener.
-    pub(crate) disk_shares: Arc<DiskShares>,
 }
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle {
-            context: Arc::clone(context),
-            forwarded: Arc::default(),
-            rounds: Arc::default(),
-            disk_shares: Arc::default(),
-        }
+        NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), rounds: Arc::default() }
     }
 
     /// The supervisor that ends the node when a task that it watches panics.

@@ -13,6 +13,7 @@ use graven_replica::{Rejection, Replica, StatesKept, TableView};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
 
+use super::append_unit::Slot;
 use super::replica_requests::ReplicaRequest;
 
 /// Capacity of the protocol thread's queue, in messages: four times the number of requests that 256
@@ -115,7 +116,12 @@ impl PendingAppend {
         PendingAppend { reply_to: ReplyTo::Client(reply), charge: Some(charge), arrived }
     }
 
-    /// An append of the embedding program, which limits its bytes itself.
+    pub(crate) fn of_port(slot: Slot, charge: Charge) -> PendingAppend {
+        let arrived = (slot.position as u64).is_multiple_of(TIMED).then(Instant::now);
+        PendingAppend { reply_to: ReplyTo::Port(slot), charge: Some(charge), arrived }
+    }
+
+    /// An append of the node itself or of the embedding program, which limit their bytes.
     pub(crate) fn local(reply: LocalReply) -> PendingAppend {
         PendingAppend { reply_to: ReplyTo::Local(reply), charge: None, arrived: Some(Instant::now()) }
     }
@@ -124,7 +130,9 @@ impl PendingAppend {
 pub(crate) enum ReplyTo {
     /// The reply goes to a client, through the client listener.
     Client(AppendReply),
-    /// The reply goes to the program that embeds the node.
+    /// The reply goes to a caller of the HTTP or Kafka port.
+    Port(Slot),
+    /// The reply goes to the node itself, or to the program that embeds it.
     Local(LocalReply),
 }
 
@@ -134,6 +142,7 @@ impl ReplyTo {
     pub(crate) fn client(&self) -> u64 {
         match self {
             ReplyTo::Client(reply) => reply.client(),
+            ReplyTo::Port(slot) => slot.client,
             ReplyTo::Local(_) => 0,
         }
     }

@@ -11,6 +11,7 @@
 //! | requests to the replica | `ask`, `refused` |
 //! | shared state | `context` |
 
+mod append_unit;
 mod ask;
 mod background_io;
 pub mod backup;

@@ -85,7 +85,7 @@ impl AppendReply {
             *failure = *refusal;
         }
 
-        let must_wake = self.answers.push(&Answer { session: self.session, sequence: self.sequence, result });
+        let must_wake = self.answers.push(Answer { session: self.session, sequence: self.sequence, result });
         must_wake.then(|| DeferredWake(self.answers.clone()))
     }
 }
@@ -128,17 +128,17 @@ pub(super) struct Answers {
     collector: Option<Collector>,
 }
 
-/// A callback that receives all encoded answers, and the number of appends that were refused
-/// because of a client error.
-pub(super) type Deliver = Box<dyn FnOnce(BytesMut, u32) + Send>;
+/// A callback that receives all answers, and the number of appends that were refused because of a
+/// client error.
+pub(super) type Deliver = Box<dyn FnOnce(Vec<Answer>, u32) + Send>;
 
 struct Collector(Mutex<Option<Deliver>>);
 
 impl Collector {
     fn deliver(&self, answers: &Answers) {
         let Some(deliver) = lock(&self.0).take() else { return };
-        let buffer = std::mem::take(&mut lock(&answers.state).buffer);
-        deliver(buffer, answers.take_refused());
+        let collected = std::mem::take(&mut lock(&answers.state).collected);
+        deliver(collected, answers.take_refused());
     }
 }
 
@@ -152,6 +152,8 @@ impl std::fmt::Debug for Collector {
 struct State {
     /// Encoded answers that are ready to be sent.
     buffer: BytesMut,
+    /// The answers for a [`Collector`].
+    collected: Vec<Answer>,
     unanswered: usize,
     /// Number of appends refused because of a client error. [`Answers::room`] and
     /// [`Answers::take_refused`] reset this count.
@@ -182,7 +184,7 @@ impl Answers {
     /// `deliver`. `deliver` runs on the thread that answers the last append. All `AppendReply`
     /// handles must be created before the first append is answered.
     pub(super) fn collecting(count: usize, deliver: Deliver) -> Answers {
-        let state = Mutex::new(State { buffer: BytesMut::with_capacity(count * ANSWER_BYTES), ..State::default() });
+        let state = Mutex::new(State { collected: Vec::with_capacity(count), ..State::default() });
         Answers { state, collector: Some(Collector(Mutex::new(Some(deliver)))), ..Answers::default() }
     }
 
@@ -210,7 +212,7 @@ impl Answers {
     /// and sequence 0.
     pub(super) fn push_for_stream(&self, rejection: Rejection) {
         lock(&self.state).unanswered += 1;
-        self.push(&Answer { session: 0, sequence: 0, result: Err(rejection) });
+        self.push(Answer { session: 0, sequence: 0, result: Err(rejection) });
         self.ready.notify_one();
     }
 
@@ -267,7 +269,7 @@ impl Answers {
     }
 
     /// Queues an answer. Returns whether the task that sends answers must be woken.
-    fn push(&self, answer: &Answer) -> bool {
+    fn push(&self, answer: Answer) -> bool {
         let mut state = lock(&self.state);
         state.unanswered = state.unanswered.saturating_sub(1);
         let is_refused = matches!(answer.result, Err(Rejection::Gap { .. } | Rejection::Failed(_)));
@@ -282,8 +284,13 @@ impl Answers {
         if state.closed {
             return false;
         }
-        let must_wake = if self.collector.is_some() { state.unanswered == 0 } else { state.buffer.is_empty() };
-        encode_answer(answer, &mut state.buffer);
+        if self.collector.is_some() {
+            state.collected.push(answer);
+            return state.unanswered == 0;
+        }
+
+        let must_wake = state.buffer.is_empty();
+        encode_answer(&answer, &mut state.buffer);
         must_wake
     }
 }

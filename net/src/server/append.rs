@@ -277,6 +277,13 @@ pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Res
 /// checks for duplicates first, so it acknowledges such a retry. Otherwise the client gets
 /// `failure`.
 pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
+    (unstorable(group), reply.refuse_with(failure))
+}
+
+/// A placeholder with the session and sequence number of `group`, and an unreachable expected
+/// offset. A leader acknowledges it if `group` is stored already, and else answers `conflict`.
+#[must_use]
+pub fn unstorable(group: &Group) -> Group {
     let mut builder = GroupBuilder::new();
     // Cannot fail: an empty record always fits into an empty builder.
     let _ = builder.push(&[], &[]);
@@ -286,7 +293,7 @@ pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) 
         expected_offset: Some(UNREACHABLE_OFFSET),
         fence: None,
     };
-    (builder.finish(spec), reply.refuse_with(failure))
+    builder.finish(spec)
 }
 
 /// The largest expected offset that an append can encode. No log reaches it.

@@ -103,7 +103,10 @@ impl Caller {
 
     /// Checks that the caller may append this batch of records. The stream name in the batch can be
     /// trusted, because the leader rejects a name that does not match the batch's stream id.
-    pub(super) fn check_append(&self, group: &Group) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// `forbidden`.
+    pub fn check_append(&self, group: &Group) -> Result<(), Failure> {
         if self.scope.is_none() {
             return Ok(());
         }

@@ -10,12 +10,12 @@ use quinn::ConnectionError;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::client_limits::{ClientLimits, DOWNLOADS_MAX, Totals};
+use super::client_limits::{ClientLimits, DOWNLOADS_MAX};
 use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, SEND_WINDOW_MIN};
 use super::forward::{self, ForwardedClients};
 use super::tcp_executor::TcpExecutor;
-use super::{Service, connection, tcp_append};
+use super::{CallerLimits, Service, connection, tcp_append};
 use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
 use crate::bulk::server::Bulk;
 use crate::bulk::{self, BulkSource};
@@ -130,7 +130,8 @@ impl Server {
     /// # Errors
     /// The certificate is not a node's, or the address cannot be bound.
     pub async fn start<S: Service>(config: ServerConfig, tls: TlsIdentity, service: S) -> Result<Server, StartError> {
-        Server::start_with(config, tls, service, None).await
+        let limits = CallerLimits::new(&config);
+        Server::start_with_limits(config, tls, service, None, limits).await
     }
 
     /// Like [`Server::start`], but also lets other nodes fetch log entries and snapshots from
@@ -144,14 +145,21 @@ impl Server {
         service: S,
         bulk: Arc<dyn BulkSource>,
     ) -> Result<Server, StartError> {
-        Server::start_with(config, tls, service, Some(bulk)).await
+        let limits = CallerLimits::new(&config);
+        Server::start_with_limits(config, tls, service, Some(bulk), limits).await
     }
 
-    async fn start_with<S: Service>(
+    /// Like [`Server::start_with_bulk`], but counts clients against `limits`, which the node also
+    /// applies at its other ports. They must have been made from the same `config`.
+    ///
+    /// # Errors
+    /// As [`Server::start`].
+    pub async fn start_with_limits<S: Service>(
         config: ServerConfig,
         tls: TlsIdentity,
         service: S,
         source: Option<Arc<dyn BulkSource>>,
+        limits: CallerLimits,
     ) -> Result<Server, StartError> {
         // Subscribes to certificate renewals before reading the current certificate, so that no
         // renewal is missed in between.
@@ -185,14 +193,7 @@ impl Server {
         let address = endpoint.local_addr().map_err(unbound)?;
 
         let (draining, drains) = watch::channel(false);
-        let appends = ByteBudget::new(config.total_bytes);
-        let client_limits = ClientLimits::new(Totals {
-            connections: config.max_connections,
-            subscriptions: config.max_subscriptions,
-            window_bytes: config.total_window_bytes,
-            append_bytes: config.client_bytes.min(config.total_bytes - config.total_bytes / 4),
-            connection_bytes: config.connection_bytes,
-        });
+        let CallerLimits { clients: client_limits, appends } = limits;
 
         let profile = Profile::client(config.window_bytes);
         let tcp_executor = Arc::<OnceLock<TcpExecutor>>::default();

@@ -1,19 +1,20 @@
-//! Appends and requests of the node's HTTP clients.
+//! Requests of callers that have no connection to the listener, such as those of the HTTP and Kafka
+//! ports. Such a caller has the same limits as a QUIC client of the same name.
 //!
-//! An HTTP caller has the same limits as a QUIC client of the same name. Requests that a follower
-//! forwards for its HTTP clients are subject to the same limits.
+//! graven's node submits the appends of these callers itself, under its [`CallerLimits`]. The
+//! appends here serve other implementations of [`Service`].
 
 use std::sync::Arc;
 
 use futures_core::future::BoxFuture;
 use graven_frame::Group;
 use graven_protocol::Action;
-use graven_protocol::append::decode_answer;
+use graven_protocol::append::Answer;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::answers::Answers;
-use super::append::{GROUP_OVERHEAD_BYTES, check_quota, never_stored};
-use super::client_limits::LocalAppends;
+use super::append::{check_quota, never_stored};
+use super::caller_limits::{AppendPermit, CallerLimits, charged_bytes};
 use super::context::{ServerContext, check_role};
 use super::forward::{ForwardedClients, Serve};
 use super::{Ack, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
@@ -130,31 +131,16 @@ pub(super) async fn append_all<S: Service>(
         return done(results);
     }
 
-    let limits = &context.client_limits;
-    let (number, client) = limits.appends(&caller.name);
-    let LocalAppends { turn, bytes } = limits.local_appends(&caller.name);
-    // Fails only when the semaphore is closed, which never happens.
-    let _turn = turn.acquire().await;
-    let wait = limits.delay_after_refusals(&caller.name, 0);
-    if !wait.is_zero() {
-        tokio::time::sleep(wait).await;
-    }
-
-    // Reserves memory budget for all appends at once. Waiting for more budget while holding some
-    // could deadlock.
-    let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
-    let len = allowed.iter().map(|(_, group)| cost(group)).sum();
-    let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
+    let limits = CallerLimits { clients: Arc::clone(&context.client_limits), appends: Arc::clone(&context.appends) };
+    let AppendPermit { number, mut charges, turn: _turn } =
+        limits.reserve_appends(caller, allowed.iter().map(|(_, group)| group)).await;
     let permission = context.service.may_append(caller);
     let quota = check_quota(&context.service, caller).await;
 
-    let limits = Arc::clone(limits);
     let name = Arc::clone(&caller.name);
-    let deliver = move |mut bytes, refused| {
-        if refused > 0 {
-            limits.add_refusals(&name, refused);
-        }
-        while let Ok(Some(answer)) = decode_answer(&mut bytes) {
+    let deliver = move |answers: Vec<Answer>, refused| {
+        limits.add_refusals(&name, refused);
+        for answer in answers {
             results[answer.sequence as usize - 1] = answer.result;
         }
         done(results);
@@ -164,7 +150,8 @@ pub(super) async fn append_all<S: Service>(
     let mut offers = Vec::with_capacity(allowed.len());
     for (position, group) in allowed {
         let is_waived = quota.is_err() && context.service.waives_quota(caller, &group).await;
-        let reply = answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(cost(&group))));
+        let reply =
+            answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(charged_bytes(&group))));
         offers.push(match permission.as_ref().err().or(quota.as_ref().err().filter(|_| !is_waived)) {
             Some(failure) => never_stored(&group, reply, failure.clone()),
             None => (group, reply),

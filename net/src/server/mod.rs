@@ -13,9 +13,11 @@ use std::future::Future;
 use std::pin::Pin;
 
 pub use answers::{AppendReply, DeferredWake};
+pub use append::unstorable;
 pub use backup::OpenedBackup;
 use bytes::Bytes;
 pub use caller::Caller;
+pub use caller_limits::{AppendPermit, CallerLimits};
 pub use forward::{
     AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, operation_at,
     request_at,
@@ -46,6 +48,7 @@ pub(crate) mod append;
 mod backup;
 mod call;
 mod caller;
+mod caller_limits;
 mod client_limits;
 mod connection;
 mod context;

@@ -35,8 +35,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use graven_net::byte_budget::ByteBudget;
-use graven_net::server::{Caller, Failure, ForwardedClients, KeyPage, TcpExecutor};
+use graven_net::byte_budget::{ByteBudget, Charge};
+use graven_net::server::{Caller, CallerLimits, Failure, ForwardedClients, KeyPage, ServerConfig, TcpExecutor};
 use graven_net::task::Supervisor;
 use graven_replica::Stages;
 use graven_replica::snapshots::table::SnapshotCatalogue;
@@ -62,8 +62,10 @@ use self::work_positions::WorkPositions;
 use self::zones::Zones;
 use crate::bucket::objects::ObjectReader;
 use crate::budget::Budget;
+use crate::config::NodeConfig;
 use crate::last_answer::LastAnswer;
 use crate::metrics::Metrics;
+use crate::service::DiskShares;
 
 /// Shared state of a node; see the module documentation.
 pub(crate) struct NodeContext {
@@ -121,6 +123,9 @@ impl Telemetry {
 pub(crate) struct ClientsState {
     /// Limits the total size of the appends that this node has received but not answered yet.
     pub(crate) budget: Arc<ByteBudget>,
+    /// The limits of each caller, on all ports together.
+    pub(crate) limits: CallerLimits,
+    pub(crate) disk_shares: DiskShares,
     /// Runs TCP append streams on the protocol thread. This field is set once that thread has
     /// started.
     pub(crate) tcp_executor: OnceLock<TcpExecutor>,
@@ -133,14 +138,40 @@ pub(crate) struct ClientsState {
 }
 
 impl ClientsState {
-    pub(crate) fn new(queue_bytes: usize) -> ClientsState {
+    pub(crate) fn new(config: &NodeConfig) -> ClientsState {
         ClientsState {
-            budget: ByteBudget::new(queue_bytes),
+            budget: ByteBudget::new(config.limits.queue_bytes),
+            limits: CallerLimits::new(&listener_config(config)),
+            disk_shares: DiskShares::default(),
             tcp_executor: OnceLock::new(),
             forwarded: ForwardedClients::default(),
             calls: OnceLock::new(),
         }
     }
+
+    /// Waits until the node's budget for unanswered appends has room, and reserves `bytes` of it.
+    pub(crate) async fn charge(&self, bytes: usize) -> Charge {
+        loop {
+            match self.budget.try_charge(bytes) {
+                Some(charge) => return charge,
+                None => self.budget.room().await,
+            }
+        }
+    }
+}
+
+/// The address of the client listener, and the limits of the callers.
+pub(crate) fn listener_config(node: &NodeConfig) -> ServerConfig {
+    let mut config = ServerConfig::new(node.listen.client);
+    config.max_record_bytes = node.limits.max_record_bytes;
+    config.max_connections = node.limits.connections;
+    config.max_subscriptions = 2 * config.max_connections;
+    // Memory limits for requests and responses in transit, per client and in total. These limits
+    // are derived from `queue_bytes`, which by itself limits only the appends queued for the
+    // replica.
+    config.client_bytes = node.limits.queue_bytes / 4 * 3;
+    config.total_bytes = (2 * node.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
+    config
 }
 
 /// Answers a client's call to the embedding program.

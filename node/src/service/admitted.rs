@@ -25,7 +25,7 @@ use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
 use super::positions::{self, ReadPosition};
 use super::streams::feed::{ClientFeed, StreamFeed};
 use super::streams::set_feed::SetFeed;
-use super::{forward, keys, operations, requests, streams, work};
+use super::{keys, operations, requests, streams, work};
 use crate::ask::{check_level, look, read_index, until_led};
 use crate::handle::NodeHandle;
 
@@ -51,7 +51,7 @@ impl Admitted {
         let Admitted { node: NodeHandle { context: node, forwarded, rounds, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
-                Leader::Here => rounds.append(&node.clients.forwarded, caller, group).await.map_err(forward::failure),
+                Leader::Here => rounds.append(node, caller, group).await,
                 Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
             }
         };
@@ -130,7 +130,7 @@ impl Admitted {
             check_level(node.log.members.borrow().feature_level, OPERATIONS_LEVEL)?;
             let attempt = |leader| async move {
                 let Leader::There(streams, leader) = leader else {
-                    let _turn = node.clients.forwarded.turn(caller).await?;
+                    let _turn = node.clients.limits.turn(caller).await;
                     return here().await;
                 };
                 operation_at(streams, leader, caller, envelope.clone()).await
@@ -277,7 +277,7 @@ impl Admitted {
         read: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let in_turn = || async {
-            let _turn = self.node.context.clients.forwarded.turn(&self.caller).await?;
+            let _turn = self.node.context.clients.limits.turn(&self.caller).await;
             read().await
         };
         until_led(self.node.context.log.leader.clone(), LEADER_WAIT, in_turn).await

@@ -7,43 +7,48 @@
 //! A unit never waits for a limit. If it is not accepted at once, each request submits its own
 //! append. A waiting append is therefore still freed when its request is cancelled.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use graven_frame::Group;
-use graven_net::server::{Ack, Caller, ForwardedClients, Rejection};
+use graven_net::server::{Ack, Caller, Failure};
 use graven_net::task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{unconstrained, yield_now};
+
+use super::leader_appends::submit;
+use super::own_appends::unanswered;
+use crate::append_unit::UnitReply;
+use crate::context::NodeContext;
 
 /// The queue of a port's latest round.
 #[derive(Debug, Default)]
 pub(crate) struct AppendRounds(Mutex<Option<mpsc::Sender<Queued>>>);
 
 impl AppendRounds {
-    /// Like [`ForwardedClients::append`], but batched with the other appends of the current round.
+    /// Appends `group` at this node, together with the other appends of the current round.
     pub(super) async fn append(
         &self,
-        clients: &ForwardedClients,
+        context: &Arc<NodeContext>,
         caller: &Caller,
         group: &Group,
-    ) -> Result<Ack, Rejection> {
+    ) -> Result<Ack, Failure> {
         // A restricted caller's quota check may wait for the disk. A unit would cancel that check
         // every time, and the cached result would never be updated.
         if caller.scope.is_some() {
-            return clients.append(caller, group).await;
+            return append_alone(context, caller, group).await;
         }
 
         let (reply, answered) = oneshot::channel();
         if let Some(round) = self.enqueue(Queued { caller: caller.clone(), group: group.clone(), reply }) {
-            task::spawn(run_round(clients.clone(), round));
+            task::spawn(run_round(Arc::clone(context), round));
         }
 
         match answered.await {
             Ok(Reply::Answered(result)) => result,
-            Ok(Reply::NotSubmitted) => clients.append(caller, group).await,
-            Err(_) => Err(Rejection::Unsure),
+            Ok(Reply::NotSubmitted) => append_alone(context, caller, group).await,
+            Err(_) => Err(unanswered()),
         }
     }
 
@@ -63,7 +68,14 @@ impl AppendRounds {
     }
 }
 
-async fn run_round(clients: ForwardedClients, mut round: mpsc::Receiver<Queued>) {
+/// Appends `group` as a unit of its own, waiting for the caller's limits.
+async fn append_alone(context: &Arc<NodeContext>, caller: &Caller, group: &Group) -> Result<Ack, Failure> {
+    let (reply, appending) = UnitReply::new(1, None);
+    Box::pin(submit(Arc::clone(context), caller.clone(), vec![group.clone()], reply)).await;
+    appending.await.pop().unwrap_or_else(|| Err(unanswered()))
+}
+
+async fn run_round(context: Arc<NodeContext>, mut round: mpsc::Receiver<Queued>) {
     // Let the other ready connections add their appends.
     yield_now().await;
     round.close();
@@ -72,7 +84,7 @@ async fn run_round(clients: ForwardedClients, mut round: mpsc::Receiver<Queued>)
     while round.recv_many(&mut appends, ROUND_APPENDS_MAX).await > 0 {}
     appends.retain(|append| !append.reply.is_closed());
 
-    join_all(units_of(appends).into_iter().map(|unit| unit.submit(&clients))).await;
+    join_all(units_of(appends).into_iter().map(|unit| unit.submit(&context))).await;
 }
 
 /// Divides `appends` by caller and by size, keeping the order of each caller's appends.
@@ -102,12 +114,12 @@ struct Unit {
 }
 
 impl Unit {
-    async fn submit(self, clients: &ForwardedClients) {
-        let (done, answered) = oneshot::channel();
-        let submitting = clients.append_all(&self.caller, self.groups, Box::new(|results| drop(done.send(results))));
+    async fn submit(self, context: &Arc<NodeContext>) {
+        let (reply, appending) = UnitReply::new(self.groups.len(), None);
+        let submitting = submit(Arc::clone(context), self.caller, self.groups, reply);
 
-        // `NodeService::append_all` takes all appends or none, so a pending future has submitted
-        // nothing, and the requests' own attempts create no duplicates.
+        // A pending future has submitted nothing, so the requests' own attempts create no
+        // duplicates.
         if unconstrained(submitting).now_or_never().is_none() {
             for reply in self.replies {
                 let _ = reply.send(Reply::NotSubmitted);
@@ -115,8 +127,7 @@ impl Unit {
             return;
         }
 
-        let results = answered.await.unwrap_or_default();
-        for (reply, result) in self.replies.into_iter().zip(results) {
+        for (reply, result) in self.replies.into_iter().zip(appending.await) {
             let _ = reply.send(Reply::Answered(result));
         }
     }
@@ -129,7 +140,7 @@ struct Queued {
 }
 
 enum Reply {
-    Answered(Result<Ack, Rejection>),
+    Answered(Result<Ack, Failure>),
     NotSubmitted,
 }
 

@@ -4,23 +4,18 @@
 //! A unit costs one message to the protocol thread, or to the network stream that forwards the
 //! unit, and one reply. Each append in a unit is validated and answered separately.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
-use graven_net::server::{Ack, ErrorCode, Failure};
 use graven_net::task;
-use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
 use super::leader::{Leader, leader_of};
-use super::{Admitted, forward};
+use super::{Admitted, leader_appends};
+use crate::append_unit::{Appending, UnitReply};
 use crate::budget::Charge;
-
-/// The results of several appends that were submitted together, in the order of the appends.
-pub type AppendResults = Vec<Result<Ack, Failure>>;
 
 impl Admitted {
     /// Starts appends through the leader, without a client session and without retries. The appends
@@ -34,10 +29,7 @@ impl Admitted {
         let (reply, appending) = UnitReply::new(groups.len(), charge);
         match leader_of(&node.log) {
             Ok(Leader::Here) => {
-                let done = move |results: Vec<Result<_, _>>| {
-                    reply.send(results.into_iter().map(|result| result.map_err(forward::failure)).collect());
-                };
-                start(node.clients.forwarded.append_all(&self.caller, groups, Box::new(done)));
+                start(Box::pin(leader_appends::submit(Arc::clone(node), self.caller.clone(), groups, reply)))
             }
             Ok(Leader::There(_, leader)) => start(self.node.forwarded.queue(node, leader, &self.caller, groups, reply)),
             Err(failure) => reply.fail(&failure),
@@ -52,49 +44,5 @@ impl Admitted {
 fn start(mut queueing: BoxFuture<'static, ()>) {
     if unconstrained(&mut queueing).now_or_never().is_none() {
         task::spawn(queueing);
-    }
-}
-
-/// Sends the results of a batch of appends to their caller. Dropping this handle without sending
-/// reports that none of the appends has reached the leader.
-#[derive(Debug)]
-pub(super) struct UnitReply {
-    to: oneshot::Sender<AppendResults>,
-    count: usize,
-    charge: Option<Charge>,
-}
-
-impl UnitReply {
-    pub(super) fn new(count: usize, charge: Option<Charge>) -> (UnitReply, Appending) {
-        let (to, answered) = oneshot::channel();
-        (UnitReply { to, count, charge }, Appending { answered, count })
-    }
-
-    pub(super) fn send(self, results: AppendResults) {
-        drop(self.charge);
-        // Fails only if the caller has disconnected.
-        let _ = self.to.send(results);
-    }
-
-    pub(super) fn fail(self, failure: &Failure) {
-        let results = vec![Err(failure.clone()); self.count];
-        self.send(results);
-    }
-}
-
-/// A future for the results of [`Admitted::start_appends`]. Dropping the future does not cancel the
-/// appends.
-#[derive(Debug)]
-pub struct Appending {
-    answered: oneshot::Receiver<AppendResults>,
-    count: usize,
-}
-
-impl Future for Appending {
-    type Output = AppendResults;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendResults> {
-        let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
-        self.answered.poll_unpin(cx).map(|results| results.unwrap_or_else(|_| vec![Err(lost()); self.count]))
     }
 }

@@ -18,7 +18,7 @@ use graven_protocol::record_meta::check_large_meta;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc};
 
-use super::appends::UnitReply;
+use crate::append_unit::UnitReply;
 use crate::context::NodeContext;
 
 /// The lowest cluster feature level at which every node accepts appends forwarded by another node.
@@ -320,7 +320,7 @@ fn lost() -> Failure {
     Failure::unknown(ErrorCode::Unavailable, message)
 }
 
-pub(super) fn failure(rejection: Rejection) -> Failure {
+fn failure(rejection: Rejection) -> Failure {
     match rejection {
         Rejection::Failed(failure) => failure,
         Rejection::Unsure => lost(),

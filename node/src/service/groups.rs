@@ -110,7 +110,7 @@ impl Admitted {
     /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
     pub fn change_group<'a>(&'a self, group: &'a str, change: GroupChange) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let _turn = self.node.context.clients.forwarded.turn(&self.caller).await?;
+            let _turn = self.node.context.clients.limits.turn(&self.caller).await;
             let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
             let node = Arc::clone(&self.node.context);
             let by = self.caller.clone();

@@ -5,9 +5,10 @@
 //! | native clients, over QUIC or TCP | [`NodeService`], from the listener | a redirect |
 //! | HTTP, Kafka | [`Admitted`] | [`leader`] |
 //!
-//! Both entry points apply the same role check and the same per-caller limits. The client listener
-//! tracks those limits. Appends go to the protocol thread through a bounded channel, limited by a
-//! budget in bytes. Subscriptions read records through their feed, never on the protocol thread.
+//! Both entry points apply the same role check and the same per-caller limits. The node owns
+//! those limits, and shares them with its listener. Appends go to the protocol thread through a
+//! bounded channel, limited by a budget in bytes. Subscriptions read records through their feed,
+//! never on the protocol thread.
 //!
 //! A new request is an operation: see [`operations`].
 
@@ -27,6 +28,7 @@ mod groups;
 pub(crate) mod keys;
 mod lag;
 mod leader;
+mod leader_appends;
 pub(crate) mod locks;
 mod members;
 mod operations;
@@ -56,7 +58,6 @@ use std::sync::Arc;
 
 pub use admitted::Admitted;
 pub(crate) use append_rounds::AppendRounds;
-pub use appends::{AppendResults, Appending};
 use bytes::Bytes;
 pub(crate) use forward::ForwardedCallers;
 use graven_frame::Group;
@@ -82,7 +83,7 @@ use self::lag::{GuardedFeed, LagWatch};
 use self::snapshots::Uploads;
 use self::streams::feed::ClientFeed;
 use self::streams::types::StreamTypes;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, listener_config};
 use crate::errors::StartError;
 use crate::input::{Input, PendingAppend, ReplyTo};
 use crate::transfer::bulk::NodeBulk;
@@ -96,22 +97,11 @@ pub(crate) struct NodeService {
     backups: Arc<Semaphore>,
     lag: LagWatch,
     stream_types: StreamTypes,
-    disk_shares: DiskShares,
 }
 
 /// Starts the listener for clients and for nodes that fetch data from this one.
 pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, StartError> {
-    let mut config = ServerConfig::new(context.local.config.listen.client);
-    config.reset_key = context.local.reset_key;
-    config.max_record_bytes = context.local.config.limits.max_record_bytes;
-    config.max_connections = context.local.config.limits.connections;
-    config.max_subscriptions = 2 * config.max_connections;
-    // Memory limits for requests and responses in transit, per client and in total. These limits
-    // are derived from `queue_bytes`, which by itself limits only the appends queued for the
-    // replica.
-    config.client_bytes = context.local.config.limits.queue_bytes / 4 * 3;
-    config.total_bytes = (2 * context.local.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
-
+    let config = ServerConfig { reset_key: context.local.reset_key, ..listener_config(&context.local.config) };
     let bulk = Arc::new(NodeBulk::new(context));
     let service = NodeService {
         context: Arc::clone(context),
@@ -119,9 +109,9 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
         backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
         lag: LagWatch::start(&context.log),
         stream_types: StreamTypes::default(),
-        disk_shares: DiskShares::default(),
     };
-    let server = Server::start_with_bulk(config, context.local.tls.clone(), service, bulk).await?;
+    let limits = context.clients.limits.clone();
+    let server = Server::start_with_limits(config, context.local.tls.clone(), service, Some(bulk), limits).await?;
     server.serve_forwarded(&context.clients.forwarded);
 
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -135,15 +125,6 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
 /// On a machine with at most this many processors, the protocol thread also serves the TCP append
 /// streams.
 const ONE_THREAD_PROCESSORS_MAX: usize = 2;
-
-/// Fails if only the program in the nodes may append, and `caller` is someone else.
-fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-    if context.local.config.limits.direct_appends || *caller.name == *own_appends::PROGRAM {
-        return Ok(());
-    }
-    let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
-    Err(Failure::refused(ErrorCode::Forbidden, message))
-}
 
 impl Service for NodeService {
     type Feed = GuardedFeed<ClientFeed>;
@@ -164,27 +145,8 @@ impl Service for NodeService {
         }
     }
 
-    /// Takes all appends or none. [`append_rounds`] relies on that to avoid duplicates.
-    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
-        let place = match self.context.log.inputs.try_reserve() {
-            Ok(place) => place,
-            Err(mpsc::error::TrySendError::Full(())) => return,
-            // The protocol thread has ended. Dropping the appends' reply handles reports an unknown
-            // outcome to the clients.
-            Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
-        };
-
-        let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
-        let Some(mut charge) = self.context.clients.budget.try_charge(bytes) else { return };
-        let pending = |(group, reply): (Group, AppendReply)| {
-            let pending = PendingAppend::of_client(reply, charge.split(group.body().len()));
-            (group, pending)
-        };
-        place.send(Input::Appends(appends.drain(..).map(pending).collect()));
-    }
-
     fn may_append(&self, caller: &Caller) -> Result<(), Failure> {
-        may_append(&self.context, caller)
+        rights::may_append(&self.context, caller)
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {
@@ -192,7 +154,7 @@ impl Service for NodeService {
     }
 
     async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
-        self.disk_shares.check(&self.context, caller).await
+        self.context.clients.disk_shares.check(&self.context, caller).await
     }
 
     async fn waives_quota(&self, caller: &Caller, group: &Group) -> bool {

@@ -11,8 +11,9 @@ use graven_replica::append::sessions::Placed;
 use tokio::sync::oneshot;
 
 use super::Admitted;
-use super::appends::UnitReply;
 use super::leader::{Leader, leader_of};
+use crate::append_unit::UnitReply;
+use crate::context::ReplicatedLog;
 use crate::handle::NodeHandle;
 use crate::input::{Input, PendingAppend};
 use crate::refused::client_error;
@@ -45,18 +46,19 @@ impl OwnAppends {
     pub(crate) fn new(node: NodeHandle) -> OwnAppends {
         OwnAppends(node.admit(Caller::new(PROGRAM, Role::Append)))
     }
+}
 
-    async fn send_here(&self, group: Group) -> Confirmation {
-        let (reply, answered) = oneshot::channel();
-        let on_answer = move |answer: Result<Placed, Rejection>| {
-            let _ = reply.send(answer.map(|placed| placed.first).map_err(client_error));
-        };
+/// Submits an append of the node itself or of its program, outside the callers' limits. Resolves
+/// when later appends can no longer overtake it.
+pub(super) async fn send_here(log: &ReplicatedLog, group: Group) -> Confirmation {
+    let (reply, answered) = oneshot::channel();
+    let on_answer = move |answer: Result<Placed, Rejection>| {
+        let _ = reply.send(answer.map(|placed| placed.first).map_err(client_error));
+    };
 
-        // If the node is stopping, the dropped channel reports that.
-        let append = Input::Append(group, PendingAppend::local(Box::new(on_answer)));
-        let _ = self.0.node.context.log.inputs.send(append).await;
-        Box::pin(answered.map(|answer| answer.unwrap_or_else(|_| Err(unanswered()))))
-    }
+    // If the node is stopping, the dropped channel reports that.
+    let _ = log.inputs.send(Input::Append(group, PendingAppend::local(Box::new(on_answer)))).await;
+    Box::pin(answered.map(|answer| answer.unwrap_or_else(|_| Err(unanswered()))))
 }
 
 impl LeaderLink for OwnAppends {
@@ -74,7 +76,7 @@ impl LeaderLink for OwnAppends {
         Box::pin(async {
             let Admitted { node, caller } = &self.0;
             let leader = match leader_of(&node.context.log) {
-                Ok(Leader::Here) => return self.send_here(group).await,
+                Ok(Leader::Here) => return send_here(&node.context.log, group).await,
                 Ok(Leader::There(_, leader)) => leader,
                 Err(failure) => return std::future::ready(Err(failure)).boxed(),
             };
@@ -97,6 +99,6 @@ impl LeaderLink for OwnAppends {
     }
 }
 
-fn unanswered() -> Failure {
+pub(super) fn unanswered() -> Failure {
     Failure::unknown(ErrorCode::Unavailable, "the leader did not answer; the records may or may not be in the log")
 }

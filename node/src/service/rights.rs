@@ -1,13 +1,13 @@
 //! Authorization of callers that are restricted to certain streams, keys and locks.
 //!
-//! Requests are refused unless they are listed here. Appends are checked by the client listener,
-//! because each append contains its stream's name: see [`Caller`].
+//! Requests are refused unless they are listed here. An append contains its stream's name, so
+//! [`Caller::check_append`] checks it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use graven_net::server::{Caller, Failure, Request};
+use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::shares::{Capacity, Submitter};
@@ -15,6 +15,7 @@ use graven_replica::streams::table::{Stream, Streams};
 use graven_replica::streams::usage::{Tally, dead_letters_beside};
 use graven_replica::{Replica, TableView};
 
+use super::own_appends::PROGRAM;
 use super::streams::feed::gone;
 use crate::ask::{look, look_linearizable, report};
 use crate::context::archive_state::ArchiveState;
@@ -105,6 +106,20 @@ pub(super) fn streams_of<'a>(
 ) -> impl Iterator<Item = &'a Arc<Stream>> {
     let found = ranges(scope, prefix).into_iter().flat_map(move |range| streams.list(range, after));
     found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
+}
+
+/// Fails if only the program in the nodes may append, and `caller` is someone else.
+pub(super) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    if context.local.config.limits.direct_appends || *caller.name == *PROGRAM {
+        return Ok(());
+    }
+    let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
+    Err(Failure::refused(ErrorCode::Forbidden, message))
+}
+
+/// Checks the caller's disk quota. Only restricted callers have one.
+pub(super) async fn check_quota(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    if caller.scope.is_some() { context.clients.disk_shares.check(context, caller).await } else { Ok(()) }
 }
 
 /// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is

@@ -25,6 +25,7 @@ use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use ring::digest::{SHA256, digest};
 
 use super::execute::Execute;
+use super::rights::check_quota;
 use super::streams::types::{INLINE_BYTES, fits_json_stream, is_json_type};
 use super::work;
 use crate::ask::{ask, submitter};
@@ -175,7 +176,7 @@ async fn steps(
         }
     }
 
-    let share = if bytes > 0 { context.clients.forwarded.check_quota(caller).await } else { Ok(()) };
+    let share = if bytes > 0 { check_quota(context, caller).await } else { Ok(()) };
 
     let max_record_bytes = context.local.config.limits.max_record_bytes;
     let is_admin = caller.role == Role::Admin;
@@ -315,14 +316,9 @@ impl StepBuilder {
 /// Queues a transaction for the replica, and waits for the answer. The transaction counts against
 /// the node's memory budget for appends.
 async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transaction) -> Result<Transacted, Refused> {
-    let client = context.clients.forwarded.number(caller)?;
+    let client = context.clients.limits.number(caller);
     let by = submitter(caller);
-    let charge = loop {
-        match context.clients.budget.try_charge(transaction.len_bytes()) {
-            Some(charge) => break charge,
-            None => context.clients.budget.room().await,
-        }
-    };
+    let charge = context.clients.charge(transaction.len_bytes()).await;
 
     let context = Arc::clone(context);
     // Wait in a separate task, so that the memory stays reserved if the request is cancelled.

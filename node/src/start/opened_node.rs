@@ -83,7 +83,7 @@ impl OpenedNode {
         let objects = ObjectReader::open(&config, self.is_embedded, &records, stopped)?;
         let bucket = BucketState { uploads: Arc::new(Uploads::new(&config)), objects };
         let zones = Arc::new(Zones::load(&config));
-        let clients = ClientsState::new(config.limits.queue_bytes);
+        let clients = ClientsState::new(&config);
         let streams =
             StreamsState::new(published.stream_followers, published.stream_changes, Budget::new(SET_STREAMS_MAX));
 

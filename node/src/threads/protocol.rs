@@ -46,6 +46,7 @@ use self::step_down::SteppingDown;
 use self::turn_timer::TurnTimer;
 use super::peer_watch::PeerWatch;
 use super::turn::{self, TURN_INPUTS};
+use crate::append_unit::Unit;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
 use crate::context::recent_elections::RecentElections;
@@ -82,6 +83,8 @@ struct Protocol {
     /// Wakers of the client connections that have new answers. They fire at the end of the loop
     /// iteration, so that each client's answers are sent together.
     answered_streams: Vec<DeferredWake>,
+    /// Likewise, the units of the HTTP and Kafka ports that have new answers.
+    answered_units: Vec<Arc<Unit>>,
     /// Memory reservations for the replication messages received in this loop iteration. They count
     /// against the limit for data from peers.
     arrived: Vec<Held>,
@@ -128,6 +131,7 @@ impl Protocol {
             elections: Arc::clone(&context.telemetry.elections),
             answered: 0,
             answered_streams: Vec::new(),
+            answered_units: Vec::new(),
             arrived: Vec::new(),
             unsynced: VecDeque::new(),
             last_job: 0,
@@ -346,6 +350,7 @@ impl Protocol {
 
         self.publish();
         self.answered_streams.clear();
+        self.answered_units.clear();
         self.maybe_stepped_down();
     }
 

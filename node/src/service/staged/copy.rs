@@ -61,7 +61,7 @@ impl Admitted {
 
             // Take one of the caller's request slots. The limit on concurrent requests thus also
             // limits how many transaction parts are in memory.
-            let turn = context.clients.forwarded.turn(&self.caller).await?;
+            let turn = context.clients.limits.turn(&self.caller).await;
             let (_, part) = read(&context.log, &context.storage, Copier::default(), from).await?;
             let part = part.map_err(|cause| unread(&context.storage, &cause))?;
             let is_last = part.is_last();

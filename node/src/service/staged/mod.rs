@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 
-use super::appends::UnitReply;
-use super::{Admitted, AppendResults, Appending};
+use super::Admitted;
+use crate::append_unit::{AppendResults, Appending, UnitReply};
 use crate::ask::{ask, look, report};
 use crate::budget::Charge;
 
@@ -86,7 +86,7 @@ impl Admitted {
         let context = &self.node.context;
         let claim = self.claim(id)?;
         if claim.is_restricted {
-            self.node.disk_shares.check(context, &self.caller).await?;
+            context.clients.disk_shares.check(context, &self.caller).await?;
         }
 
         let mut requests = Vec::new();

@@ -16,6 +16,7 @@ use crate::context::NodeContext;
 use crate::refused::Refused;
 use crate::service::Admitted;
 use crate::service::execute::Execute;
+use crate::service::rights::{check_quota, may_append};
 
 impl Admitted {
     /// Creates `stream` unless it exists, or the leader would refuse `append`, the append that is
@@ -78,7 +79,7 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
         return Ok((existing.ok_or(failure)?.id, false));
     }
 
-    let client = context.clients.forwarded.number(caller)?;
+    let client = context.clients.limits.number(caller);
     let creation = Creation { client, by: submitter(caller), stream, append };
     match ask(&context.log, move |replica, now, request| replica.create_for_append(now, request, creation)).await? {
         Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
@@ -89,7 +90,7 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
 /// Makes the checks that an append meets before it reaches the replica.
 async fn check_caller(context: &NodeContext, caller: &Caller, form: Form) -> Result<(), Failure> {
     if form == Form::Append {
-        crate::service::may_append(context, caller)?;
+        may_append(context, caller)?;
     }
-    context.clients.forwarded.check_quota(caller).await
+    check_quota(context, caller).await
 }

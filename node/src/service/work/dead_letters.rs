@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYTES};
-use graven_net::server::{Caller, ErrorCode, Failure, ForwardedClients};
+use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::Role;
 use graven_protocol::group_header::Fence;
@@ -34,7 +34,7 @@ use crate::ask::{ask, look, report};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
-use crate::service::forward;
+use crate::service::own_appends::send_here;
 use crate::service::rights::check_dead_letters;
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -53,7 +53,6 @@ pub(crate) fn start(context: &NodeContext) {
         Arc::downgrade(&context.storage),
         Arc::downgrade(&context.work),
         Arc::clone(&context.archive),
-        context.clients.forwarded.clone(),
     ));
 }
 
@@ -64,7 +63,6 @@ async fn keep_moving(
     storage: Weak<Storage>,
     work: Weak<WorkState>,
     archive: Arc<ArchiveState>,
-    clients: ForwardedClients,
 ) {
     let mut last_warning = String::new();
     loop {
@@ -82,7 +80,7 @@ async fn keep_moving(
         let failing = report(&log, |tables| tables.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
-            if let Err(failure) = move_letters(&log, &storage, &work, &archive, &clients, &key).await {
+            if let Err(failure) = move_letters(&log, &storage, &work, &archive, &key).await {
                 warning = format!("cannot move the dead letters of the cursor {:?} yet: {failure}", key.1);
             }
         }
@@ -96,7 +94,7 @@ async fn keep_moving(
 /// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
 /// if there was nothing to move.
 pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<u64>, Failure> {
-    move_letters(&context.log, &context.storage, &context.work, &context.archive, &context.clients.forwarded, key).await
+    move_letters(&context.log, &context.storage, &context.work, &context.archive, key).await
 }
 
 async fn move_letters(
@@ -104,7 +102,6 @@ async fn move_letters(
     storage: &Storage,
     work: &WorkState,
     archive: &ArchiveState,
-    clients: &ForwardedClients,
     key: &CursorKey,
 ) -> Result<Option<u64>, Failure> {
     let owned = key.clone();
@@ -132,7 +129,7 @@ async fn move_letters(
         let store = async {
             check_dead_letters(log, storage, archive, &stream).await?;
             let letter = letter(log, storage, work, &stream, &key.1, &failed).await?;
-            append_once(log, clients, &node, &target, key, failed.number, &letter).await
+            append_once(log, &target, key, failed.number, &letter).await
         };
         stored = store.await;
         if stored.is_err() {
@@ -246,8 +243,6 @@ async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Fai
 /// attempt already stored it.
 async fn append_once(
     log: &ReplicatedLog,
-    clients: &ForwardedClients,
-    node: &Caller,
     target: &Target,
     key: &CursorKey,
     number: u64,
@@ -258,7 +253,7 @@ async fn append_once(
         let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
         let producer = Producer { id, epoch: number, sequence: 0 };
         let numbering = Numbering::of(Some(&producer));
-        let Err(failure) = append(clients, node, target, producer, letter).await else { return Ok(()) };
+        let Err(failure) = append(log, target, producer, letter).await else { return Ok(()) };
         let epoch = match failure.reason(numbering) {
             Reason::Fenced { current } => current,
             // The last append of the dead-letter producer was this dead letter, so the letter is
@@ -296,20 +291,14 @@ async fn append_once(
     Err(Failure::refused(ErrorCode::Fenced, message))
 }
 
-async fn append(
-    clients: &ForwardedClients,
-    node: &Caller,
-    target: &Target,
-    producer: Producer,
-    letter: &Letter,
-) -> Result<(), Failure> {
+async fn append(log: &ReplicatedLog, target: &Target, producer: Producer, letter: &Letter) -> Result<(), Failure> {
     let head = StreamHead { name: target.name.clone(), producer: Some(producer), ..StreamHead::default() };
     let mut group = GroupBuilder::new();
     let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
     let group =
         group.finish(GroupHeaderSpec { fence: Fence::Stream(target.id).encode(), ..GroupHeaderSpec::default() });
-    clients.append(node, &group).await.map(drop).map_err(forward::failure)
+    send_here(log, group).await.await.map(drop)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use graven_frame::Group;
 use graven_net::server::{Ack, Rejection as Rejected};
+use graven_replica::append::sessions::Placed;
 use graven_replica::transactions::Transacted;
 use graven_replica::{Answer, Now, Rejection, RequestId};
 use tokio::sync::oneshot;
@@ -84,18 +85,10 @@ impl Protocol {
         match reply_to {
             ReplyTo::Local(reply) => reply(answer),
             ReplyTo::Client(reply) => {
-                let answer = match answer {
-                    Ok(placed) => Ok(Ack {
-                        first: placed.first,
-                        last: placed.first + u64::from(placed.count) - 1,
-                        records: u64::from(placed.count),
-                        term: placed.term,
-                        timestamp: placed.timestamp_ms,
-                    }),
-                    Err(rejection) => Err(self.rejected(rejection)),
-                };
+                let answer = answer.map(ack_of).map_err(|rejection| self.rejected(rejection));
                 self.answered_streams.extend(reply.done_deferred(answer));
             }
+            ReplyTo::Port(slot) => self.answered_units.push(slot.fill(answer.map(ack_of))),
         }
         drop(charge);
     }
@@ -108,5 +101,15 @@ impl Protocol {
             Rejection::Transferring | Rejection::ReadFailed => Rejected::Again,
             other => Rejected::Failed(client_error(other)),
         }
+    }
+}
+
+fn ack_of(placed: Placed) -> Ack {
+    Ack {
+        first: placed.first,
+        last: placed.first + u64::from(placed.count) - 1,
+        records: u64::from(placed.count),
+        term: placed.term,
+        timestamp: placed.timestamp_ms,
     }
 }
