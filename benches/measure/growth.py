@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
+import idle_readers
 from archive import evict
 from bench import PATIENCE_S, Bench, Cluster, callers, field_of, finish, started, thread_seconds
 from figures import Failed, Figures, show, table
@@ -126,7 +127,7 @@ def idle_ms_per_second(pid: int, seconds: int) -> float:
     return 1000 * used / seconds
 
 
-def render(figures: Figures) -> str:
+def render(figures: Figures, readers: Figures) -> str:
     rows = []
     for row, what in ROWS.items():
         base = figures.median(f"base {row}")
@@ -137,4 +138,5 @@ def render(figures: Figures) -> str:
             cells += [show(grown), factor]
         rows.append(cells)
 
-    return table(["", "1 GB, 1,000 streams", "10 GB", "factor", "10,000 streams", "factor"], rows)
+    head = ["", "1 GB, 1,000 streams", "10 GB", "factor", "10,000 streams", "factor"]
+    return table(head, rows) + "\n" + idle_readers.render(readers)

@@ -35,6 +35,7 @@ import curve_chart  # noqa: E402
 import disk  # noqa: E402
 import embedding  # noqa: E402
 import growth  # noqa: E402
+import idle_readers  # noqa: E402
 import languages  # noqa: E402
 import regions  # noqa: E402
 import zones  # noqa: E402
@@ -61,6 +62,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "limits": (alone.measure_limits, []),
     "batching": (batching.measure, []),
     "growth": (growth.measure, []),
+    "readers": (idle_readers.measure, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
@@ -72,6 +74,8 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
 }
 # These run only when they are named. Their rows join the table of the archive.
 OPTIONAL = {"compaction": archive.COMPACTION_ROWS, "bucket": bucket.ROWS}
+# The sections whose rows are in the block of another one.
+SHOWN_IN = dict.fromkeys(OPTIONAL, "archive") | {"readers": "growth"}
 
 
 def parse_options() -> argparse.Namespace:
@@ -132,7 +136,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
         "batching": batching.render(figures_of(results, "batching")),
-        "growth": growth.render(figures_of(results, "growth")),
+        "growth": growth.render(figures_of(results, "growth"), figures_of(results, "readers")),
         "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
@@ -220,7 +224,7 @@ def main() -> None:
         results[name] = origin | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
-        print(blocks(results)["archive" if name in OPTIONAL else name], flush=True)
+        print(blocks(results)[SHOWN_IN.get(name, name)], flush=True)
     sys.exit(any(FAILED in results[name]["missing"].values() for name in names))
 
 

@@ -156,7 +156,11 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let resume = range.resumed.is_some();
     let request =
         SubscribeRequest { start: Start::Beginning, until: limits.until, skip_trimmed: range.skips_trimmed, resume };
-    let Opened { from, feed } = by.read(&source, range.position(node, next), &request).await?;
+    let Opened { from, mut feed } = by.read(&source, range.position(node, next), &request).await?;
+    if let ClientFeed::Set(feed) = &mut feed {
+        // An idle reader gets its new position instead of a keep-alive, and wakes for nothing else.
+        feed.set_progress_interval(KEEP_ALIVE);
+    }
 
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
     let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;

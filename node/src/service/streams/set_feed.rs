@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
@@ -59,6 +60,8 @@ pub struct SetFeed {
     /// The log offset before which the subscriber has all records.
     delivered: u64,
     until: u64,
+    /// The longest time without an item.
+    progress_every: Duration,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
@@ -207,6 +210,7 @@ pub(crate) fn open<'a>(
             frames: Vec::new(),
             delivered: from,
             until: request.until.unwrap_or(u64::MAX),
+            progress_every: PROGRESS_EVERY,
             has_sent_caught_up: false,
             trimmed: None,
             charge: None,
@@ -232,6 +236,12 @@ pub(crate) async fn find_last(reads: &StreamReads, mut search: LastRecords) -> R
 }
 
 impl SetFeed {
+    /// Sets the interval of [`FeedItem::Progress`], which is a second by default. That item is the
+    /// only cost of an idle feed.
+    pub fn set_progress_interval(&mut self, interval: Duration) {
+        self.progress_every = interval;
+    }
+
     /// The first stream that has already trimmed records that the subscriber asked for. The feed
     /// still reports that loss.
     pub(crate) async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
@@ -423,7 +433,7 @@ impl SetFeed {
     }
 
     async fn next_item(&mut self, max_bytes: usize) -> Result<FeedItem, Failure> {
-        let deadline = Instant::now() + PROGRESS_EVERY;
+        let deadline = Instant::now() + self.progress_every;
         loop {
             let Ok(read) = timeout_at(deadline, self.end_read()).await else {
                 return Ok(FeedItem::Progress { next_offset: self.delivered });
