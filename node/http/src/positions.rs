@@ -7,9 +7,8 @@
 //! After a restore, offsets can get other records too. So a restored cluster also names its log's
 //! history in each position, and refuses another history's position beyond the restored records.
 
-use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Start, SubscribeRequest};
-use graven_node::handle::{Admitted, NodeHandle};
-use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_node::handle::{Admitted, IssuedPosition, NodeHandle};
+use graven_protocol::streams::StreamInfo;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 
@@ -89,47 +88,15 @@ impl Position {
         Some(Position { next, stream: stream.parse().ok()?, history: history.parse().ok()? })
     }
 
-    /// Fails unless this position is valid in the stream `info`. A position from another stream is
-    /// valid only within the records that both streams share through a fork.
+    /// Fails unless the node finds this position valid in the stream `info`.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
-        if self.stream == 0 {
+        let Position { next, stream, history } = self;
+        if stream == 0 {
             return Ok(());
         }
-
-        let name = &info.name;
-        let problem = if self.stream != info.id && !by.node.share_records([self.stream, info.id], self.next).await? {
-            format!("the position is of another stream than {name:?}, such as a dropped one of that name")
-        } else if self.history != by.node.history() && !self.survives_restore(by, info).await? {
-            format!("the cluster was restored, and {name:?} lacks the record before this position")
-        } else {
-            return Ok(());
-        };
-        let failure = Failure::refused(ErrorCode::NotFound, format!("{problem}; read from the beginning"));
-        Err(HttpError::from(failure).status(StatusCode::GONE))
-    }
-
-    /// Whether the record before this position, or a later one, is from the position's history.
-    async fn survives_restore(self, by: &Admitted, info: &StreamInfo) -> Result<bool, Failure> {
-        let Some(last) = self.next.checked_sub(1) else { return Ok(true) };
-        if last >= info.next_offset {
-            return Ok(false);
-        }
-
-        let shared_before_ms = by.node.shared_before_ms(self.history).await?;
-        let until = Some(info.next_offset);
-        let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: true, resume: false };
-        let mut feed = by.read_stream((info.id, StreamStart::Offset(last)), &request).await?.feed;
-        loop {
-            match feed.next(1).await {
-                FeedItem::Frames(frames) => {
-                    if let Some(frame) = frames.iter().find(|frame| frame.next_offset() > last) {
-                        return Ok(frame.header().timestamp_ms < shared_before_ms);
-                    }
-                }
-                FeedItem::End(failure) if failure.code != ErrorCode::Closed => return Err(failure),
-                FeedItem::End(_) | FeedItem::Done => return Ok(false),
-                FeedItem::Trimmed { .. } | FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
-            }
+        match by.foreign_position(info, IssuedPosition { next, stream, history }).await? {
+            Some(failure) => Err(HttpError::from(failure).status(StatusCode::GONE)),
+            None => Ok(()),
         }
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use graven_node::handle::{Charge, Following, StreamReads};
+use graven_node::handle::{Charge, Following, StreamReads, lost_in_stream};
 use graven_protocol::streams::StreamStart;
 use graven_replica::archive::RecordReadError;
 use graven_replica::archive::remote::ObjectFault;
@@ -78,7 +78,7 @@ impl Answer {
             let Ok(reader) = slot else { continue };
             if !reader.refresh() {
                 *slot = Err(Code::UnknownTopicOrPartition);
-            } else if reader.offset < reader.stream.first_offset() {
+            } else if lost_in_stream(reader.offset, reader.stream.first_offset()).is_some() {
                 *slot = Err(Code::OffsetOutOfRange);
             }
         }
@@ -383,7 +383,7 @@ impl PartitionReader {
             Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
             opened => opened.map_err(|error| code_of(reads, &error))?,
         };
-        if self.offset < begins {
+        if lost_in_stream(self.offset, begins).is_some() {
             return Err(Code::OffsetOutOfRange);
         }
 

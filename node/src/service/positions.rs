@@ -1,8 +1,9 @@
 //! Opens reads, and decides what their readers have lost.
 //!
-//! Native clients, commands and HTTP send a position, and [`judge`] alone decides whether it can be
+//! Native clients, commands and HTTP send a position, and [`judge`] decides whether it can be
 //! resumed. Only the records of the source count. A position whose own record is gone is valid as
-//! long as no later record of the source is gone.
+//! long as no later record of the source is gone. A Kafka fetch opens no feed, so it calls the rule
+//! for streams, [`lost_in_stream`], directly.
 
 use std::sync::Arc;
 
@@ -10,13 +11,13 @@ use futures_util::future::BoxFuture;
 use graven_frame::Header;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
 use graven_protocol::positions::{CheckPosition, ReadSource};
-use graven_protocol::streams::StreamStart;
+use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::streams::set::Loss;
 
 use super::execute::Execute;
 use super::streams::feed::{self, ClientFeed};
 use super::streams::set_feed;
-use super::subscriptions;
+use super::{Admitted, subscriptions};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 use crate::render::RecordId;
@@ -36,6 +37,55 @@ impl ReadPosition {
             ReadPosition::At(start) => start,
             ReadPosition::After(id) => StreamStart::Offset(id.offset.saturating_add(1)),
         }
+    }
+}
+
+/// A position that a node has issued to a reader of a stream, together with its origin.
+#[derive(Debug, Clone, Copy)]
+pub struct IssuedPosition {
+    /// The offset of the reader's next record.
+    pub next: u64,
+    /// The id of the stream.
+    pub stream: u64,
+    /// The [history](graven_replica::histories) of the log.
+    pub history: u64,
+}
+
+impl Admitted {
+    /// The failure for a reader of `stream`, if `position` is of another stream or history. Such a
+    /// position is valid only within the records that both share, through a fork or a restore.
+    pub fn foreign_position<'a>(
+        &'a self,
+        stream: &'a StreamInfo,
+        position: IssuedPosition,
+    ) -> BoxFuture<'a, Result<Option<Failure>, Failure>> {
+        Box::pin(async move {
+            let StreamInfo { name, id, .. } = stream;
+            let node = &self.node;
+            let problem =
+                if position.stream != *id && !node.share_records([position.stream, *id], position.next).await? {
+                    format!("the position is of another stream than {name:?}, such as a dropped one of that name")
+                } else if position.history != node.history() && !self.survives_restore(stream, position).await? {
+                    format!("the cluster was restored, and {name:?} lacks the record before this position")
+                } else {
+                    return Ok(None);
+                };
+            Ok(Some(Failure::refused(ErrorCode::NotFound, format!("{problem}; read from the beginning"))))
+        })
+    }
+
+    /// Whether the record before `position`, or a later one, is from the position's history.
+    async fn survives_restore(&self, stream: &StreamInfo, position: IssuedPosition) -> Result<bool, Failure> {
+        let Some(last) = position.next.checked_sub(1) else { return Ok(true) };
+        if last >= stream.next_offset {
+            return Ok(false);
+        }
+
+        let shared_before_ms = self.node.shared_before_ms(position.history).await?;
+        let read = Read { context: &self.node.context, caller: &self.caller, source: &ReadSource::Stream(stream.id) };
+        let found =
+            read.find(StreamStart::Offset(last), stream.next_offset - 1, |entry| entry.next_offset() > last).await?;
+        Ok(found.is_some_and(|entry| entry.timestamp_ms < shared_before_ms))
     }
 }
 
@@ -92,10 +142,7 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
     let lost = match &mut opened.feed {
         ClientFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => lost_in_log(read.context, from),
         ClientFeed::Log(_) => None,
-        ClientFeed::Stream(feed) => (from < feed.begins).then(|| {
-            let message = format!("offset {from} was trimmed; the first record of the stream is at {}", feed.begins);
-            trimmed(message, feed.begins)
-        }),
+        ClientFeed::Stream(feed) => lost_in_stream(from, feed.begins),
         ClientFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
             let message =
                 format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
@@ -109,6 +156,13 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
 pub(crate) fn lost_in_log(context: &NodeContext, from: u64) -> Option<Failure> {
     let first = context.storage.space.unexpired(*context.log.view.borrow()).first_offset;
     (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first))
+}
+
+/// The failure for a reader of one stream at `from`, if the stream's kept records begin later.
+#[must_use]
+pub fn lost_in_stream(from: u64, begins: u64) -> Option<Failure> {
+    let message = || format!("offset {from} was trimmed; the first record of the stream is at {begins}");
+    (from < begins).then(|| trimmed(message(), begins))
 }
 
 fn trimmed(message: String, first_offset: u64) -> Failure {
