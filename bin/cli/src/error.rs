@@ -27,13 +27,21 @@ pub(crate) struct CliError {
     pub(crate) message: String,
     pub(crate) outcome: Outcome,
     pub(crate) details: Map<String, Value>,
+    /// Whether the error comes from a request to the cluster, and not from this host.
+    pub(crate) is_of_request: bool,
 }
 
 impl Failure {
     /// An error with this code and the outcome *refused*: the request did not and will not take
     /// effect.
     pub(crate) fn new(code: ErrorCode, message: impl fmt::Display) -> Failure {
-        let error = CliError { code, message: message.to_string(), outcome: Outcome::Refused, details: Map::new() };
+        let error = CliError {
+            code,
+            message: message.to_string(),
+            outcome: Outcome::Refused,
+            details: Map::new(),
+            is_of_request: false,
+        };
         Failure::Error(Box::new(error))
     }
 
@@ -118,6 +126,7 @@ impl From<protocol::Failure> for Failure {
             message: failure.message,
             outcome: failure.outcome,
             details,
+            is_of_request: true,
         }))
     }
 }

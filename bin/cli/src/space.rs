@@ -81,12 +81,11 @@ pub(crate) fn describe(hold: &Hold) -> String {
 pub(crate) async fn name_hold(client: &Client, failure: Failure) -> Failure {
     let Failure::Error(mut error) = failure else { return failure };
     if error.code == ErrorCode::DiskFull
-        && let Some(start) = error.message.find("the largest hold (")
-        && let Some(end) = error.message[start..].find("; see `graven space`")
+        && error.is_of_request
         && let Ok(Ok(space)) = tokio::time::timeout(NAME_TIMEOUT, client.run(&DescribeSpace)).await
         && let Some(hold) = space.holds.first()
     {
-        error.message.replace_range(start..start + end, &describe(hold));
+        error.message = format!("{}; the largest hold is {} {:?}", error.message, hold.kind, hold.name);
     }
     Failure::Error(error)
 }
