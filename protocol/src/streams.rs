@@ -399,6 +399,31 @@ mod tests {
         assert_eq!(StreamHead::decode(b"trace=1"), None);
     }
 
+    /// The file holds a head as a leader at feature level 14 logs it. It must never change.
+    #[test]
+    fn the_golden_head_of_level_14_is_read_and_written() {
+        let golden = include_bytes!("golden/stream-head-level-14");
+        let head = StreamHead {
+            name: "orders/1".to_owned(),
+            closes: true,
+            number: 1000,
+            previous: (1 << 46) + 5,
+            jump: 3,
+            lock: 0,
+            producer: Some(Producer { id: "p".to_owned(), epoch: 2, sequence: 9 }),
+            order: "x".to_owned(),
+        };
+
+        assert_eq!(StreamHead::decode(golden), Some((head.clone(), golden.len())));
+        assert_eq!(StreamHead::previous_count(golden), Some(513));
+        assert_eq!(StreamHead::highest_timestamp(golden), Some(1_700_000_000_000));
+
+        let mut written = head.encode();
+        StreamHead::set_highest_timestamp(&mut written, 1_700_000_000_000);
+        StreamHead::set_previous_count(&mut written, 513);
+        assert_eq!(written, golden);
+    }
+
     #[test]
     fn stream_names_have_no_empty_or_relative_segments() {
         assert!(["a", "chat/42", "ä b"].into_iter().all(is_stream_name));
