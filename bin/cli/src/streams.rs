@@ -223,12 +223,20 @@ impl Action {
                 let stream = client.stream(name);
                 let retention = StreamRetention { keep, keep_bytes };
 
+                let was_missing = match stream.info().await {
+                    // The refusal of the creation names the right that is really needed.
+                    Err(error) if error.code() == ErrorCode::Forbidden => false,
+                    found => found?.is_none(),
+                };
+                let repeated_before = client.repeated_requests();
                 let is_new = match partitions {
                     _ if *compact => stream.create_compacted(attributes, retention, *partitions).await?,
                     1 => stream.create_with(attributes, retention).await?,
                     _ => stream.create_partitioned(attributes, retention, *partitions).await?,
                 };
-                if !is_new {
+                // After a lost answer, a retry finds the stream that the first attempt created.
+                let is_own = was_missing && client.repeated_requests() != repeated_before;
+                if !is_new && !is_own {
                     return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))

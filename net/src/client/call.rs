@@ -2,6 +2,7 @@
 //! Both use the same framing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
@@ -95,6 +96,17 @@ impl Client {
     }
 }
 
+impl Client {
+    /// The number of idempotent requests that succeeded only after an attempt whose answer was
+    /// lost. Their answers may describe the effect of that attempt. Public only for the `graven`
+    /// command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn repeated_requests(&self) -> u32 {
+        self.inner.pool.repeated.load(Ordering::Relaxed)
+    }
+}
+
 impl Inner {
     /// Sends an operation to the leader, and retries if the operation's [`Semantics`] allow that.
     pub(super) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
@@ -115,7 +127,10 @@ impl Inner {
             let mut outcome = Outcome::Refused;
             loop {
                 let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
-                    Ok(reply) => return Ok(reply),
+                    Ok(reply) => {
+                        self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
+                        return Ok(reply);
+                    }
                     Err(failure) => failure,
                 };
 

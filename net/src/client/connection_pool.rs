@@ -46,6 +46,8 @@ pub(super) struct ConnectionPool {
     /// The cluster's limit for the size of a record, as announced by the most recently connected
     /// node.
     record_limit: AtomicU32,
+    /// The number of requests that succeeded after an attempt with an unknown outcome.
+    pub(super) repeated: AtomicU32,
 }
 
 hide_connections!(ConnectionPool);
@@ -73,6 +75,7 @@ impl ConnectionPool {
             standby: Standby::default(),
             closed: AtomicBool::new(false),
             record_limit: AtomicU32::new(DEFAULT_RECORD_LIMIT),
+            repeated: AtomicU32::new(0),
         };
         Ok(Arc::new(pool))
     }
@@ -474,7 +477,10 @@ impl ConnectionPool {
                         last_failure = Some(failure)
                     }
                     Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
-                    Ok(Some(response)) => return Ok(response),
+                    Ok(Some(response)) => {
+                        self.repeated.fetch_add(asked_before.into(), Ordering::Relaxed);
+                        return Ok(response);
+                    }
                     Ok(None) | Err(_) => {}
                 }
 

@@ -122,8 +122,8 @@ impl TopicWriter {
     /// batches to [`AppendSender::send_to`](super::AppendSender::send_to) to pipeline them.
     ///
     /// # Errors
-    /// As [`NamedStream::append`]. No record is stored, but with the outcome *unknown* the topic may
-    /// have been created.
+    /// As [`NamedStream::append`]. No record is stored, but with the outcome *unknown* the topic
+    /// may have been created.
     pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
         self.split_with(batch, AppendOptions::default()).await
     }
