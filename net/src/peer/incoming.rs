@@ -25,10 +25,10 @@ use super::hello::{HELLO_BYTES_MAX, Hello, HelloError, Lane, PREAMBLE, Reply, We
 use super::links::{AddressSource, OtherAddress, PeerLinks};
 use super::outgoing::add_unknown_member;
 use super::refusals::{Refusal, RefusedBy};
-use super::{CONTROL_MESSAGE_BYTES_MAX, forward, incarnations};
+use super::{CONTROL_MESSAGE_BYTES_MAX, forward, incarnations, server_config};
 use crate::admission::{Admission, Decision, HandshakeLimits};
 use crate::task::boxed;
-use crate::tls::{Verified, lapsed};
+use crate::tls::{UnixTime, Verified, lapsed};
 use crate::wire;
 
 /// Accepts connections from peers, with admission control, until the endpoint is closed.
@@ -74,8 +74,16 @@ pub(super) async fn follow_roster(context: Arc<PeerContext>) {
 
 async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
     let address = incoming.remote_address();
+    // Both sides must agree on when the connection expires, also if a renewal falls into its
+    // handshake. So the credentials that it presents are fixed here.
+    let credentials = context.tls.current();
     let exchange = async {
-        let connection = incoming.accept()?.await?;
+        let connecting = match server_config(&context.config, &credentials) {
+            Ok(config) => incoming.accept_with(Arc::new(config)),
+            // The endpoint still has the last usable credentials.
+            Err(_) => incoming.accept(),
+        };
+        let connection = connecting?.await?;
         let mut half_open = CloseOnDrop(Some(connection.clone()));
         let admitted = answer_hello(context, &connection, address).await?;
         half_open.0 = None;
@@ -83,7 +91,10 @@ async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
     };
 
     match timeout(HANDSHAKE_TIMEOUT, exchange).await {
-        Ok(Ok(Some((admitted, connection)))) => take_over(context, admitted, connection).await,
+        Ok(Ok(Some((admitted, connection)))) => {
+            let not_after = credentials.not_after_with(&connection);
+            take_over(context, admitted, connection, not_after).await;
+        }
         Ok(Ok(None)) => {}
         Ok(Err(cause)) => match cause.connection_error().and_then(Refusal::of_connection_error) {
             Some((by, refusal)) => context.report_refusal(None, address, by, refusal).await,
@@ -158,7 +169,7 @@ async fn admit(
 
 /// Replaces the peer's older connections with this new connection, and starts reading from the new
 /// connection.
-async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connection: Connection) {
+async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connection: Connection, not_after: UnixTime) {
     let AdmittedPeer { hello, replaced } = admitted;
     let accepted = &context.accepted;
     let replacing = accepted.replacing.lock().await;
@@ -180,7 +191,6 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         let _aborted = reader.await;
     }
 
-    let not_after = context.tls.current().not_after_with(&connection);
     let mut older = accepted.remove(hello.from, hello.lane).map(Box::new);
     let mut oldest = older.as_mut().and_then(|older| older.predecessor.take());
 

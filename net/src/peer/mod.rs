@@ -115,7 +115,7 @@ impl PeerPlane {
         let renewals = tls.watch();
         check_certificate(&config, &tls.current())?;
 
-        let server = server_config(&config, &tls)?;
+        let server = server_config(&config, &tls.current())?;
         let bind_error = |cause| StartError::Bind { address: config.listen, cause };
         let bound = transport::bind(config.listen, config.socket_buffer_bytes).map_err(bind_error)?;
         if bound.buffers.capped() {
@@ -316,7 +316,7 @@ impl Drop for PeerPlane {
 /// before their certificates expire.
 async fn follow_credentials(context: Arc<PeerContext>, mut renewals: watch::Receiver<Arc<Credentials>>) {
     while renewals.changed().await.is_ok() {
-        match server_config(&context.config, &context.tls) {
+        match server_config(&context.config, &context.tls.current()) {
             Ok(config) => context.endpoint.set_server_config(Some(config)),
             Err(cause) => tracing::error!("new certificate is not used for peers: {cause}"),
         }
@@ -331,9 +331,9 @@ fn check_certificate(config: &PeerConfig, credentials: &Credentials) -> Result<(
     }
 }
 
-fn server_config(config: &PeerConfig, tls: &TlsIdentity) -> Result<quinn::ServerConfig, TlsError> {
+fn server_config(config: &PeerConfig, credentials: &Credentials) -> Result<quinn::ServerConfig, TlsError> {
     let profile = Profile { mtu: config.mtu, keep_alive: None, ..Profile::peer_append(config.window_bytes) };
-    let mut server = quinn::ServerConfig::with_crypto(tls.current().quic_server(ALPN_PEER)?);
+    let mut server = quinn::ServerConfig::with_crypto(credentials.quic_server(ALPN_PEER)?);
     server
         .transport_config(profile.build(config.listen.ip()))
         .max_incoming(incoming::WAITING_MAX)
