@@ -273,7 +273,7 @@ fn a_survivor_that_has_not_fetched_the_newest_file_keeps_the_older_ones() {
     archived(&dev, "traces", &NODES);
     // A directory of this name keeps the node from writing any archive file.
     let obstacle = data(&dev, "n3").join("archive.new");
-    std::fs::create_dir(&obstacle).expect("is created");
+    wait_for("n3 to finish its file", || std::fs::create_dir(&obstacle).ok());
     mix(&|args, input| dev.run_with(args, input), "more", 12);
     dev.run(&["stream", "drop", "more"]).expect(0);
     let before = records(&|args, input| dev.run_with(args, input), "n1");

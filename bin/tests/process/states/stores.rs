@@ -112,6 +112,16 @@ async fn until_short(cluster: &Cluster<Stored>) {
     }
 }
 
+/// Waits until `node` has deleted the segments with its first `records` records.
+async fn until_trimmed(node: &Node<Stored>, records: u64) {
+    let admin = node.admin().await.expect("connects");
+    let check = async || match admin.node_report(node.name()).await.map(|report| report.status) {
+        Ok(status) if status.first_offset >= Some(records) && status.bytes <= Some(3 * KEEP_BYTES) => Ok(()),
+        other => Err(other),
+    };
+    eventually(check).await;
+}
+
 async fn start_joining(cluster: &Cluster<Stored>, disk: &Arc<Disk>) -> Node<Stored> {
     let node = NewNode::parse(&format!("new=127.0.0.1:{}", free_base_port(1))).expect("good");
     let files = JoiningNode { dir: cluster.dir().to_owned(), node, settings: Vec::new() }.create().expect("made");
@@ -236,7 +246,7 @@ fn the_only_member_stops_with_a_lost_store_and_leaves_a_foreign_one_alone() {
 
         let (cluster, disks) = start_stores(1).await;
         fill(&cluster.nodes()[0], 200, 2).await;
-        until_short(&cluster).await;
+        until_trimmed(&cluster.nodes()[0], 100).await;
 
         // This store ends before the log's front, where no hash can be compared.
         match cluster.restart("n1", Stored::open(&other_disks[0])).await {
