@@ -294,7 +294,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 return Ok(());
             }
 
-            if self.saving.has_store() && self.leads_alone() {
+            if self.saving.has_store() && self.is_alone() {
                 return Err(Stop::Failed(format!(
                     "its store has {} records, the log begins at offset {first}, and there is no other member to get \
                      the state from; put the store back, or restore a backup",
@@ -326,10 +326,9 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
     }
 
-    /// Whether this node is the only member. Only a leader is sure to know the current members.
-    fn leads_alone(&self) -> bool {
+    /// Whether this node is the only member. Nobody else could then have changed the members.
+    fn is_alone(&self) -> bool {
         let own_id = self.context.local.identity.node;
-        let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == own_id);
-        leads && self.context.log.members.borrow().present().all(|member| member.id == own_id)
+        self.context.log.members.borrow().present().map(|member| member.id).eq([own_id])
     }
 }
