@@ -190,7 +190,12 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     /// Tells the replica how far the state machine has applied the log. Best effort: if the
     /// protocol thread's queue is full, this report is discarded and the next report replaces it.
     fn report(&self) {
-        let _ = self.context.log.inputs.try_send(Input::Applied(self.feed.passed()));
+        // A machine that resumes after the last record reads no entry, and yet has applied all.
+        // Its node could not campaign without this report.
+        let view = *self.context.log.view.borrow();
+        let caught_up_to = if self.next >= view.next_offset { view.readable_index } else { 0 };
+
+        let _ = self.context.log.inputs.try_send(Input::Applied(self.feed.passed().max(caught_up_to)));
     }
 
     /// Restores this node's newest readable snapshot whose offset is at least `min_offset`. Returns

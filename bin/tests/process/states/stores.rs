@@ -225,6 +225,21 @@ fn a_store_that_is_ahead_of_the_log_or_of_another_history_stops_the_node() {
 }
 
 #[test]
+fn a_node_whose_store_lacks_nothing_leads_again_after_a_restart() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(1).await;
+        for round in 1..=3 {
+            let n1 = &cluster.nodes()[0];
+            fill(n1, 4, 1).await;
+            assert_eq!(n1.snapshot().await, Ok(4 * round));
+
+            let restarted = cluster.restart("n1", Stored::open(&disks[0])).await.expect("starts");
+            assert_eq!(state(&restarted).await.applied_here, 0);
+        }
+    });
+}
+
+#[test]
 fn a_store_gets_its_mark_with_its_first_record() {
     runtime().block_on(async {
         let (cluster, disks) = start_stores(1).await;
