@@ -94,6 +94,8 @@ const proxy = http.createServer((request, response) => {
         attempt(nodes.length - 1)
     })
 })
+// Closing an idle connection would race with its next request when the suite is slow.
+proxy.keepAliveTimeout = 0
 await new Promise(resolve => proxy.listen(0, "127.0.0.1", resolve))
 
 let isDone = false
