@@ -53,6 +53,8 @@ struct MachineThread<'a, M: StateMachine> {
     channels: Channels<M>,
     feed: NodeFeed,
     next: Offset,
+    /// The highest log index that the replica knows to be applied.
+    reported: u64,
     queries: BTreeMap<Offset, Vec<Query<M>>>,
     out: Vec<M::Response>,
     saving: Saving<M>,
@@ -94,7 +96,17 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         let saving = Saving::start(context, &machine).map_err(|cause| Stop::Failed(cause.to_string()))?;
         let next = *channels.applied.borrow();
         let feed = NodeFeed::of_machine(&context.log, &context.storage, next);
-        Ok(MachineThread { machine, context, channels, feed, next, queries: BTreeMap::new(), out: Vec::new(), saving })
+        Ok(MachineThread {
+            machine,
+            context,
+            channels,
+            feed,
+            next,
+            reported: 0,
+            queries: BTreeMap::new(),
+            out: Vec::new(),
+            saving,
+        })
     }
 
     async fn run(mut self) -> Result<(), Stop> {
@@ -112,6 +124,9 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 item = self.feed.next(APPLY_BYTES) => self.on_item(item).await?,
                 () = self.saving.changed() => {}
             }
+            // The feed may also advance without an item: a machine can be ahead of the commit index
+            // that its node knows after a crash. The node does not campaign until it hears of that.
+            self.report();
         }
     }
 
@@ -134,9 +149,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             FeedItem::Frames(frames) => {
                 frames.iter().try_for_each(|frame| self.apply(frame)).map_err(Stop::Failed)?;
                 self.answer_queries();
-                self.report();
             }
-            FeedItem::CaughtUp { .. } | FeedItem::Progress { .. } => self.report(),
+            FeedItem::CaughtUp { .. } | FeedItem::Progress { .. } => {}
             FeedItem::Done => return Err(Stop::Node),
             FeedItem::End(_) if self.context.log.inputs.is_closed() => return Err(Stop::Node),
             FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => return Err(Stop::Node),
@@ -187,15 +201,13 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
     }
 
-    /// Tells the replica how far the state machine has applied the log. Best effort: if the
-    /// protocol thread's queue is full, this report is discarded and the next report replaces it.
-    fn report(&self) {
-        // A machine that resumes after the last record reads no entry, and yet has applied all.
-        // Its node could not campaign without this report.
-        let view = *self.context.log.view.borrow();
-        let caught_up_to = if self.next >= view.next_offset { view.readable_index } else { 0 };
-
-        let _ = self.context.log.inputs.try_send(Input::Applied(self.feed.passed().max(caught_up_to)));
+    /// Tells the replica how far the state machine has applied the log. If the protocol thread's
+    /// queue is full, the next call tries again.
+    fn report(&mut self) {
+        let passed = self.feed.passed();
+        if passed > self.reported && self.context.log.inputs.try_send(Input::Applied(passed)).is_ok() {
+            self.reported = passed;
+        }
     }
 
     /// Restores this node's newest readable snapshot whose offset is at least `min_offset`. Returns

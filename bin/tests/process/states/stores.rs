@@ -224,17 +224,25 @@ fn a_store_that_is_ahead_of_the_log_or_of_another_history_stops_the_node() {
     });
 }
 
+/// About one kill in thirty comes before the node has noted its last commit.
 #[test]
-fn a_node_whose_store_lacks_nothing_leads_again_after_a_restart() {
+fn a_node_whose_store_is_ahead_of_the_known_commit_leads_again() {
     runtime().block_on(async {
         let (cluster, disks) = start_stores(1).await;
-        for round in 1..=3 {
+        for round in 1..=40 {
             let n1 = &cluster.nodes()[0];
-            fill(n1, 4, 1).await;
-            assert_eq!(n1.snapshot().await, Ok(4 * round));
+            fill(n1, 8, 1).await;
+            assert_eq!(n1.snapshot().await, Ok(8 * round));
 
+            cluster.kill("n1").await.expect("a member");
             let restarted = cluster.restart("n1", Stored::open(&disks[0])).await.expect("starts");
-            assert_eq!(state(&restarted).await.applied_here, 0);
+
+            // Queries keep the machine's thread from ever waiting long for the log.
+            let check = async || {
+                restarted.query(Consistency::Local, |_| ()).await.expect("answered");
+                if restarted.leads() { Ok(()) } else { Err("it does not lead") }
+            };
+            eventually(check).await;
         }
     });
 }
