@@ -14,14 +14,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
-use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::AbortHandle;
 
-use super::credentials::{self, Env, Unusable};
+use super::credentials::{self, Env};
 use super::endpoint::{Endpoint, aws_url};
+use super::failure::{Cause, explained};
 use super::http::Connector;
 use crate::config::BucketSection;
 
@@ -30,7 +30,6 @@ const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest request, with its retries. Only this limit ends a listing whose pages never end.
 const REQUEST_MAX: Duration = Duration::from_secs(3600);
-const REDIRECTED: &str = "the server redirects; check bucket.region";
 
 /// A bucket. All names are relative to the configured prefix. Cheap to clone.
 #[derive(Clone)]
@@ -41,7 +40,7 @@ struct Inner {
     /// The same store, with a checksum header on each write. A bucket with Object Lock requires the
     /// header, and some other servers refuse it.
     checksummed: AmazonS3,
-    needs_checksums: AtomicBool,
+    needs_checksums: Arc<AtomicBool>,
     prefix: String,
     url: String,
     handle: Handle,
@@ -108,7 +107,7 @@ impl Bucket {
             .with_retry(RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT })
             // Not all servers implement `DeleteObjects`.
             .with_disable_bulk_delete(true);
-        let invalid = |cause| failed(reason(&cause));
+        let invalid = |cause| failed(Cause::of(&cause).to_string());
         let builder = credentials::configure(builder, &section.credentials, env).map_err(invalid)?;
         let store = builder.clone().build().map_err(invalid)?;
         let checksummed = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
@@ -123,7 +122,7 @@ impl Bucket {
         Ok(Bucket(Arc::new(Inner {
             store,
             checksummed,
-            needs_checksums: AtomicBool::new(false),
+            needs_checksums: Arc::default(),
             prefix,
             url,
             handle,
@@ -148,25 +147,22 @@ impl Bucket {
 
     /// Writes an object, or replaces it.
     pub fn put(&self, name: &str, bytes: Bytes) -> Request<()> {
-        let bucket = self.clone();
-        let name = name.to_owned();
-        Box::pin(async move {
-            let put = |store: &AmazonS3| {
-                let store = store.clone();
-                let payload = bytes.clone().into();
-                bucket
-                    .request("write", &name, |_, path| async move { store.put(&path, payload).await.map(drop) }.boxed())
-            };
-            if !bucket.0.needs_checksums.load(Ordering::Relaxed) {
-                match put(&bucket.0.store).await {
-                    Err(BucketError::Denied(why)) if why.contains(": 400 ") => {}
-                    done => return done,
-                }
-            }
+        let checksummed = self.0.checksummed.clone();
+        let needs_checksums = Arc::clone(&self.0.needs_checksums);
 
-            put(&bucket.0.checksummed).await?;
-            bucket.0.needs_checksums.store(true, Ordering::Relaxed);
-            Ok(())
+        self.request("write", name, |store, path| {
+            Box::pin(async move {
+                if !needs_checksums.load(Ordering::Relaxed) {
+                    match store.put(&path, bytes.clone().into()).await {
+                        Err(error) if Cause::of(&error).is_bad_request() => {}
+                        done => return done.map(drop),
+                    }
+                }
+
+                checksummed.put(&path, bytes.into()).await?;
+                needs_checksums.store(true, Ordering::Relaxed);
+                Ok(())
+            })
         })
     }
 
@@ -247,9 +243,9 @@ impl Bucket {
         let failed = format!("cannot {verb} {url}");
         let signed = async move {
             if let Err(cause) = signer.get_credential().await {
-                return Err(BucketError::Denied(format!("cannot {verb} {url}: no credentials: {}", reason(&cause))));
+                return Err(BucketError::Denied(format!("cannot {verb} {url}: no credentials: {}", Cause::of(&cause))));
             }
-            request.await.map_err(|cause| classify(verb, url, &cause))
+            explained(request).await.map_err(|cause| classify(verb, url, &cause))
         };
         let bounded = async move {
             match tokio::time::timeout(REQUEST_MAX, AssertUnwindSafe(signed).catch_unwind()).await {
@@ -288,52 +284,26 @@ fn relative(prefix: &str, path: &Path) -> String {
     path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/').to_owned()
 }
 
-fn classify(verb: &str, url: String, cause: &object_store::Error) -> BucketError {
-    let why = reason(cause);
-    let message = format!("cannot {verb} {url}: {why}");
-    let status = why.get(..3).and_then(|digits| digits.parse::<u16>().ok());
-    let code = why.split_once(": ").and_then(|(_, rest)| rest.split(' ').next()).unwrap_or("");
+fn classify(verb: &str, url: String, cause: &Cause) -> BucketError {
+    let message = format!("cannot {verb} {url}: {cause}");
+    let refusal = match cause {
+        Cause::Refused(refusal) => refusal,
+        Cause::Redirected => return BucketError::Denied(message),
+        Cause::NotSent | Cause::NoAnswer(_) | Cause::InvalidAnswer => return BucketError::Unavailable(message),
+    };
 
-    match (status, code) {
-        (Some(404), "NoSuchKey") if verb == "list" => {
+    match (refusal.status.as_u16(), refusal.code.as_str()) {
+        (404, "NoSuchKey") if verb == "list" => {
             BucketError::Denied(format!("{message}; check that the endpoint does not include the bucket's name"))
         }
         // A proxy's 404, or a missing bucket, says nothing about the object.
-        (Some(404), "NoSuchKey") => BucketError::NotFound(url),
-        (Some(416), _) => BucketError::TooShort(url),
-        (Some(400), "AuthorizationHeaderMalformed") => {
+        (404, "NoSuchKey") => BucketError::NotFound(url),
+        (416, _) => BucketError::TooShort(url),
+        (400, "AuthorizationHeaderMalformed") => {
             BucketError::Denied(format!("{message}; check bucket.region or AWS_REGION"))
         }
-        (Some(400), "RequestTimeout") => BucketError::Unavailable(message),
-        (Some(400 | 401 | 403), _) | (_, "NoSuchBucket") => BucketError::Denied(message),
-        _ if why == REDIRECTED => BucketError::Denied(message),
+        (400, "RequestTimeout") => BucketError::Unavailable(message),
+        (400 | 401 | 403, _) | (_, "NoSuchBucket") => BucketError::Denied(message),
         _ => BucketError::Unavailable(message),
     }
-}
-
-/// Describes a failure without the messages of `object_store`, which may quote a response that
-/// contains credentials.
-pub(super) fn reason(error: &object_store::Error) -> String {
-    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(cause) = next {
-        if let Some(Unusable(why)) = cause.downcast_ref() {
-            return why.clone();
-        }
-        if let Some(http) = cause.downcast_ref::<HttpError>().filter(|http| http.kind() != HttpErrorKind::Decode) {
-            return std::error::Error::source(http).map(ToString::to_string).unwrap_or_default();
-        }
-        // The connector has replaced the body with the error's code and message.
-        let text = cause.to_string();
-        if let Some(status) = text.strip_prefix("Server returned non-2xx status code: ") {
-            return status.trim_end_matches([':', ' ']).to_owned();
-        }
-        if text.starts_with("Received redirect") {
-            return REDIRECTED.to_owned();
-        }
-        if text.starts_with("Failed to read") && text.contains(" token file ") {
-            return "the token file cannot be read".to_owned();
-        }
-        next = cause.source();
-    }
-    "the answer is invalid".to_owned()
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderValue};
 use hyper::{Method, Response};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::dns::Name;
@@ -23,11 +23,13 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
+use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::time::{sleep, timeout};
 
 use super::credentials::read_secret;
+use super::failure::{element, note_answer};
 
 /// The addresses of a host share this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,8 +43,6 @@ const TRICKLE_BYTES: usize = 64 << 10;
 const UPLOAD_BYTES_PER_SECOND_MIN: usize = 256 << 10;
 /// No object is this large.
 const BODY_BYTES_MAX: usize = 1 << 30;
-/// The longest part of a server's message that an error repeats.
-const MESSAGE_CHARS_MAX: usize = 300;
 /// The number of idle connections, and their age. AWS closes them after 20 seconds.
 const IDLE_MAX: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -146,11 +146,13 @@ impl Connector {
             let token = token.map_err(|_| io::Error::other("the token file has an invalid character"))?;
             request.headers_mut().insert(AUTHORIZATION, token);
         }
-        let (head, body) = self.race(request).await?.into_parts();
+        let answer = self.race(request).await?;
+        note_answer(&answer, request.headers());
 
+        let (head, body) = answer.into_parts();
         if !head.status.is_success() {
-            let description = describe_error(&String::from_utf8_lossy(&body), request.headers());
-            return Ok(HttpResponse::from_parts(head, Bytes::from(description).into()));
+            // The body may quote credentials, which `object_store` would log.
+            return Ok(HttpResponse::from_parts(head, Bytes::new().into()));
         }
         if request.uri().query().is_some_and(|query| query.contains("list-type=2")) {
             check_listing(&String::from_utf8_lossy(&body))?;
@@ -201,21 +203,21 @@ impl Connector {
     }
 
     fn on_failure(&self, error: &legacy::Error) -> io::Error {
-        let mut cause: &dyn std::error::Error = error;
-        while let Some(source) = cause.source() {
-            cause = source;
+        let mut cause: &(dyn std::error::Error + 'static) = error;
+        while let Some(inner) = inner_error(cause) {
+            cause = inner;
         }
 
-        let cause = cause.to_string();
-        if cause.contains("certificate") {
-            *self.lock() = None;
-        }
-        let advice = if cause.contains("CaUsedAsEndEntity") {
-            "; a self-signed certificate of a server needs basicConstraints=CA:FALSE"
-        } else if cause.contains("UnknownIssuer") {
-            "; install ca-certificates, or set SSL_CERT_FILE"
-        } else {
-            ""
+        let Some(rustls::Error::InvalidCertificate(flaw)) = cause.downcast_ref() else {
+            return io::Error::other(cause.to_string());
+        };
+        *self.lock() = None;
+
+        let advice = match flaw {
+            CertificateError::UnknownIssuer => "; install ca-certificates, or set SSL_CERT_FILE",
+            // rustls has no name of its own for an authority's certificate that is used by a server.
+            CertificateError::Other(_) => "; a self-signed certificate of a server needs basicConstraints=CA:FALSE",
+            _ => "",
         };
         io::Error::other(format!("{cause}{advice}"))
     }
@@ -241,6 +243,14 @@ impl Connector {
 
     fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The error that `error` wraps. The `source` of an [`io::Error`] would skip that one.
+fn inner_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a (dyn std::error::Error + 'static)> {
+    match error.downcast_ref::<io::Error>() {
+        Some(error) => Some(error.get_ref()?),
+        None => error.source(),
     }
 }
 
@@ -274,12 +284,6 @@ async fn collect(mut body: Incoming, received: &Received) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// The text of the first XML element with this name; empty if there is none.
-fn element<'a>(xml: &'a str, name: &str) -> &'a str {
-    let rest = xml.split_once(&format!("<{name}>")).map_or("", |(_, rest)| rest);
-    rest.split_once('<').map_or("", |(text, _)| text.trim())
-}
-
 /// Refuses a page that `object_store` would take for the last one, although it is not.
 fn check_listing(xml: &str) -> io::Result<()> {
     if element(xml, "IsTruncated") == "true" && element(xml, "NextContinuationToken").is_empty() {
@@ -287,27 +291,4 @@ fn check_listing(xml: &str) -> io::Result<()> {
         return Err(io::Error::other(why));
     }
     Ok(())
-}
-
-/// Reduces an error's body to `Code (Message)`, without the credentials that the request has sent.
-/// The messages of services that give out credentials are left out.
-fn describe_error(xml: &str, sent: &HeaderMap) -> String {
-    let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let code = Some(element(xml, "Code")).filter(is_code).unwrap_or("");
-
-    let header = |name: &str| sent.get(name)?.to_str().ok();
-    let key_id = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once("Credential=")?.1.split('/').next());
-    let mut message = element(xml, "Message").to_owned();
-    if key_id.is_none() || message.is_empty() {
-        return code.to_owned();
-    }
-
-    for secret in [header("x-amz-security-token"), key_id].into_iter().flatten() {
-        message = message.replace(secret, "***");
-    }
-    for quote in ["&apos;", "&#39;", "&quot;", "&#34;"] {
-        message = message.replace(quote, "'");
-    }
-    let message: String = message.replace(char::is_control, " ").chars().take(MESSAGE_CHARS_MAX).collect();
-    format!("{code} ({message})")
 }

@@ -5,6 +5,7 @@ pub mod client;
 mod client_tests;
 mod credentials;
 mod endpoint;
+mod failure;
 mod http;
 pub(crate) mod notes;
 pub(crate) mod objects;

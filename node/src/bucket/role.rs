@@ -13,8 +13,8 @@ use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::client::reason;
 use super::credentials::{Unusable, fit_into_headers};
+use super::failure::{Cause, explained};
 
 /// `object_store` refreshes credentials this long before they expire.
 const REFRESH_LEAD: Duration = Duration::from_secs(300);
@@ -99,11 +99,13 @@ impl CredentialProvider for Role {
 
 async fn refresh(source: AwsCredentialProvider) -> Result<Arc<AwsCredential>, Unusable> {
     // `object_store` panics if a service answers with something that does not fit into a header.
-    let asked = task::spawn(async move { timeout(REFRESH_MAX, source.get_credential()).await });
+    let asked = task::spawn(async move { timeout(REFRESH_MAX, explained(source.get_credential())).await });
     match asked.await {
         Ok(Ok(Ok(keys))) if fit_into_headers(&keys) => Ok(keys),
         Ok(Ok(Ok(_))) | Err(_) => Err(Unusable("the answer has an invalid character".to_owned())),
-        Ok(Ok(Err(cause))) => Err(Unusable(reason(&cause))),
+        // The settings were checked, so only a web identity's token can be missing.
+        Ok(Ok(Err(Cause::NotSent))) => Err(Unusable("the token file cannot be read".to_owned())),
+        Ok(Ok(Err(cause))) => Err(Unusable(cause.to_string())),
         Ok(Err(_)) => Err(silence()),
     }
 }

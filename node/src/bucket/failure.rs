@@ -1,0 +1,137 @@
+//! Why a request to the bucket, or to a service for credentials, has failed.
+//!
+//! The errors of `object_store` keep the status of an answer private, and their messages may quote
+//! credentials. So the connector notes each answer for the task that has made the request.
+
+use std::cell::RefCell;
+use std::error::Error;
+use std::fmt;
+
+use hyper::header::{AUTHORIZATION, HeaderMap, LOCATION};
+use hyper::{Response, StatusCode};
+use object_store::client::{HttpError, HttpErrorKind};
+
+use super::credentials::Unusable;
+
+/// The longest part of a server's message that an error repeats.
+const MESSAGE_CHARS_MAX: usize = 300;
+
+tokio::task_local! {
+    /// The cause to report if the task's request fails now.
+    static CAUSE: RefCell<Cause>;
+}
+
+/// The cause of a failed request. Its text contains no credentials.
+#[derive(Debug, Clone)]
+pub(super) enum Cause {
+    /// The request has failed before anything was sent.
+    NotSent,
+    /// There are no credentials, or the server could not be reached.
+    NoAnswer(String),
+    /// The server has reported success, with an answer that cannot be used.
+    InvalidAnswer,
+    /// The server has redirected without naming a location, as S3 does for a wrong region.
+    Redirected,
+    Refused(Refusal),
+}
+
+/// An answer with the status of an error.
+#[derive(Debug, Clone)]
+pub(super) struct Refusal {
+    pub(super) status: StatusCode,
+    /// S3's name for the error, such as `NoSuchKey`; empty if the body has none.
+    pub(super) code: String,
+    message: String,
+}
+
+/// Runs a request of `object_store`, and replaces its error with the cause.
+pub(super) async fn explained<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T, Cause> {
+    let request = async { request.await.map_err(|error| Cause::of(&error)) };
+    CAUSE.scope(RefCell::new(Cause::NotSent), request).await
+}
+
+/// Notes the answer to a request that had the headers `sent`.
+pub(super) fn note_answer(answer: &Response<bytes::Bytes>, sent: &HeaderMap) {
+    let status = answer.status();
+    let cause = if status.is_success() {
+        Cause::InvalidAnswer
+    } else if status.is_redirection() && !answer.headers().contains_key(LOCATION) {
+        Cause::Redirected
+    } else {
+        Cause::Refused(Refusal::new(status, &String::from_utf8_lossy(answer.body()), sent))
+    };
+
+    let noted = CAUSE.try_with(|noted| noted.replace(cause));
+    debug_assert!(noted.is_ok(), "a request runs outside of `explained`");
+}
+
+impl Cause {
+    /// The cause of `error`, which the request of this task has just returned.
+    pub(super) fn of(error: &object_store::Error) -> Cause {
+        let first: &(dyn Error + 'static) = error;
+        for cause in std::iter::successors(Some(first), |&cause| cause.source()) {
+            if let Some(Unusable(why)) = cause.downcast_ref() {
+                return Cause::NoAnswer(why.clone());
+            }
+            if let Some(http) = cause.downcast_ref::<HttpError>().filter(|http| http.kind() != HttpErrorKind::Decode) {
+                return Cause::NoAnswer(http.source().map(ToString::to_string).unwrap_or_default());
+            }
+        }
+        CAUSE.try_with(|noted| noted.borrow().clone()).unwrap_or(Cause::NotSent)
+    }
+
+    /// Whether the server has found the request invalid, for a reason that lasts.
+    pub(super) fn is_bad_request(&self) -> bool {
+        matches!(self, Cause::Refused(Refusal { status: StatusCode::BAD_REQUEST, code, .. }) if code != "RequestTimeout")
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Cause::NotSent => f.write_str("the settings make no valid request"),
+            Cause::NoAnswer(why) => f.write_str(why),
+            Cause::InvalidAnswer => f.write_str("the answer is invalid"),
+            Cause::Redirected => f.write_str("the server redirects; check bucket.region"),
+            Cause::Refused(Refusal { status, code, message }) => match (code.is_empty(), message.is_empty()) {
+                (true, true) => write!(f, "{status}"),
+                (true, false) => write!(f, "{status}: {message}"),
+                (false, true) => write!(f, "{status}: {code}"),
+                (false, false) => write!(f, "{status}: {code} ({message})"),
+            },
+        }
+    }
+}
+
+impl Refusal {
+    fn new(status: StatusCode, xml: &str, sent: &HeaderMap) -> Refusal {
+        let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let code = Some(element(xml, "Code")).filter(is_code).unwrap_or("");
+        Refusal { status, code: code.to_owned(), message: without_credentials(element(xml, "Message"), sent) }
+    }
+}
+
+/// A server's message, without the credentials that the request has sent. The messages of services
+/// that give out credentials are left out.
+fn without_credentials(message: &str, sent: &HeaderMap) -> String {
+    let header = |name: &str| sent.get(name)?.to_str().ok();
+    let key_id = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once("Credential=")?.1.split('/').next());
+    if key_id.is_none() {
+        return String::new();
+    }
+
+    let mut message = message.to_owned();
+    for secret in [header("x-amz-security-token"), key_id].into_iter().flatten() {
+        message = message.replace(secret, "***");
+    }
+    for quote in ["&apos;", "&#39;", "&quot;", "&#34;"] {
+        message = message.replace(quote, "'");
+    }
+    message.replace(char::is_control, " ").chars().take(MESSAGE_CHARS_MAX).collect()
+}
+
+/// The text of the first XML element with this name; empty if there is none.
+pub(super) fn element<'a>(xml: &'a str, name: &str) -> &'a str {
+    let rest = xml.split_once(&format!("<{name}>")).map_or("", |(_, rest)| rest);
+    rest.split_once('<').map_or("", |(text, _)| text.trim())
+}
