@@ -142,16 +142,15 @@ pub enum Fatal {
     },
 }
 
-/// The beginning of the cause of [`Fatal::panicked`].
-const PANICKED: &str = "a background task has panicked";
-
 impl Fatal {
     /// The error for a panic on this thread. It has no variant of its own, because programs match
     /// this enum exhaustively.
     pub(crate) fn panicked() -> Fatal {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("without a name");
-        Fatal::Machine(format!("{PANICKED} on the thread {name}; start the node again, and report this bug"))
+        Fatal::Machine(format!(
+            "a background task has panicked on the thread {name}; start the node again, and report this bug"
+        ))
     }
 }
 
@@ -163,8 +162,7 @@ impl std::fmt::Display for Fatal {
             }
             Fatal::Log(cause) => write!(f, "{cause}"),
             Fatal::Alarm(alarm) => write!(f, "{alarm}"),
-            Fatal::Machine(cause) if cause.starts_with(PANICKED) => f.write_str(cause),
-            Fatal::Machine(cause) => write!(f, "the state machine failed: {cause}"),
+            Fatal::Machine(sentence) => f.write_str(sentence),
             Fatal::FeatureLevel { in_force, known } => {
                 StartError::FeatureLevel { in_force: *in_force, known: *known }.fmt(f)
             }

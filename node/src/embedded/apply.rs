@@ -86,7 +86,7 @@ pub(super) fn run<M: StateMachine>(
 
     let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(Stop::Failed("it panicked".to_owned())));
     if let Err(Stop::Failed(cause)) = result {
-        let _ = fatal.try_send(Fatal::Machine(cause));
+        let _ = fatal.try_send(Fatal::Machine(format!("the state machine failed: {cause}")));
         let _ = context.log.inputs.blocking_send(Input::Stop);
     }
 }
