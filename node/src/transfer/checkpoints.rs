@@ -113,7 +113,9 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn Checkpo
 
 /// Starts the task that downloads checkpoints.
 pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
-    task::spawn(fetch_all(Arc::clone(&context.log), fetches));
+    let log = Arc::clone(&context.log);
+    let inputs = log.inputs.clone();
+    task::spawn(fetch_all(fetches, inputs, move |wanted| download(Arc::clone(&log), wanted)));
 }
 
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
@@ -121,7 +123,11 @@ pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
 ///
 /// A node without room for a checkpoint asks for it again every few seconds. So the last download
 /// stays in memory for as long as the requests go on.
-async fn fetch_all(log: Arc<ReplicatedLog>, mut fetches: mpsc::Receiver<Wanted>) {
+async fn fetch_all<F: Future<Output = Option<Download>>>(
+    mut fetches: mpsc::Receiver<Wanted>,
+    inputs: mpsc::Sender<Input>,
+    download: impl Fn(Wanted) -> F,
+) {
     let mut last = None::<Download>;
     loop {
         let next = match tokio::time::timeout(DOWNLOAD_KEPT, fetches.recv()).await {
@@ -131,14 +137,15 @@ async fn fetch_all(log: Arc<ReplicatedLog>, mut fetches: mpsc::Receiver<Wanted>)
                 fetches.recv().await
             }
         };
-        let Some(Wanted { fetch: wanted, guest }) = next else { return };
+        let Some(wanted) = next else { return };
+        let token = wanted.fetch.token;
 
-        last.take_if(|download| !download.satisfies(&wanted));
+        last.take_if(|download| !download.satisfies(&wanted.fetch));
         if last.is_none() {
-            last = download(&log, &wanted, guest).await;
+            last = download(wanted).await;
         }
         let fetched = last.as_ref().map(|download| Box::new(download.checkpoint.clone()));
-        if log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
+        if inputs.send(Input::Fetched(token, fetched)).await.is_err() {
             return;
         }
     }
@@ -159,8 +166,8 @@ impl Download {
     }
 }
 
-async fn download(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Option<Download> {
-    match fetch(log, wanted, guest).await {
+async fn download(log: Arc<ReplicatedLog>, Wanted { fetch: wanted, guest }: Wanted) -> Option<Download> {
+    match fetch(&log, &wanted, guest).await {
         Ok(checkpoint) => {
             let index = checkpoint.base.index;
             info!(index, "fetched a checkpoint, because the entries that this node lacks are trimmed");
@@ -250,4 +257,46 @@ pub(crate) async fn fetch_from(
         bytes.extend(chunk);
     }
     Ok(Checkpoint::decode(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use graven_raft::{Index, LogId, Term};
+    use graven_wal::LogBase;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_checkpoint_is_downloaded_once_while_the_requests_for_it_go_on() {
+        let downloads = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&downloads);
+        let download = move |Wanted { fetch, .. }| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let base = LogBase { index: fetch.base.index.0, term: fetch.base.term.0, ..LogBase::default() };
+            std::future::ready(Some(Download {
+                from: fetch.from,
+                checkpoint: Checkpoint { cluster: 1, base, state: vec![] },
+            }))
+        };
+        let (fetches, requested) = mpsc::channel(1);
+        let (inputs, mut fetched) = mpsc::channel(1);
+        task::spawn(fetch_all(requested, inputs, download));
+
+        let mut downloads_after = async |pause_s, index| {
+            tokio::time::sleep(Duration::from_secs(pause_s)).await;
+            let fetch = Fetch { token: 7, from: NodeId(1), base: LogId { index: Index(index), term: Term(1) } };
+            assert!(fetches.send(Wanted { fetch, guest: None }).await.is_ok());
+            let answer = fetched.recv().await;
+            assert!(matches!(answer, Some(Input::Fetched(7, Some(checkpoint))) if checkpoint.base.index == index));
+            downloads.load(Ordering::Relaxed)
+        };
+
+        for _ in 0..20 {
+            assert_eq!(downloads_after(4, 100).await, 1);
+        }
+        assert_eq!(downloads_after(4, 200).await, 2, "a newer checkpoint");
+        assert_eq!(downloads_after(60, 200).await, 3, "the memory was freed meanwhile");
+    }
 }
