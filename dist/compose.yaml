@@ -1,6 +1,6 @@
 # Three nodes on one host, to try graven: docker compose up, then
 #   docker compose run --rm shell status
-# In production each node needs its own host and disk; see docs/deployment.md.
+# In production each node needs its own host and disk; see docs/install/deployment.md.
 x-graven: &graven
   image: graven
   build: .

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the figures of docs/performance.md, and rewrites its tables and the README's figures.
+"""Measures the figures of docs/evaluate/performance.md, and rewrites its tables and the README's figures.
 
 Needs Linux, Python 3.11, and about 40 GB of disk. NATS and two Raft libraries are installed with Go, Kafka
 with Maven and Java 17, and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
@@ -45,8 +45,8 @@ from peers import Peers  # noqa: E402
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
-PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/measure/results.json"
-README, CURVE = "README.md", "docs/zones.svg"
+PAGE, CHART, RESULTS = "docs/evaluate/performance.md", "docs/evaluate/performance.svg", "benches/measure/results.json"
+README, CURVE = "README.md", "docs/evaluate/zones.svg"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"

@@ -10,7 +10,7 @@
 //! record on the hot paths, and compares them with `instructions.txt`.
 //!
 //! The programs `beside-nats` and `connecting` measure whole clusters. `measure/run.py` measures
-//! the figures of `docs/performance.md`.
+//! the figures of `docs/evaluate/performance.md`.
 
 mod cluster;
 pub mod dev;

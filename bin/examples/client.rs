@@ -1,4 +1,4 @@
-//! The client's program of `docs/library.md`.
+//! The client's program of `docs/use/library.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The program of `docs/embedding.md` that embeds nodes.
+//! The program of `docs/use/embedding.md` that embeds nodes.
 
 use std::io::{Read, Write};
 use std::path::Path;

@@ -1,4 +1,4 @@
-# Three graven nodes. Their Secrets come from ./secrets; see docs/kubernetes.md.
+# Three graven nodes. Their Secrets come from ./secrets; see docs/install/kubernetes.md.
 ---
 apiVersion: v1
 kind: Service
@@ -118,7 +118,7 @@ spec:
               seed=/etc/graven-seed/$POD.tar.gz.gz
               if [ ! -e "$seed" ] || [ "$(date +%s)" -gt "$(cat /etc/graven-seed/expires)" ]; then
                 echo "$POD has an empty volume and no valid seed." >&2
-                echo "If this node has ever run, replace it: docs/kubernetes.md, Lost volume." >&2
+                echo "If this node has ever run, replace it: docs/install/kubernetes.md, Lost volume." >&2
                 exit 2
               fi
               # After a power failure, `data` is either complete or absent.
@@ -169,8 +169,8 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            # The sum of a node's default limits, with a bucket: see docs/deployment.md. No CPU limit:
-            # throttling delays heartbeats.
+            # The sum of a node's default limits, with a bucket: see docs/install/deployment.md.
+            # No CPU limit: throttling delays heartbeats.
             limits: {memory: 23Gi}
           securityContext:
             allowPrivilegeEscalation: false

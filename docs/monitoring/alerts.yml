@@ -21,7 +21,7 @@ groups:
           description: >-
             No node of {{ $labels.job }} knows a leader: appends fail with exit 3.
             Run `graven doctor`, which names the nodes that do not answer or do not reach each other, and start those that are down.
-            Before you give up a disk, read "Majority lost" in docs/operations.md.
+            Before you give up a disk, read "Majority lost" in docs/operate/operations.md.
 
       # A leader has this metric only after ten seconds without a commit.
       - alert: GravenCannotCommit
@@ -32,7 +32,7 @@ groups:
           summary: "{{ $labels.job }} cannot commit: {{ $labels.To }} {{ $labels.cause }}"
           description: >-
             The leader {{ $labels.instance }} has entries that no majority acknowledges, so appends time out.
-            Run `graven doctor`, and see "When commits stall" in docs/regions.md.
+            Run `graven doctor`, and see "When commits stall" in docs/install/regions.md.
 
       - alert: GravenNodeDown
         expr: up{job=~"graven.*"} == 0
@@ -43,9 +43,9 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
             Prometheus gets no metrics from {{ $labels.instance }}. With one of three nodes down, the loss of another one stops the cluster.
-            Run `graven status`. If the node is `unreachable`, start it: "Dead node" in docs/operations.md.
+            Run `graven status`. If the node is `unreachable`, start it: "Dead node" in docs/operate/operations.md.
             If it is `recovering` or `damaged`, it repairs its log before it starts: "Bit rot" there, and stop no other node.
-            If it is `ok`, only its HTTP port refuses Prometheus: check the port, the token and the certificates (docs/certificates.md).
+            If it is `ok`, only its HTTP port refuses Prometheus: check the port, the token and the certificates (docs/install/certificates.md).
 
       - alert: GravenNodeCutOff
         expr: graven_server_has_leader == 0 and on (job) max by (job) (graven_server_has_leader) == 1
@@ -56,7 +56,7 @@ groups:
           summary: "{{ $labels.instance }} does not reach the leader"
           description: >-
             {{ $labels.instance }} runs and knows no leader, while other nodes of {{ $labels.job }} have one.
-            Run `graven doctor`, which says which nodes do not reach each other: "Network partition" in docs/operations.md.
+            Run `graven doctor`, which says which nodes do not reach each other: "Network partition" in docs/operate/operations.md.
             Stop the node if it was removed from the cluster.
 
       - alert: GravenDiskLittleRoom
@@ -67,7 +67,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} has little room"
           description: >-
             {{ $value | humanize1024 }}B are left for new records on {{ $labels.instance }}.
-            Run `graven space`, which says what would free space: docs/space.md.
+            Run `graven space`, which says what would free space: docs/operate/space.md.
 
       - alert: GravenDiskTight
         expr: graven_disk_room_bytes == 0 unless graven_disk_full == 1
@@ -77,7 +77,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} has no room"
           description: >-
             {{ $labels.instance }} has no room for new records. If a majority has none, appends are refused.
-            Run `graven space`, which says what would free space: docs/space.md.
+            Run `graven space`, which says what would free space: docs/operate/space.md.
 
       - alert: GravenDiskFull
         expr: graven_disk_full == 1
@@ -87,7 +87,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
             Only the reserve of the log is left on the disk of {{ $labels.instance }}: the node accepts no records.
-            Enlarge the file system or run `graven space`, and never remove a .seg file: "Full disk" in docs/operations.md.
+            Enlarge the file system or run `graven space`, and never remove a .seg file: "Full disk" in docs/operate/operations.md.
 
       - alert: GravenRetentionStopped
         expr: graven_retention_stopped == 1
@@ -98,7 +98,7 @@ groups:
           summary: "The {{ $labels.cause }} {{ $labels.name }} has stopped the log's retention"
           description: >-
             Records that exceed [retention] are not deleted, because the {{ $labels.cause }} {{ $labels.name }} needs the log.
-            Run `graven doctor`, which names the remedies: "When retention stops" in docs/retention.md.
+            Run `graven doctor`, which names the remedies: "When retention stops" in docs/operate/retention.md.
 
       # Below 5 %, or below half and full within a day at the pace of the last six hours.
       - alert: GravenDiskNearlyFull
@@ -116,7 +116,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full"
           description: >-
             {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}: less than 5 %, or it is full within a day at the present pace.
-            Enlarge the file system, or run `graven space`, which says what would free space: docs/space.md.
+            Enlarge the file system, or run `graven space`, which says what would free space: docs/operate/space.md.
 
       # raft.disk_stall_ms is 1 s by default. The first line finds a write that waits at a scrape, the second one a sync that hung between
       # two: its value is the upper bound of a bucket, and the next one below is 1.05 s.
@@ -130,7 +130,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} hangs"
           description: >-
             A write of {{ $labels.instance }} has waited up to {{ $value | humanizeDuration }} for the disk. After 30 seconds the node ends.
-            Check the disk (dmesg, iostat), and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operations.md.
+            Check the disk (dmesg, iostat), and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operate/operations.md.
 
       # A third of the default of raft.election_ms. Fewer than ten syncs say little about the slowest of a hundred.
       - alert: GravenSlowSyncs
@@ -144,7 +144,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is slow"
           description: >-
             1 of 100 syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer. Syncs longer than raft.election_ms cause elections.
-            See what else uses the disk, and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operations.md.
+            See what else uses the disk, and measure it with `graven bench fsync --dir DIR`: "Hanging disk" in docs/operate/operations.md.
 
       # The last quarter of a lifetime, at most 30 days. The part after `or` is for nodes before 0.1.5.
       - alert: GravenCertificateEndsSoon
@@ -160,7 +160,7 @@ groups:
           summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: >-
             Its renewal is overdue. The label `certificate` says which one it is.
-            Get a new one from its authority, or with `graven certs node`, and copy it to its host; no restart is needed: docs/certificates.md.
+            Get a new one from its authority, or with `graven certs node`, and copy it to its host; no restart is needed: docs/install/certificates.md.
 
       # The last tenth, at most 3 days.
       - alert: GravenCertificateEnds
@@ -174,7 +174,7 @@ groups:
           summary: "A certificate of {{ $labels.instance }} is about to end"
           description: >-
             When it has ended, the other nodes, clients or Prometheus refuse {{ $labels.instance }}.
-            Get a new one now, from its authority or with `graven certs node`, and copy it to its host; no restart is needed: docs/certificates.md.
+            Get a new one now, from its authority or with `graven certs node`, and copy it to its host; no restart is needed: docs/install/certificates.md.
 
       # All lags of the last two minutes are larger than those of two earlier minutes: a burst is made up for, and the lag falls again.
       - alert: GravenFollowerFallsBehind
@@ -189,7 +189,7 @@ groups:
           description: >-
             {{ $labels.To }} lacks {{ $value }} entries, and more and more.
             Run `graven doctor`, which says whether the node is down, its disk slow or its network bad.
-            If it only cannot keep up, append more slowly or keep more of the log (docs/retention.md).
+            If it only cannot keep up, append more slowly or keep more of the log (docs/operate/retention.md).
 
       - alert: GravenLogDamaged
         expr: graven_log_damaged == 1
@@ -200,7 +200,7 @@ groups:
           summary: "The log of {{ $labels.instance }} is damaged"
           description: >-
             No other node has had the missing entries so far.
-            Start all other nodes, keep the directory of {{ $labels.instance }}, and run `graven doctor`: "Bit rot" in docs/operations.md.
+            Start all other nodes, keep the directory of {{ $labels.instance }}, and run `graven doctor`: "Bit rot" in docs/operate/operations.md.
 
       - alert: GravenLogRecovering
         expr: graven_log_recovering == 1 unless graven_log_damaged == 1
@@ -211,7 +211,7 @@ groups:
           summary: "{{ $labels.instance }} still repairs its log"
           description: >-
             {{ $labels.instance }} has been fetching missing entries from the other nodes for 10 minutes, and does not vote.
-            Stop no other node. Run `graven status`, and read the node's log on its host (journalctl -u 'graven@*'): "Bit rot" in docs/operations.md.
+            Stop no other node. Run `graven status`, and read the node's log on its host (journalctl -u 'graven@*'): "Bit rot" in docs/operate/operations.md.
 
       # An upgrade causes up to three.
       - alert: GravenLeaderChanges
@@ -223,7 +223,7 @@ groups:
           description: >-
             {{ $labels.job }} has had {{ $value | printf "%.0f" }} new leaders within an hour; appends wait during each change.
             Run `graven doctor`, which names slow disks and nodes that do not reach each other. If it names none,
-            raise raft.election_ms on all nodes: "Hanging disk" in docs/operations.md.
+            raise raft.election_ms on all nodes: "Hanging disk" in docs/operate/operations.md.
 
       - alert: GravenCursorStalled
         expr: max by (job, topic, group) (graven_group_stalled_seconds) > 600
@@ -234,7 +234,7 @@ groups:
           summary: "The cursor {{ $labels.group }} of {{ $labels.topic }} stands still"
           description: >-
             Records of {{ $labels.topic }} have waited for more than 10 minutes in a partition where the cursor has not moved, or has no commit.
-            `graven cursor info {{ $labels.group }} --topic {{ $labels.topic }}` shows where it stands: docs/work.md.
+            `graven cursor info {{ $labels.group }} --topic {{ $labels.topic }}` shows where it stands: docs/use/work.md.
 
       # Raise 300 above twice `bucket.every`, if that is longer.
       - alert: GravenBucketLags
@@ -246,4 +246,4 @@ groups:
           summary: "The backup of {{ $labels.job }} in its bucket is old or incomplete"
           description: >-
             Uploads of {{ $labels.job }} fail, or are more than five minutes behind; appends go on.
-            `graven bucket status` shows the recovery point and the cause: "Trouble" in docs/bucket.md.
+            `graven bucket status` shows the recovery point and the cause: "Trouble" in docs/operate/bucket.md.

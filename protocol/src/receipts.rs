@@ -1,4 +1,4 @@
-//! Receipts: signed statements that an append is in the log. See `docs/audit.md`.
+//! Receipts: signed statements that an append is in the log. See `docs/operate/audit.md`.
 
 use std::fmt::Write as _;
 

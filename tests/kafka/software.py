@@ -16,7 +16,7 @@ from keys import fetch_all
 from programs import follow
 from wire import Record, batch, one, only
 
-# The methods of Java's `Admin` that belong to the rows of "What is missing" in docs/kafka.md.
+# The methods of Java's `Admin` that belong to the rows of "What is missing" in docs/use/kafka.md.
 MISSING_CALLS = re.compile(
     "abortTransaction|describeTransactions"
     "|.*(Share|Streams)Group.*"

@@ -19,7 +19,7 @@ from nodes import HTTP, KAFKA, MIB, Cluster, Skipped, shell
 
 LIMIT_BYTES = 512 * MIB
 PHASE_S = 15
-MANUAL = Path(__file__).resolve().parents[2] / "docs/deployment.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs/install/deployment.md"
 RECORD = b"\xfe" * MIB
 
 

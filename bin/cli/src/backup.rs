@@ -45,7 +45,7 @@ pub(crate) struct Backup {
 impl Backup {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         if self.dir.to_str().is_some_and(|dir| dir.starts_with("s3://")) {
-            let next = "for a bucket, see [bucket] in docs/bucket.md, and `graven bucket verify`";
+            let next = "for a bucket, see [bucket] in docs/operate/bucket.md, and `graven bucket verify`";
             return Err(Failure::usage(format!("a backup is a directory; {next}")));
         }
         if self.verify {

@@ -265,7 +265,7 @@ pub(crate) fn open_transactions(status: &ClusterStatus) -> Option<(String, u64)>
 /// Warns of a node that has stopped and must not start again.
 fn stopped(node: &NodeStatus) -> Option<String> {
     let why = node.trouble.as_ref().filter(|_| !node.reachable)?;
-    Some(format!("{} has stopped for good: {why}; see \"Divergence\" in docs/operations.md", node.name))
+    Some(format!("{} has stopped for good: {why}; see \"Divergence\" in docs/operate/operations.md", node.name))
 }
 
 fn disk_stalled(node: &NodeStatus) -> Option<String> {

@@ -1,5 +1,5 @@
-//! The programs of docs/library.md and docs/embedding.md, which are also the examples `client` and
-//! `counter`.
+//! The programs of docs/use/library.md and docs/use/embedding.md, which are also the examples
+//! `client` and `counter`.
 
 use crate::common::{Dev, free_base_port};
 use crate::start::blocks;
@@ -11,8 +11,8 @@ mod client;
 #[allow(dead_code, reason = "only the example has a use for `main`")]
 mod counter;
 
-const PAGE: &str = include_str!("../../../docs/library.md");
-const EMBEDDING: &str = include_str!("../../../docs/embedding.md");
+const PAGE: &str = include_str!("../../../docs/use/library.md");
+const EMBEDDING: &str = include_str!("../../../docs/use/embedding.md");
 const README: &str = include_str!("../../../README.md");
 const LIBRARY: &str = include_str!("../../src/lib.rs");
 const CLIENT: &str = include_str!("../../examples/client.rs");

@@ -1,4 +1,4 @@
-//! Runs the examples in docs/operations.md for a single machine exactly as printed.
+//! Runs the examples in docs/operate/operations.md for a single machine exactly as printed.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::common::skip::skipped;
 use crate::common::{Dev, Done, finish, isolated, wait_for};
 
-const PAGE: &str = include_str!("../../../docs/operations.md");
+const PAGE: &str = include_str!("../../../docs/operate/operations.md");
 /// The last line of both examples. The node stays in the foreground, so the test runs this command
 /// with [`Dev::start_node`].
 const START: &str = "graven start --config graven-dev/n2/graven.toml";
@@ -15,7 +15,7 @@ const START: &str = "graven start --config graven-dev/n2/graven.toml";
 fn example(has: &str) -> Vec<&'static str> {
     let blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```"));
     let found = blocks.map(|(block, _)| block.lines().collect::<Vec<_>>()).find(|lines| lines.contains(&has));
-    found.unwrap_or_else(|| panic!("no example in docs/operations.md has the line {has:?}"))
+    found.unwrap_or_else(|| panic!("no example in docs/operate/operations.md has the line {has:?}"))
 }
 
 /// A directory in which `graven dev` runs, with `graven` on the path.

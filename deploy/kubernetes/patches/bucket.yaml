@@ -1,4 +1,4 @@
-# A patch that gives the nodes the credentials of their bucket; see docs/bucket.md.
+# A patch that gives the nodes the credentials of their bucket; see docs/operate/bucket.md.
 #
 # Add these settings to `graven init`:
 #

@@ -7,7 +7,7 @@
 //! [`ServerConfig`] contains the limits on handshakes, connections, subscriptions, streams,
 //! flow-control windows and unanswered appends. One client can use three quarters of a node-wide
 //! limit. QUIC's flow control slows down a client that sends faster than the service accepts, or
-//! that reads slowly. `docs/deployment.md` adds up the memory that clients can take.
+//! that reads slowly. `docs/install/deployment.md` adds up the memory that clients can take.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     /// A certificate stays valid after its authority's own certificate has expired. `graven doctor`
-    /// and docs/certificates.md promise this.
+    /// and docs/install/certificates.md promise this.
     #[test]
     fn certificates_outlive_the_authority_that_signed_them() {
         const YEAR: Duration = Duration::from_secs(365 * 86_400);

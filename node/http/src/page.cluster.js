@@ -40,17 +40,17 @@ const nodeTable = new Table(byId("nodes"), "Nodes", [
 const NODE_ALARMS = [
   (node) => !node.reachable && node.trouble && [
     `${node.name} has stopped for good: ${node.trouble}.`,
-    "Before you start it again, read “Divergence” in docs/operations.md."],
+    "Before you start it again, read “Divergence” in docs/operate/operations.md."],
   (node, nodes) => !node.reachable && !node.trouble && [
     `${node.name} does not answer${reasonOf(node)}.`,
     "Start it, and stop no other node until it is ok. If it ends again, its log on that host says why:",
     logCommandOf(node, nodes)],
   (node) => node.commit_problem && [
     `The leader ${node.name} cannot commit: ${node.commit_problem.replace(/^[^:]*: /, "")}.`,
-    "Appends time out. Read “When commits stall” in docs/regions.md, and see:", "graven doctor"],
+    "Appends time out. Read “When commits stall” in docs/install/regions.md, and see:", "graven doctor"],
   (node) => node.state === "damaged" && [
     `The log of ${node.name} is damaged, and no other node has given the missing part yet.`,
-    "Start all other nodes and stop none. If it stays so, read “Bit rot” in docs/operations.md."],
+    "Start all other nodes and stop none. If it stays so, read “Bit rot” in docs/operate/operations.md."],
   (node) => node.state === "disk_full" && [
     `The disk of ${node.name} is full.`,
     "Enlarge the file system, or remove other files from it. To see what else frees space:", "graven space"],
@@ -79,7 +79,7 @@ const NODE_ALARMS = [
     node.bucket_url
       ? `The backup in the bucket ${bucketLag(node)}${known(node.bucket_problem, (problem) => `: ${problem}`)}.`
       : `${node.name} cannot read old records: ${node.bucket_problem}.`,
-    "Appends go on. Read “Trouble” in docs/bucket.md, and see:", "graven bucket status"],
+    "Appends go on. Read “Trouble” in docs/operate/bucket.md, and see:", "graven bucket status"],
   (node) => node.certificate_warning && [
     `Renew a certificate: ${node.certificate_warning}.`,
     "Get a new one from its authority, or make one:", `graven certs node ${node.name} --address HOST --dir DIR`],
@@ -123,7 +123,7 @@ function alarmsOf({ leader, nodes, excluded }) {
   const next = answering * 2 > nodes.length
     ? ["An election takes less than a second. If this stays, find the cause:", "graven doctor"]
     : ["If the others are down, start them. If only this node is cut off, their pages say more. " +
-      "If disks are lost, read “Majority lost” in docs/operations.md."];
+      "If disks are lost, read “Majority lost” in docs/operate/operations.md."];
   const what = `There is no leader, and nothing can be appended. Answering nodes: ${answering} of ${nodes.length}.`;
   return [[what, ...next], ...alarms];
 }

@@ -1,5 +1,5 @@
 //! The Kafka port: topics are streams, and committed offsets are cursors in those streams. See
-//! `docs/kafka.md`.
+//! `docs/use/kafka.md`.
 //!
 //! | part | files |
 //! |---|---|

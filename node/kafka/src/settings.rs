@@ -1,8 +1,8 @@
 //! The settings of a topic: their meaning, and the values that are accepted.
 //!
 //! Each setting is either applied, refused, or ignored because it only tunes Kafka's own storage.
-//! `docs/kafka.md` lists them. Topics created by earlier versions of graven may have any setting,
-//! so the functions that read settings ignore invalid values.
+//! `docs/use/kafka.md` lists them. Topics created by earlier versions of graven may have any
+//! setting, so the functions that read settings ignore invalid values.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

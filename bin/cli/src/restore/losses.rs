@@ -37,7 +37,7 @@ pub(super) fn print(losses: &[Loss], global: &Global) -> CliResult {
     }
 
     if losses.iter().any(|loss| matches!(loss.lost, Lost::File(_))) {
-        let next = "archiving waits for a missing file, so see \"From a damaged bucket\" in docs/bucket.md";
+        let next = "archiving waits for a missing file, so see \"From a damaged bucket\" in docs/operate/bucket.md";
         out::note(global, format_args!("these records read as damaged, and so may earlier ones; {next}"));
     }
     Ok(())

@@ -15,7 +15,7 @@ use crate::bare::{Bare, SMALL_SEGMENTS};
 use crate::common::{Done, client_command, finish, free_base_port, isolated, run, wait_for};
 use crate::start::blocks;
 
-const MANUAL: &str = include_str!("../../../../docs/certificates.md");
+const MANUAL: &str = include_str!("../../../../docs/install/certificates.md");
 
 fn certs(bare: &Bare, args: &[&str]) -> Done {
     run([&["--json", "certs"], args, &["--dir", text(&bare.dir)]].concat())

@@ -81,7 +81,7 @@ fn missing_archive_files(cluster: &ClusterFacts, found: &mut Found) {
         if let Some(what) = crate::bucket::needs_bucket(node) {
             found.add(level, "bucket_removed", Some(&node.name), what, "put [bucket] back into its graven.toml");
         } else if let Some(what) = crate::status::lacks_archive(node) {
-            let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operations.md";
+            let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operate/operations.md";
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
@@ -120,7 +120,7 @@ fn bucket(cluster: &ClusterFacts, found: &mut Found) {
     }
 
     let Some(uploads) = crate::bucket::Uploads::of(&cluster.status) else { return };
-    let advice = "appends go on; see \"Trouble\" in docs/bucket.md";
+    let advice = "appends go on; see \"Trouble\" in docs/operate/bucket.md";
     if let Some(problem) = &uploads.problem {
         found.add(Level::Warning, "bucket_failing", None, format!("the bucket: {problem}; {}", uploads.age()), advice);
     } else if uploads.lag_ms > 2 * uploads.every_ms + BUCKET_SLACK_MS {
@@ -253,11 +253,11 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
             "start the nodes; if they run, check their addresses in this client's file, and the UDP ports between them and here"
         }
         _ if up <= all / 2 => {
-            "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operations.md"
+            "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operate/operations.md"
         }
         _ if peers.is_empty() => "read the logs of these nodes: enough of them run, and they do not agree on a leader",
         _ => {
-            "enough nodes run and do not reach each other: if they have moved, write their addresses into peers.toml beside each graven.toml and restart them (docs/members.md); else check the UDP ports between them, and their certificates"
+            "enough nodes run and do not reach each other: if they have moved, write their addresses into peers.toml beside each graven.toml and restart them (docs/operate/members.md); else check the UDP ports between them, and their certificates"
         }
     };
     found.add(
@@ -303,7 +303,7 @@ fn log_of(name: &str, nodes: &[NodeStatus]) -> String {
 fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &mut Found) {
     let name = Some(node.name.as_str());
     if let Some(trouble) = node.trouble.as_ref().filter(|_| !node.reachable) {
-        let advice = "keep its directory, stop no other node, and see \"Divergence\" in docs/operations.md";
+        let advice = "keep its directory, stop no other node, and see \"Divergence\" in docs/operate/operations.md";
         found.add(Level::Error, "diverged", name, format!("it has stopped for good: {trouble}"), advice);
         return;
     }
@@ -334,7 +334,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     match node.state {
         Some(NodeState::Damaged) => {
             let what = "its log is damaged, and no peer has had the missing entries so far";
-            let advice = "keep its directory, start the other nodes, and see \"Bit rot\" in docs/operations.md";
+            let advice = "keep its directory, start the other nodes, and see \"Bit rot\" in docs/operate/operations.md";
             found.add(Level::Error, "damaged", name, what, advice);
         }
         Some(NodeState::Recovering) => {

@@ -14,7 +14,7 @@ use crate::status::text_of;
 pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
     for node in &cluster.status.nodes {
         if let Some(problem) = text_of(node, COMMIT_PROBLEM) {
-            let advice = "check these nodes and their links; see \"When commits stall\" in docs/regions.md";
+            let advice = "check these nodes and their links; see \"When commits stall\" in docs/install/regions.md";
             found.add(Level::Error, "cannot_commit", Some(&node.name), problem, advice);
         }
 

@@ -91,7 +91,7 @@ fn judge_log(files: &FileFacts, found: &mut Found) {
     match &files.barred {
         Some(Barred::Diverged(why)) => {
             let advice = format!(
-                "leave it stopped, keep {}, and see \"Divergence\" in docs/operations.md; {start}",
+                "leave it stopped, keep {}, and see \"Divergence\" in docs/operate/operations.md; {start}",
                 files.data_dir
             );
             found.add(Level::Error, "diverged", node, why, advice);

@@ -36,8 +36,8 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
                 human_size(quota)
             );
             let level = if room < owed { Level::Warning } else { Level::Note };
-            let advice =
-                "the node stays below that size; raise the quota, check `df -i`, or see \"Quotas\" in docs/space.md";
+            let advice = "the node stays below that size; raise the quota, check `df -i`, \
+                          or see \"Quotas\" in docs/operate/space.md";
             found.add(level, "disk_quota", Some(&node.name), what, advice);
         }
         if room < owed {
