@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use graven_protocol::{
-    ALPN, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES,
-    OLDEST_VERSION, Request, Response, StreamKind, VERSION, Welcome,
+    ALPN, CLOSE_BUSY, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView,
+    MAX_MESSAGE_BYTES, OLDEST_VERSION, Request, Response, StreamKind, VERSION, Welcome,
 };
 use quinn::ConnectionError;
 use rustls::pki_types::ServerName;
@@ -248,7 +248,10 @@ pub(super) async fn dial(
             Err(DialError::Other(cause)) if failure.code != ErrorCode::Unauthenticated => {
                 failure = unavailable(&cause);
             }
-            Err(DialError::Other(_)) => {}
+            Err(DialError::Busy(cause)) if failure.code != ErrorCode::Unauthenticated => {
+                failure = unavailable(&cause).with(BUSY, 1u64);
+            }
+            Err(DialError::Other(_) | DialError::Busy(_)) => {}
         }
     }
     Err(failure)
@@ -273,6 +276,8 @@ enum DialError {
     Unauthenticated(String),
     /// The node answered the hello with a failure, for example an unsupported protocol version.
     Refused(Failure),
+    /// The node takes no further connection of this client at present.
+    Busy(String),
     /// A temporary failure, for example a timeout.
     Other(String),
 }
@@ -367,6 +372,10 @@ impl DialError {
         {
             return DialError::Unauthenticated(String::from_utf8_lossy(&close.reason).into_owned());
         }
+        if matches!(cause, ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_BUSY.into()) {
+            return DialError::Busy(cause.to_string());
+        }
+
         match Alert::of(cause).filter(Alert::is_about_certificate) {
             Some(Alert { is_ours: true, sentence, .. }) => {
                 DialError::Unauthenticated(format!("its certificate is refused: {sentence}"))
@@ -405,6 +414,8 @@ impl Drop for ResetOnDrop {
     }
 }
 
+/// The detail of a dial's failure if the node runs, but has turned this client away.
+pub(super) const BUSY: &str = "busy";
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The last part of [`DIAL_TIMEOUT`]. During this time the client probes the node, to tell a busy

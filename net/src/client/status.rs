@@ -8,6 +8,7 @@ use graven_protocol::{ClusterStatus, NodeHealth, NodeReport, NodeStats, NodeValu
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::dial::BUSY;
 use super::{Client, Inner, RequestError, probe, unexpected};
 use crate::cluster_status::{self, Nodes};
 use crate::resolve;
@@ -50,6 +51,14 @@ impl Client {
             Response::NodeStatus(report) => Ok(*report),
             other => Err(unexpected(&other).into()),
         }
+    }
+
+    /// The reason if `node` runs, but takes no further connection of this client. Public only for
+    /// the `graven` command.
+    #[doc(hidden)]
+    pub async fn busy_reason(&self, node: &str) -> Option<String> {
+        let failure = self.inner.pool.link_to(node).await.err()?;
+        failure.number(BUSY).map(|_| failure.message)
     }
 
     /// The metrics of `node` and the status fields added in later versions, as pairs of name and

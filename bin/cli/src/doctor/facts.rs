@@ -53,6 +53,8 @@ pub(super) struct ClusterFacts {
     pub(super) refused: Option<String>,
     /// The certificate errors of connections to individual nodes, by node name.
     pub(super) refusals: BTreeMap<String, String>,
+    /// The nodes that take no further connection of this client, and their reasons.
+    pub(super) busy: BTreeMap<String, String>,
 }
 
 impl ClusterFacts {
@@ -74,6 +76,7 @@ impl ClusterFacts {
             client,
             refused: None,
             refusals: [].into(),
+            busy: [].into(),
         }
     }
 }

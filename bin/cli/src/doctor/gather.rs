@@ -1,6 +1,7 @@
 //! Collects the input of `graven doctor`, either from a cluster through a client, or from the files
 //! of a node.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -66,7 +67,12 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     }
 
     let mut facts = ClusterFacts::new(earlier, status, credentials);
-    let Some(client) = client else { return Ok(facts) };
+    let Some(client) = client else {
+        facts.busy = busy_nodes(&Client::lazy(config.clone())?, &facts.status).await;
+        return Ok(facts);
+    };
+
+    facts.busy = busy_nodes(&client, &facts.status).await;
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
@@ -98,6 +104,20 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.refusals.extend(answer.ok().flatten());
     }
     Ok(facts)
+}
+
+/// The unreachable nodes that run, but turn this client away, with their reasons.
+async fn busy_nodes(client: &Client, status: &ClusterStatus) -> BTreeMap<String, String> {
+    let mut asked = JoinSet::new();
+    for node in status.nodes.iter().filter(|node| !node.reachable) {
+        let client = client.clone();
+        let name = node.name.clone();
+        asked.spawn(async move {
+            let reason = tokio::time::timeout(REFUSAL_TIMEOUT, client.busy_reason(&name)).await.ok()??;
+            Some((name, reason))
+        });
+    }
+    asked.join_all().await.into_iter().flatten().collect()
 }
 
 /// Tests whether a refused certificate is the reason why a node is unreachable. If so, returns the

@@ -28,7 +28,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs client`");
 
     // A node that turns this client away may well be the leader.
-    let is_turned_away = cluster.refused.is_some() || cluster.status.nodes.iter().any(is_crowded);
+    let is_turned_away = cluster.refused.is_some() || !cluster.busy.is_empty();
     if cluster.status.leader.is_none() && !is_turned_away {
         no_leader(&cluster.status.nodes, found);
     }
@@ -237,12 +237,6 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     cluster
 }
 
-/// Whether a node has refused this client because of its limit on connections.
-fn is_crowded(node: &NodeStatus) -> bool {
-    !node.reachable
-        && text_of(node, NodeStatus::UNREACHABLE_REASON).is_some_and(|why| why.contains("reached its limit"))
-}
-
 fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
     let all = nodes.len();
     let up = nodes.iter().filter(|node| node.reachable).count();
@@ -312,8 +306,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         found.add(Level::Error, "certificate_refused", name, refused, advice);
         return;
     }
-    if is_crowded(node) {
-        let what = text_of(node, NodeStatus::UNREACHABLE_REASON).unwrap_or_default();
+    if let Some(what) = cluster.busy.get(&node.name) {
         let advice = "the node runs; raise limits.connections, or give applications their own certificates";
         found.add(Level::Error, "unreachable", name, what, advice);
         return;

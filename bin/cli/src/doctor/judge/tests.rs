@@ -88,6 +88,7 @@ fn well() -> ClusterFacts {
         groups: None,
         refused: None,
         refusals: [].into(),
+        busy: [].into(),
     }
 }
 
