@@ -215,7 +215,7 @@ impl Connector {
 
         let advice = match flaw {
             CertificateError::UnknownIssuer => "; install ca-certificates, or set SSL_CERT_FILE",
-            // rustls has no name of its own for an authority's certificate that is used by a server.
+            // rustls has no variant for a server that presents an authority's certificate.
             CertificateError::Other(_) => "; a self-signed certificate of a server needs basicConstraints=CA:FALSE",
             _ => "",
         };
