@@ -196,8 +196,9 @@ def beside_tcp(cluster: Cluster, round_trip_ms: int) -> None:
     leader.start(*flow, "send", follower.address, stderr=subprocess.DEVNULL)
     await_traffic(5)
 
+    # The shares of two Cubic flows swing for many seconds, so a short sample would be luck.
     before = tcp_bytes()
-    total = await_traffic(20)
+    total = sum(await_traffic(20) for _ in range(4))
     share = (tcp_bytes() - before) / total
     print(f"TCP has carried {share:.2f} of the traffic at {round_trip_ms} ms")
     assert appender.poll() is None, "the appends have failed meanwhile"
