@@ -29,9 +29,9 @@ use crate::common::{Dev, PATIENCE, connect, isolated, wait_for};
 const CONNECTIONS: usize = 64;
 /// Size of each node's append queue.
 const QUEUE_MIB: u64 = 8;
-/// Maximum memory of a node in MiB, the part of the sum in `docs/install/deployment.md`: process
-/// with sessions, ring and tail; windows; queued appends; minimum windows and streams of each
-/// connection; handshakes; subscriptions; appends of peers.
+/// Maximum memory of a node in MiB, by `docs/install/deployment.md`. The terms are, in order: the
+/// process and its caches; flow-control windows; queued appends; each connection's buffers;
+/// handshakes; subscriptions; appends from peers.
 const BOUND_MIB: u64 = 128 + 128 + 65 + 2 * CONNECTIONS as u64 + 8 + 2 * CONNECTIONS as u64 / 8 + 64;
 
 fn is_long() -> bool {

@@ -50,7 +50,8 @@ pub(super) async fn explained<T>(request: impl Future<Output = object_store::Res
     CAUSE.scope(RefCell::new(Cause::NotSent), request).await
 }
 
-/// Notes the answer to a request that had the headers `sent`.
+/// Records a response as the cause to report if its request fails. Credentials from the request's
+/// headers, `sent`, are removed from the server's message.
 pub(super) fn note_answer(answer: &Response<bytes::Bytes>, sent: &HeaderMap) {
     let status = answer.status();
     let cause = if status.is_success() {

@@ -307,7 +307,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         return;
     }
     if let Some(what) = cluster.busy.get(&node.name) {
-        let advice = "the node runs; raise limits.connections, or give applications their own certificates";
+        let advice = "the node runs; at a limit, raise limits.connections, or give applications their own certificates";
         found.add(Level::Error, "unreachable", name, what, advice);
         return;
     }
