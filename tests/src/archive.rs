@@ -46,6 +46,8 @@ pub(crate) struct ArchiveThread {
     local_bytes: u64,
     /// Number of listed files that were in the bucket in the last round.
     uploaded: usize,
+    /// Number of listed files that the node lacked in the last round.
+    pub(crate) missing: usize,
 }
 
 impl ArchiveThread {
@@ -60,6 +62,7 @@ impl ArchiveThread {
             timing: None,
             local_bytes: u64::MAX,
             uploaded: 0,
+            missing: 0,
         }
     }
 }
@@ -165,18 +168,20 @@ impl Cluster {
 
     fn archive_round(&mut self, node: u64, task: &ArchiveTask) {
         let members = self.replica(node).and_then(|replica| replica.members());
+        let members = members.filter(|_| !self.are_copies_blocked);
         let is_reached = |peer: &&Node| {
             let is_member = members.is_some_and(|members| members.present().any(|member| member.id == peer.id));
             peer.id != node && is_member && peer.process.is_some() && !self.network.is_cut(peer.id, node)
         };
         let mut peers = Reached(self.nodes.iter().filter(is_reached).map(|peer| peer.disk.clone()).collect());
         let (is_healed, scrubs) = (self.healed_at.is_some(), self.rng.chance(50));
+        let may_scrub = !self.is_scrub_paused;
         let power_off = (!is_healed && self.rng.chance(if self.profile.has_small_disks() { 2 } else { 40 }))
             .then(|| self.rng.below(10));
         let Node { disk, process: Some(process), .. } = self.node_mut(node) else { return };
         let (thread, list, changes) = (&mut process.archive, task.archive.list(), disk.changes());
         let is_verified = thread.verified.as_ref().is_some_and(|verified| Arc::ptr_eq(verified, list));
-        if scrubs || (is_healed && !is_verified) {
+        if may_scrub && (scrubs || (is_healed && !is_verified)) {
             (0..).map_while(|at| thread.keeper.scrub(at)).for_each(drop);
         }
         // The power fails only in a round that is likely to change files.
@@ -196,6 +201,7 @@ impl Cluster {
         }
         let (step, changes) = (round.report.step.clone(), disk.changes() - changes);
         thread.report = Some(round.report);
+        thread.missing = round.missing;
         let dropped = if thread.local_bytes == 0 { round.placed as u64 } else { 0 };
         self.stats.dropped_files += dropped;
         self.stats.archive_repairs += round.damaged.len() as u64;

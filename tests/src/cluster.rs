@@ -67,6 +67,10 @@ pub struct Cluster {
     pub(crate) damaged: Option<Damaged>,
     /// Whether all records are being read at the end of a run, so that none may be missing.
     pub(crate) is_reading_back: bool,
+    /// Whether the scrubbers only repair, and read nothing by themselves.
+    pub(crate) is_scrub_paused: bool,
+    /// Whether no node can fetch a snapshot or an archive file from another one.
+    pub(crate) are_copies_blocked: bool,
     /// The append that is the input of this step: sender and head.
     appending: Option<(u64, AppendHead)>,
     /// Whether each step of the core is compared with the previous one. Only in some runs, because
@@ -230,6 +234,8 @@ impl Cluster {
             appending: None,
             damaged: None,
             is_reading_back: false,
+            is_scrub_paused: false,
+            are_copies_blocked: false,
             steps_checked: rng.chance(150),
             stats: Stats::default(),
             trace,

@@ -175,7 +175,7 @@ impl Cluster {
         }
     }
 
-    fn fill_writers(&mut self, appends: u64) {
+    pub(crate) fn fill_writers(&mut self, appends: u64) {
         self.writers.iter_mut().for_each(|writer| writer.finish_after(appends));
     }
 

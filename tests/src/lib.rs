@@ -17,6 +17,7 @@ pub mod clock;
 pub mod cluster;
 mod cold_copy;
 mod cursors;
+mod deletions;
 mod disks;
 mod distant;
 mod faults;

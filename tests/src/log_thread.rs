@@ -73,6 +73,7 @@ impl Cluster {
             match &job.chore {
                 Some(Chore::Install(checkpoint)) if done && ran.saved.has(checkpoint.base.index) => {
                     self.checkers.installed(node, &checkpoint.base)?;
+                    self.checkers.holds(node, checkpoint.base.next_offset)?;
                     self.begins_elsewhere(node, checkpoint.base.next_offset)?;
                     if let Some(process) = self.node_mut(node).alive(life) {
                         process.first_seen = process.reader.first_index();

@@ -44,6 +44,10 @@ impl Cluster {
         if self.profile.schedule_us > 0 {
             self.move_all_scheduled()?;
         }
+        if self.profile.has_deletions() {
+            self.run_for(SETTLING_US)?;
+            self.live_with_deletions()?;
+        }
         // Only with a fixed membership is it known which cuts leave a quorum.
         if self.profile.member_us == 0 && self.rng.chance(LASTING_CUTS) {
             self.live_with_a_cut()?;

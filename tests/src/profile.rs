@@ -553,6 +553,24 @@ impl Profile {
         promises: &[Counter::HOLDS],
         ..Profile::CRASHES
     };
+    /// Crashes, trims and named snapshots; then files of running nodes are deleted.
+    pub const DELETIONS: Profile = Profile {
+        name: "deletions",
+        scrubs: true,
+        trim_us: 100_000,
+        snapshot_us: 200_000,
+        promises: &[Counter::DELETIONS, Counter::FINDINGS, Counter::SCRUB_MENDED, Counter::INSTALLS],
+        ..Profile::CRASHES
+    };
+    /// Like `deletions`, with an archive.
+    pub const DELETIONS_ARCHIVE: Profile = Profile {
+        name: "deletions-archive",
+        scrubs: true,
+        member_us: 0,
+        disk_fault_us: 0,
+        promises: &[Counter::DELETIONS, Counter::FINDINGS, Counter::ARCHIVE_REPAIRS],
+        ..Profile::ARCHIVE
+    };
 
     /// The profiles that are selected by seed. The others run only when named.
     pub const ALL: [Profile; 19] = [
@@ -585,6 +603,10 @@ impl Profile {
         self.name == Profile::COLD_COPY.name
     }
 
+    pub(crate) fn has_deletions(&self) -> bool {
+        [Profile::DELETIONS.name, Profile::DELETIONS_ARCHIVE.name].contains(&self.name)
+    }
+
     pub(crate) fn has_slow_disks(&self) -> bool {
         self.name == Profile::SLOW_DISKS.name
     }
@@ -609,6 +631,8 @@ impl Profile {
                 Profile::COLD_COPY,
                 Profile::MOVES,
                 Profile::MOVES_STATES,
+                Profile::DELETIONS,
+                Profile::DELETIONS_ARCHIVE,
             ])
             .find(|profile| profile.name == name)
     }

@@ -148,6 +148,12 @@ pub struct Stats {
     /// Archive files that a node without room for any has dropped to their indexes.
     #[serde(skip)]
     pub dropped_files: u64,
+    /// Files of running nodes that were deleted.
+    #[serde(skip)]
+    pub deletions: u64,
+    /// Files with too few copies that `doctor` has reported.
+    #[serde(skip)]
+    pub findings: u64,
 }
 
 /// A counter that a profile must increase.
@@ -183,7 +189,7 @@ counters! {
     ARCHIVE_REPAIRS archive_repairs, COMPACTIONS compactions, BASES bases, SWEPT swept,
     EXCUSED_BASES excused_bases, DROPPED_FILES dropped_files,
     BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
-    SCHEDULED_MOVES scheduled_moves,
+    SCHEDULED_MOVES scheduled_moves, DELETIONS deletions, FINDINGS findings,
 }
 
 impl std::fmt::Debug for Counter {

@@ -110,6 +110,9 @@ impl Cluster {
     }
 
     fn scrub_step(&mut self, node: u64) {
+        if self.is_scrub_paused {
+            return;
+        }
         let now_us = self.now_us;
         let Some(process) = &mut self.node_mut(node).process else { return };
         let scrub = &mut process.scrub;

@@ -101,7 +101,7 @@ impl Cluster {
                 && !self.network.is_cut(peer.id, node)
                 && peer.snapshots.contains(&id)
         };
-        let found = self.nodes.iter().any(|peer| has(&peer));
+        let found = !self.are_copies_blocked && self.nodes.iter().any(|peer| has(&peer));
         self.trace.line(self.now_us, format_args!("n{node} fetches snapshot {id:x}: {found}"));
         if found {
             self.node_mut(node).snapshots.insert(id);
