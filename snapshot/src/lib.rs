@@ -13,7 +13,7 @@ mod store;
 pub use format::{Checkpoint, FORMAT_VERSION, Flaw, STATE_BYTES_MAX, file_bytes_max};
 #[doc(no_inline)]
 pub use graven_wal::{LogBase, RealDisk};
-pub use released::{Released, note_released, released, renew_released, reserve};
+pub use released::{NAME as RELEASED_FILE, Released, note_released, released, renew_released, reserve};
 pub use spare::{keep_spare, spare_bytes};
 pub use store::{
     CheckpointError, forget, is_staged, load, move_above, name_of, read_base, save, set_aside, settle, stage, stored,

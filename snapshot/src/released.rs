@@ -14,7 +14,8 @@ use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 use crate::format::{is_sealed, push_crc};
 use crate::store::{CheckpointError, failed, remove_if_there, write_whole};
 
-const NAME: &str = "released";
+/// The name of the file that records how far the log was compacted.
+pub const NAME: &str = "released";
 const UNFINISHED: &str = "released.new";
 const MAGIC: &[u8; 8] = b"GRVNRLSD";
 const VERSION: u32 = 2;

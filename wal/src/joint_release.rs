@@ -8,12 +8,16 @@
 use std::io;
 use std::ops::Range;
 
-use crate::disk::Disk;
+use crate::disk::{Disk, WriteMode};
 use crate::format::{segment_name, segment_of};
 
 /// Deletes the segments `ids`, which must be the oldest of the log.
 pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>) -> io::Result<()> {
-    disk.rename(&segment_name(ids.start), &marker_name(ids.end))?;
+    let marker = marker_name(ids.end);
+    match disk.rename(&segment_name(ids.start), &marker) {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => drop(disk.create(&marker, WriteMode::Buffered)?),
+        renamed => renamed?,
+    }
     finish(disk)
 }
 

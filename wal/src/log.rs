@@ -13,6 +13,7 @@ use crate::format::{
 };
 use crate::free_space::FreeSpace;
 use crate::map::Mirror;
+use crate::open::LOCK_NAME;
 use crate::pool::{Failure, Pool, zero_fill};
 use crate::quota::QuotaWatch;
 use crate::reader::{LogReader, Shared};
@@ -361,21 +362,29 @@ impl<D: Disk> Wal<D> {
         if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
     }
 
-    /// Checks that the active segment is still in the data directory. Call it regularly: writes to
-    /// a deleted file succeed, and would be acknowledged.
+    /// Checks that the active segment is still in the data directory, and creates deleted spare
+    /// segments and a deleted lock file again. Call it regularly: writes to a deleted file succeed,
+    /// and would be acknowledged.
     ///
     /// # Errors
-    /// The segment or its directory was deleted, moved or replaced. The log is closed for good.
+    /// The active segment or its directory was deleted, moved or replaced, or the disk fails. The
+    /// log is closed for good.
     pub fn check_in_place(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         let id = self.active.view.id;
         // A file system that fails here also fails the next write.
-        if !self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
-            return Ok(());
+        if self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
+            let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
+            return Err(self.close_for(Failure::at("check", id, 0)(cause)));
         }
 
-        let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
-        Err(self.close_for(Failure::at("check", id, 0)(cause)))
+        // Without the file, a second process could open the log. A failure is retried next time.
+        if self.disk.open(LOCK_NAME, None).is_err_and(|cause| cause.kind() == io::ErrorKind::NotFound)
+            && let Ok(lock) = self.disk.lock(LOCK_NAME)
+        {
+            self._lock = lock;
+        }
+        self.pool.replace_deleted().map_err(|failure| self.close_for(failure))
     }
 
     /// Measures how many bytes the log and the files beside it can still grow, while all spare
@@ -421,6 +430,13 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn has_reserve(&self) -> bool {
         self.pool.len() > 0
+    }
+
+    /// The segment that new records are written to. Used by the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn active_segment(&self) -> SegmentId {
+        SegmentId(self.active.view.id)
     }
 
     /// The configured segment size. An entry that exceeds this size gets a larger segment.

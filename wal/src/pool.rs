@@ -15,7 +15,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable};
+use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable, remove_if_there};
 use crate::error::SegmentId;
 use crate::format::segment_name;
 use crate::types::{Counters, Options, PrepareState, SyncMethod};
@@ -180,8 +180,8 @@ impl<D: Disk> Pool<D> {
     }
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
-    /// ensure that no reader still maps the file. Returns false if the pool is full or the file has
-    /// the wrong size.
+    /// ensure that no reader still maps the file. Returns false if the pool is full, or if the file
+    /// is missing or has the wrong size.
     ///
     /// The content stays as it is. Recovery recognises the file as a spare because its old header
     /// block has a lower id than all segments in use.
@@ -197,7 +197,10 @@ impl<D: Disk> Pool<D> {
         let name = segment_name(next);
         // A power failure may undo the rename. That is harmless: the old segment is still intact,
         // and will be trimmed again.
-        self.disk.rename(&segment_name(id), &name).map_err(Failure::at("recycle", id, 0))?;
+        match self.disk.rename(&segment_name(id), &name) {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
+            renamed => renamed.map_err(Failure::at("recycle", id, 0))?,
+        }
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         let file = self.disk.open(&name, Some(self.mode)).map_err(Failure::at("open", next, 0))?;
 
@@ -257,7 +260,7 @@ impl<D: Disk> Pool<D> {
             && let Some(Prepared { id, file, capacity, .. }) = self.waiting.pop_back()
         {
             drop(file);
-            self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0))?;
+            remove_if_there(&self.disk, &segment_name(id)).map_err(Failure::at("remove", id, 0))?;
             // Sync each removal, so that a power failure leaves no gap in the ids of the spare
             // files.
             self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
@@ -282,6 +285,26 @@ impl<D: Disk> Pool<D> {
     pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
         let surplus = self.waiting.len().saturating_sub(self.target) as u64;
         self.delete_spares(surplus * self.segment_bytes, self.target, counters).map(drop)
+    }
+
+    /// Creates the spare files again that somebody has deleted.
+    pub(crate) fn replace_deleted(&mut self) -> Result<(), Failure> {
+        for prepared in &mut self.waiting {
+            let Prepared { id, capacity, .. } = *prepared;
+            let name = segment_name(id);
+            if !self.disk.is_unlinked(&name, &prepared.file).unwrap_or(false) {
+                continue;
+            }
+
+            // Closing the deleted file first frees the space for the new one.
+            let file = self.disk.create(&name, self.mode).map_err(Failure::at("create", id, 0))?;
+            *prepared = Prepared::fresh(id, file, capacity);
+
+            let made = prepared.file.allocate(capacity).and_then(|()| prepared.file.sync_data());
+            made.map_err(Failure::at("allocate", id, capacity))?;
+            self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
+        }
+        Ok(())
     }
 
     /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.

@@ -19,7 +19,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
-use crate::disk::{Disk, DiskFile, WriteMode};
+use crate::disk::{Disk, DiskFile, WriteMode, remove_if_there};
 use crate::error::AppendError;
 use crate::format::{
     Footer, OPENING_BYTES, Opening, POINT_BYTES, PREFIX_BYTES, RecordKind, TRAILER_BYTES, encode_trailer, extent,
@@ -166,7 +166,7 @@ impl<D: Disk> Wal<D> {
     }
 
     fn remove_segment(&mut self, id: u64, capacity: u64) -> Result<(), AppendError> {
-        let removed = self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0));
+        let removed = remove_if_there(&self.disk, &segment_name(id)).map_err(Failure::at("remove", id, 0));
         // Make each segment's removal durable before removing the next segment: after a power
         // failure, a gap between segments would look like damage.
         let removed = removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)));
@@ -179,6 +179,7 @@ impl<D: Disk> Wal<D> {
 
     /// Seals the active segment and begins the next one, which must be allocated already.
     pub(crate) fn rotate(&mut self, capacity: u64) -> Result<(), AppendError> {
+        self.check_in_place()?;
         if !self.active.sealed {
             self.seal()?;
         }

@@ -9,12 +9,13 @@
 //! The index is not locked while the disk is read, and no state is kept between calls: the caller
 //! sets the pace.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use crate::disk::{Disk, DiskFile, DiskMap};
 use crate::error::{Damage, SegmentId};
-use crate::format::{OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name};
+use crate::format::{OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
 use crate::log::follows;
 use crate::open::SHORTER;
 use crate::reader::LogReader;
@@ -28,11 +29,17 @@ pub(crate) const MISSING: &str = "the file is missing";
 /// Object-safe access to segment files, so that readers need not be generic over the [`Disk`].
 pub(crate) trait Files: Send + Sync {
     fn open(&self, segment: u64) -> io::Result<Box<dyn DiskFile>>;
+    /// The ids of all segment files.
+    fn segment_ids(&self) -> io::Result<BTreeSet<u64>>;
 }
 
 impl<D: Disk> Files for D {
     fn open(&self, segment: u64) -> io::Result<Box<dyn DiskFile>> {
         Ok(Box::new(Disk::open(self, &segment_name(segment), None)?))
+    }
+
+    fn segment_ids(&self) -> io::Result<BTreeSet<u64>> {
+        Ok(self.list()?.iter().filter_map(|name| segment_of(name)).collect())
     }
 }
 
@@ -184,6 +191,24 @@ impl LogReader {
             Err(_) if !self.still_there(&sealed) => Ok(step(Some(after(&sealed)), bytes)),
             Err(damage) => Err(ScrubError::Damaged { damage: Box::new(damage), skip: after(&sealed) }),
         }
+    }
+
+    /// Finds the sealed segments whose files are missing, without reading the others. Waits for the
+    /// disk.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn missing_segments(&self) -> io::Result<Vec<Damage>> {
+        let mut absent = Vec::from_iter(self.shared().read().segments.iter().map(|segment| segment.view.id));
+        let present = self.files().segment_ids()?;
+        absent.retain(|id| !present.contains(id));
+
+        // A segment may have been trimmed in the meantime.
+        let confirm = |segment| match self.scrub(ScrubPosition { segment, inside: None }, 0) {
+            Err(ScrubError::Damaged { damage, .. }) => Some(*damage),
+            _ => None,
+        };
+        Ok(absent.into_iter().filter_map(confirm).collect())
     }
 
     fn sealed_from(&self, from: u64) -> Option<Sealed> {

@@ -669,6 +669,10 @@ impl Disk for SimDisk {
         Ok(self.state().locked.then_some(SIM_PID))
     }
 
+    fn is_unlinked(&self, name: &str, file: &SimFile) -> io::Result<bool> {
+        Ok(self.state().live.get(name) != Some(&file.file))
+    }
+
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state();
         Ok(state
