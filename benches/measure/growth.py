@@ -19,8 +19,6 @@ from peers import Peers
 # Each writer has a topic, whose partitions are the streams.
 WRITERS = 10
 RECORD_BYTES = 4000
-# The first pass of the scrubber would still be running in the large log, and be over in the small ones.
-NO_SCRUB = "wal.scrub_bytes_per_second=0"
 ROWS = {
     "first": "the first record of a stream, ms",
     "search": "a search by time, ms",
@@ -47,7 +45,7 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     with figures.attempt(*(f"{size.name} {row}" for size in SIZES for row in ROWS)), ExitStack() as clusters:
         filled = []
         for size in SIZES:
-            cluster = clusters.enter_context(bench.cluster(NO_SCRUB))
+            cluster = clusters.enter_context(bench.cluster())
             create_streams(bench, cluster, bench.size(size.streams, size.streams // 50))
             filled.append((size.name, cluster, fill(cluster, size.gigabytes)))
 
@@ -84,7 +82,10 @@ def fill(cluster: Cluster, gigabytes: int) -> int:
 
 
 def measure_costs(bench: Bench, cluster: Cluster, figures: Figures, size: str, middle_ms: int) -> None:
-    """Starts and stops the cluster. Its page cache is empty at first, because only the small logs would fit."""
+    """Starts and stops the cluster. Its page cache is empty at first, because only the small logs would fit.
+
+    The scrubber is in its first pass throughout, as after any start.
+    """
     bench.settle()
     evict(cluster.home)
     begun = time.monotonic()

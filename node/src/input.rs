@@ -8,6 +8,7 @@ use graven_net::server::AppendReply;
 use graven_replica::append::sessions::Placed;
 use graven_replica::archive::{ArchiveReport, Excess};
 use graven_replica::background::Done;
+use graven_replica::disk::needed_files::NeededFile;
 use graven_replica::replicate::divergence::Said;
 use graven_replica::{Rejection, Replica, StatesKept, TableView};
 use graven_snapshot::Checkpoint;
@@ -39,8 +40,8 @@ pub(crate) enum Input {
     /// The download of a named snapshot's file has ended: the snapshot's id, and whether it
     /// succeeded.
     SnapshotFetched(u64, bool),
-    /// The local file of the named snapshot with this id is missing or damaged.
-    SnapshotLost(u64),
+    /// A file is missing, or was set aside as damaged.
+    FileLost(NeededFile),
     /// The result of a round of the archive thread.
     ArchiveKept(Box<ArchiveReport>),
     /// The result of the archive thread's survey for retention by size.
@@ -51,8 +52,6 @@ pub(crate) enum Input {
     StatesKept(StatesKept),
     /// The download of a checkpoint from another node has ended; `None` if it failed.
     Fetched(u64, Option<Box<Checkpoint>>),
-    /// The checkpoint at this log index was damaged and has been removed.
-    CheckpointLost(u64),
     /// The result of comparing logs after this node's log diverged from the leader's. It tells for
     /// each other member whether that member's log matches this node's log.
     Compared(Vec<Said>),
@@ -79,11 +78,11 @@ impl Input {
             Input::Look(_) => "a lookup",
             Input::Report(_) => "taking a view of the tables",
             Input::JobDone(_) => "the result of a job on the tables",
-            Input::SnapshotFetched(..) | Input::SnapshotLost(_) | Input::StatesKept(_) => "news of snapshots",
+            Input::SnapshotFetched(..) | Input::StatesKept(_) => "news of snapshots",
             Input::ArchiveKept(_) | Input::SizeSurveyed(_) => "news of the archive",
             Input::Bucket(_) => "news of the bucket",
-            Input::Fetched(..) | Input::CheckpointLost(_) => "news of a checkpoint",
-            Input::Compared(_) | Input::Damaged(_) => "news of damage",
+            Input::Fetched(..) => "news of a checkpoint",
+            Input::Compared(_) | Input::Damaged(_) | Input::FileLost(_) => "news of damage",
             Input::Applied(_) => "the state machine's progress",
             Input::Loaded(..) => "entries for a follower",
             Input::StepDown(_) | Input::Stop => "the shutdown",

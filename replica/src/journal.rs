@@ -55,6 +55,12 @@ impl Journal {
         );
     }
 
+    pub(crate) fn note_lost_checkpoint(&mut self, now: Tick) {
+        let line = "a follower needs the checkpoint at which this log begins, and it is lost: this node tries to hand \
+                    the leadership over; see \"Lost files\" in docs/operations.md";
+        self.write(now, line.to_owned());
+    }
+
     /// Writes messages about the trims, access-token changes and deletions in the log entries up to
     /// `index`. Call this method before `Tables::pass`, because `pass` discards the pending
     /// commands that this method reads.

@@ -91,6 +91,9 @@ impl Replica {
         self.ctx.core.tick(now.tick);
         self.ctx.log.maybe_release(self.ctx.disk.durable, now.tick);
         self.make_offers(now);
+        if self.installs.maybe_hand_over(&mut self.ctx, now.tick) {
+            self.journal.note_lost_checkpoint(now.tick);
+        }
         self.lags.look(&self.ctx, now.tick);
         self.full_followers.look(&mut self.ctx, &mut self.checkpoints, now);
         self.leases.look(now.tick);
@@ -288,11 +291,10 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Reports that the checkpoint at entry `index` was damaged and has been removed. The replica
-    /// makes a new checkpoint immediately, because lagging followers and this node's next startup
-    /// need a checkpoint.
+    /// Reports that the checkpoint at entry `index` is missing, or was set aside as damaged. If it
+    /// was the newest, the replica makes another one at once, for this node's next start.
     pub fn checkpoint_lost(&mut self, now: Now, index: u64) {
-        self.checkpoints.lost(&self.ctx, index);
+        self.checkpoints.lost(index);
         self.settle(now);
     }
 
@@ -657,7 +659,8 @@ impl Replica {
     }
 
     fn make_offers(&mut self, now: Now) {
-        self.installs.make_offers(&mut self.ctx, &self.checkpoints, &mut self.pins, &mut self.lags, now.tick);
+        let kept = self.checkpoints.for_followers(&self.ctx, &self.tables);
+        self.installs.make_offers(&mut self.ctx, kept, &mut self.pins, &mut self.lags, now.tick);
     }
 
     /// Handles the end of the disk job that installs a leader's checkpoint. Either the log now

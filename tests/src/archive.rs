@@ -36,7 +36,7 @@ const LOCAL_BYTES: [u64; 4] = [0, 0, STEP_BYTES / 2, u64::MAX];
 /// The archive thread of a process.
 #[derive(Debug)]
 pub(crate) struct ArchiveThread {
-    keeper: Archiver<SimDisk>,
+    pub(crate) keeper: Archiver<SimDisk>,
     task: Option<ArchiveTask>,
     report: Option<ArchiveReport>,
     /// The list whose files were all verified in a round after the faults had ended.

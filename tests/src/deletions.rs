@@ -12,7 +12,7 @@
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::table::FileId;
 use graven_replica::disk::restore::restore;
-use graven_wal::Wal;
+use graven_wal::{Disk, Wal};
 
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
@@ -33,6 +33,9 @@ impl Cluster {
         for _ in 0..ROUNDS {
             let away = self.maybe_stop_follower();
             self.append_and_trim()?;
+            if away.is_none() && self.rng.chance(100) {
+                self.move_active_segment()?;
+            }
 
             self.are_copies_blocked = true;
             self.delete_files(away, loses_checkpoints);
@@ -79,6 +82,24 @@ impl Cluster {
         self.run_for(NOTICED_US)
     }
 
+    /// Moves the active segment of a node away. The node must end, and starts once it is back.
+    fn move_active_segment(&mut self) -> Checked {
+        let node = self.rng.between(1, self.nodes.len() as u64 + 1);
+        let disk = self.node(node).disk.clone();
+        let Some(name) = self.active_segment(node) else { return Ok(()) };
+        let Some(process) = &mut self.node_mut(node).process else { return Ok(()) };
+
+        disk.rename(&name, "elsewhere").expect("no fault");
+        if process.wal.check_in_place().is_ok() {
+            return violated("P1", format!("node {node} goes on without its active segment {name}"));
+        }
+        disk.rename("elsewhere", &name).expect("no fault");
+
+        self.crash(node, false);
+        self.healed_at = Some(self.now_us);
+        self.settle()
+    }
+
     /// Deletes one to three files of one node. Some other nodes lose the same snapshots and archive
     /// files.
     fn delete_files(&mut self, away: Option<u64>, loses_checkpoints: Option<u64>) {
@@ -115,8 +136,11 @@ impl Cluster {
         }
 
         let spared = *self.rng.pick(&holders);
-        // The remaining copy may have rotted before.
-        if FileId::of_name(name).is_some_and(|id| !is_intact(&self.node(spared).disk, id)) {
+        // The remaining copy may have rotted before. And the files of an unfinished step must stay,
+        // because its checker counts their copies.
+        let is_listed =
+            |id| self.running().all(|(_, peer)| peer.replica.archive().files.iter().any(|file| file.id == id));
+        if FileId::of_name(name).is_some_and(|id| !is_listed(id) || !is_intact(&self.node(spared).disk, id)) {
             return;
         }
         for node in holders {
@@ -130,22 +154,17 @@ impl Cluster {
     fn may_lose_segment(&self, node: u64, name: &str, away: Option<u64>) -> bool {
         let Some(reader) = self.node(node).process.as_ref().map(|process| &process.reader) else { return false };
         let name_of = |index: u64| reader.segment_of(index).map(|segment| format!("{segment}{SEGMENTS}"));
-        let Some(active) = name_of(reader.last_index()) else { return false };
+        let Some(active) = self.active_segment(node) else { return false };
         if name >= active.as_str() {
-            return self.is_spare(node, name);
+            return name != active;
         }
 
         let front = self.running().map(|(_, peer)| peer.replica.core().base().index.0).max().unwrap_or(0);
         away.is_none() && (front == 0 || name_of(front + 1).is_some_and(|first| first.as_str() < name))
     }
 
-    /// Whether the segment `name` of `node` comes after the active one. Segments have consecutive
-    /// numbers.
-    fn is_spare(&self, node: u64, name: &str) -> bool {
-        let Some(reader) = self.node(node).process.as_ref().map(|process| &process.reader) else { return false };
-        let number = |name: &str| u64::from_str_radix(name.strip_suffix(SEGMENTS)?, 16).ok();
-        let first = self.node(node).disk.names().iter().find_map(|name| number(name));
-        number(name).zip(first).is_some_and(|(number, first)| number >= first + reader.stats().segments)
+    fn active_segment(&self, node: u64) -> Option<String> {
+        Some(format!("{}{SEGMENTS}", self.node(node).process.as_ref()?.wal.active_segment()))
     }
 
     fn delete(&mut self, node: u64, name: &str) {
@@ -169,11 +188,20 @@ impl Cluster {
 
     /// Lets `node` look for missing files, as the threads of the daemon do regularly.
     fn call_roll(&mut self, node: u64) -> Checked {
-        let Some(replica) = self.replica(node) else { return Ok(()) };
-        for id in Vec::from_iter(replica.held().difference(&self.node(node).snapshots).copied()) {
-            self.input(node, |replica, now| replica.snapshot_lost(now, id))?;
+        let now_us = self.now_us;
+        let Some(process) = &mut self.node_mut(node).process else { return Ok(()) };
+        if let Err(error) = process.wal.check_in_place() {
+            return violated("P5", format!("node {node} ends: {error}"));
         }
-        Ok(())
+
+        process.archive.keeper.find_deleted().expect("the directory exists");
+        for damage in process.reader.missing_segments().expect("the directory exists") {
+            process.scrub.found(damage.segment, now_us);
+        }
+
+        let mut lost = process.replica.needed_files();
+        lost.retain(|file| !has(self.node(node), &file.name()));
+        lost.into_iter().try_for_each(|file| self.input(node, |replica, now| replica.file_lost(now, file)))
     }
 
     /// Checks that `doctor` has a finding if no majority has a snapshot or an archive file.
@@ -214,7 +242,10 @@ fn check_files(node: &Node, process: &Process) -> Checked {
 
     let durable = process.replica.view().durable_index;
     if recovered.last_index < durable || recovered.first_index > process.reader.first_index() {
-        return fails(format!("they have the entries {} to {} of {durable}", recovered.first_index, recovered.last_index));
+        return fails(format!(
+            "they have the entries {} to {} of {durable}",
+            recovered.first_index, recovered.last_index
+        ));
     }
     restore(&disk, &recovered, &wal.reader()).map_or_else(|error| fails(error.to_string()), |_| Ok(()))
 }

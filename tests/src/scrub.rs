@@ -53,7 +53,7 @@ impl Scrub {
     }
 
     /// Notes that `segment` is damaged.
-    fn found(&mut self, segment: SegmentId, now_us: u64) {
+    pub(crate) fn found(&mut self, segment: SegmentId, now_us: u64) {
         self.clean = false;
         self.broken.entry(segment).or_insert(Broken { since_us: now_us, again_us: now_us, hopeless: false });
     }
@@ -85,7 +85,7 @@ impl Cluster {
             self.crash(node, power);
             return Ok(());
         }
-        let due = process.scrub.broken.iter().find(|(_, broken)| broken.again_us <= now_us).map(|(id, _)| *id);
+        let due = process.scrub.broken.iter().rfind(|(_, broken)| broken.again_us <= now_us).map(|(id, _)| *id);
         let done = match (mending, due) {
             (Some((segment, mender)), _) => self.go_on_mending(node, segment, mender),
             (None, Some(segment)) => match process.wal.repair_segment(segment) {

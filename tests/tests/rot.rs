@@ -33,6 +33,12 @@ fn rot_in_a_running_node_is_found_and_repaired_while_it_runs() {
     heals(Profile::SCRUB, 100);
 }
 
+#[test]
+fn deleted_files_of_a_running_node_come_back() {
+    heals(Profile::DELETIONS, 12);
+    heals(Profile::DELETIONS_ARCHIVE, 8);
+}
+
 /// The leader detects damage while another node is down. The remaining node needs the leader's vote
 /// to take over.
 #[test]

@@ -11,12 +11,14 @@ use super::write_times::WriteTimes;
 use crate::background_io::LogActivity;
 use crate::damage::{DamageReports, LogHealth};
 use crate::disk_calls::DiskReads;
+use crate::scrub_pace::ScrubPace;
 
 pub(crate) struct Storage {
     pub(crate) reader: LogReader,
     /// Reads records by offset, also from the archive.
     pub(crate) records: RecordReader,
     pub(crate) disk_reads: DiskReads,
+    pub(crate) scrub_pace: ScrubPace,
     pub(crate) damage_reports: DamageReports,
     pub(crate) log_health: watch::Receiver<LogHealth>,
     pub(crate) space: Arc<SpaceState>,
@@ -30,11 +32,14 @@ impl Storage {
         records: RecordReader,
         damage_reports: DamageReports,
         log_health: watch::Receiver<LogHealth>,
+        scrub_bytes_per_second: u64,
     ) -> Storage {
+        let disk_reads = DiskReads::default();
         Storage {
             reader,
             records,
-            disk_reads: DiskReads::default(),
+            scrub_pace: ScrubPace::new(scrub_bytes_per_second, &disk_reads),
+            disk_reads,
             damage_reports,
             log_health,
             space: Arc::default(),

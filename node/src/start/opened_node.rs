@@ -82,6 +82,7 @@ impl OpenedNode {
         let records = self.replica.record_reader(self.reader.clone(), self.wal.disk().clone());
         let objects = ObjectReader::open(&config, self.is_embedded, &records, stopped)?;
         let bucket = BucketState { uploads: Arc::new(Uploads::new(&config)), objects };
+        let scrub_rate = config.wal.scrub_bytes_per_second;
         let zones = Arc::new(Zones::load(&config));
         let clients = ClientsState::new(&config);
         let streams =
@@ -112,7 +113,7 @@ impl OpenedNode {
         Ok(Arc::new(NodeContext {
             local,
             log,
-            storage: Arc::new(Storage::new(self.reader.clone(), records, damage_reports, log_health)),
+            storage: Arc::new(Storage::new(self.reader.clone(), records, damage_reports, log_health, scrub_rate)),
             telemetry: Telemetry::new(Arc::clone(self.replica.stages())),
             clients,
             archive: Arc::default(),

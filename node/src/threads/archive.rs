@@ -33,6 +33,7 @@ use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
 use crate::range::now_ms;
+use crate::scrub_pace::{Pass, ROLL_CALL_EVERY};
 use crate::transfer::fetch_entries::Fetcher;
 
 /// Pause between two rounds of archive maintenance while nothing changes.
@@ -122,6 +123,9 @@ struct ArchiveThread<'a> {
     /// The index of the next archive file to verify.
     scrub_index: usize,
     next_scrub: Instant,
+    /// `None` between two passes.
+    scrub_pass: Option<Pass>,
+    next_roll_call: Instant,
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
@@ -174,6 +178,8 @@ impl<'a> ArchiveThread<'a> {
             next_size_survey: now,
             scrub_index: 0,
             next_scrub: now,
+            scrub_pass: None,
+            next_roll_call: now,
             next_warning: None,
             reach: None,
         }
@@ -197,6 +203,7 @@ impl<'a> ArchiveThread<'a> {
     /// Runs one round of archive maintenance. Returns the pause before the next round; `None` if
     /// the node stops.
     fn round(&mut self) -> Option<Duration> {
+        self.maybe_find_deleted();
         self.maybe_survey_size()?;
 
         let context = self.nodes.context;
@@ -364,24 +371,35 @@ impl<'a> ArchiveThread<'a> {
         }
     }
 
+    fn maybe_find_deleted(&mut self) {
+        if Instant::now() < self.next_roll_call {
+            return;
+        }
+        if let Err(cause) = self.archiver.find_deleted() {
+            error!("cannot list the files of the archive: {cause}; check the disk");
+        }
+        self.next_roll_call = Instant::now() + ROLL_CALL_EVERY;
+    }
+
     fn maybe_scrub(&mut self, now: Instant) {
-        let rate = self.nodes.context.local.config.wal.scrub_bytes_per_second;
+        let pace = &self.nodes.context.storage.scrub_pace;
         // Let the rate limit count the pause since the last round as available time, so that one
         // round can verify several small archive files.
         self.next_scrub = self.next_scrub.max(now.checked_sub(IDLE).unwrap_or(now));
 
-        while rate > 0 && self.next_scrub <= now && now.elapsed() < IDLE {
-            match self.archiver.scrub(self.scrub_index) {
-                Some(bytes) => {
-                    self.scrub_index += 1;
-                    self.next_scrub += Duration::from_secs_f64(bytes as f64 / rate as f64);
-                }
-                None if self.scrub_index == 0 => break,
-                None => {
-                    self.scrub_index = 0;
+        while self.next_scrub <= now && now.elapsed() < IDLE {
+            let Some(pass) = self.scrub_pass.take().or_else(|| pace.begin()) else { return };
+            let Some(bytes) = self.archiver.scrub(self.scrub_index) else {
+                if std::mem::take(&mut self.scrub_index) > 0 {
                     self.next_scrub = now + SCRUB_EVERY;
                 }
-            }
+                return;
+            };
+
+            self.scrub_index += 1;
+            self.next_scrub += pass.time_for(bytes);
+            self.scrub_pass = Some(pass);
+            self.nodes.wait(pace.yield_to_readers());
         }
     }
 }

@@ -311,13 +311,12 @@ impl Protocol {
             Input::JobDone(done) => self.replica.job_done(now, done),
 
             Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
-            Input::SnapshotLost(id) => self.replica.snapshot_lost(now, id),
+            Input::FileLost(file) => self.replica.file_lost(now, file),
             Input::SizeSurveyed(excess) => self.replica.size_surveyed(now, excess),
             Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
             Input::Bucket(call) => call(&mut self.replica, now),
             Input::StatesKept(kept) => self.replica.states_kept(now, kept),
             Input::Fetched(token, checkpoint) => self.replica.fetched(now, token, checkpoint.map(|boxed| *boxed)),
-            Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),
             Input::Compared(said) => self.replica.compared(now, &said),
             Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
 

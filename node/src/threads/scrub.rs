@@ -5,6 +5,9 @@
 //! sent to the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is
 //! repaired at once. The active segment is not scrubbed: its damage is found at the next start.
 //!
+//! A pass over a large log takes hours. So a regular roll call checks that the segments and the
+//! replica's [other files](NeededFile) exist, without reading them.
+//!
 //! Opening a log reads little more than segment footers, so older damage is found only by the
 //! scrubber's first pass. That pass runs at the configured rate, and later ones more slowly.
 //!
@@ -15,15 +18,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
-use graven_net::bulk::RateLimit;
 use graven_net::server::NodeState;
-use graven_replica::membership::Members;
+use graven_replica::Replica;
+use graven_replica::disk::needed_files::NeededFile;
 use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
 use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, SegmentId, Wal};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -31,12 +34,14 @@ use tracing::{error, info, warn};
 
 use super::log::{Errand, LogInput};
 use super::spawn;
-use crate::context::NodeContext;
+use crate::ask::look;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::damage::LogHealth;
 use crate::errors::StartError;
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
+use crate::scrub_pace::{Pass, ROLL_CALL_EVERY, ScrubPace};
 use crate::transfer::checkpoints;
 use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
 
@@ -64,16 +69,12 @@ const REPAIR_PAUSE: Duration = Duration::from_millis(2);
 struct Scrubber {
     reader: LogReader,
     fetcher: Fetcher,
-    members: watch::Receiver<Members>,
+    log: Arc<ReplicatedLog>,
     jobs: SyncSender<LogInput>,
     /// Indexes of entries that readers found damaged.
     reported: mpsc::Receiver<u64>,
     log_health: watch::Sender<LogHealth>,
-    inputs: mpsc::Sender<Input>,
-    data_dir: PathBuf,
-    /// Rate limit for scrubbing. 0 disables scrubbing, but damage that readers report is still
-    /// repaired.
-    bytes_per_second: u64,
+    pace: ScrubPace,
 }
 
 /// Why a damaged segment could not be repaired yet.
@@ -111,13 +112,11 @@ pub(crate) fn start(
     let scrubber = Scrubber {
         reader: context.storage.reader.clone(),
         fetcher: Fetcher::of(&context.local),
-        members: context.log.members.clone(),
+        log: Arc::clone(&context.log),
         jobs,
         reported,
         log_health,
-        inputs: context.log.inputs.clone(),
-        data_dir: context.local.config.data_dir.clone(),
-        bytes_per_second: context.local.config.wal.scrub_bytes_per_second,
+        pace: context.storage.scrub_pace.clone(),
     };
     spawn("graven-scrub", move || run(scrubber, stopped))
 }
@@ -135,7 +134,8 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
             scrubber,
             broken: BTreeMap::new(),
             turn: 0,
-            position: ScrubPosition::default(),
+            pass: None,
+            position: Position::Log(ScrubPosition::default()),
             first_pass: true,
             is_abstaining: false,
         };
@@ -153,11 +153,20 @@ struct State {
     /// The position in the peer list of the node to ask first for missing entries. This is the peer
     /// that last supplied entries.
     turn: usize,
-    position: ScrubPosition,
+    /// `None` between two passes.
+    pass: Option<Pass>,
+    position: Position,
     first_pass: bool,
     /// The damage flag as last sent to the protocol thread. While the flag is true, the node does
     /// not vote.
     is_abstaining: bool,
+}
+
+/// What a pass verifies next.
+enum Position {
+    Log(ScrubPosition),
+    /// The indexes of the checkpoints that are left.
+    Checkpoints(Vec<u64>),
 }
 
 struct Broken {
@@ -177,15 +186,16 @@ impl Broken {
 
 impl State {
     async fn run(mut self) {
-        let rate = self.scrubber.bytes_per_second;
-        let mut pace = RateLimit::new(rate);
-        let mut next = Instant::now();
+        let pace = self.scrubber.pace.clone();
+        let mut next_step = Instant::now();
+        let mut next_roll_call = Instant::now() + ROLL_CALL_EVERY;
         loop {
             let read = async {
-                if rate == 0 {
+                if !pace.is_on() {
                     return std::future::pending().await;
                 }
-                tokio::time::sleep_until(next.into()).await;
+                tokio::time::sleep_until(next_step.into()).await;
+                pace.yield_to_readers().await;
             };
             let due = self.broken.values().map(|broken| broken.retry_at).min();
             let due = async {
@@ -198,92 +208,127 @@ impl State {
             // This `select!` is not `biased`, because readers may report the same damage
             // continuously, and their reports must not delay the repair.
             tokio::select! {
-                Some(index) = self.scrubber.reported.recv() => self.on_report(index).await,
+                Some(index) = self.scrubber.reported.recv() => self.on_report(index),
                 () = due => self.retry().await,
+                () = tokio::time::sleep_until(next_roll_call.into()) => {
+                    self.call_roll().await;
+                    next_roll_call = Instant::now() + ROLL_CALL_EVERY;
+                }
                 () = read => {
-                    let wait = self.step(&mut pace).await;
-                    next = Instant::now() + wait;
+                    let began = Instant::now();
+                    next_step = began + self.step().await;
                 }
             }
         }
     }
 
-    /// Verifies the next piece of the log. Returns how long to pause before verifying the piece
-    /// after that.
-    async fn step(&mut self, pace: &mut RateLimit) -> Duration {
-        match self.scrubber.reader.scrub(self.position, STEP_BYTES) {
-            Ok(step) => {
-                let wait = pace.take(usize::try_from(step.bytes).unwrap_or(usize::MAX), Instant::now());
-                match step.next {
-                    Some(next) => {
-                        self.position = next;
-                        wait
-                    }
-                    None => {
-                        self.finish_pass(pace).await;
-                        wait + PASS_PAUSE
-                    }
-                }
+    /// Checks that every segment exists, and every file that the replica counts on.
+    async fn call_roll(&mut self) {
+        let dir = &self.scrubber.log.local.config.data_dir;
+        for file in self.needed_files().await {
+            if matches!(dir.join(file.name()).try_exists(), Ok(false)) {
+                self.report_lost(file).await;
             }
+        }
+
+        match self.scrubber.reader.missing_segments() {
+            Ok(missing) => missing.into_iter().for_each(|damage| self.note_damage(damage)),
+            Err(cause) => error!("cannot list the segments of the log: {cause}; check the disk"),
+        }
+    }
+
+    /// Empty if the node is stopping.
+    async fn needed_files(&self) -> Vec<NeededFile> {
+        look(&self.scrubber.log, Replica::needed_files).await.unwrap_or_default()
+    }
+
+    async fn report_lost(&self, file: NeededFile) {
+        // The channel is closed if the node is stopping.
+        let _ = self.scrubber.log.inputs.send(Input::FileLost(file)).await;
+    }
+
+    /// Verifies the next piece of the log, or the next checkpoint. Returns the time from the start
+    /// of this step to the start of the next one.
+    async fn step(&mut self) -> Duration {
+        let Some(pass) = self.pass.take().or_else(|| self.scrubber.pace.begin()) else { return PASS_PAUSE };
+        let bytes = match &mut self.position {
+            Position::Log(position) => {
+                let position = *position;
+                self.verify_log(position).await
+            }
+            Position::Checkpoints(left) => match left.pop() {
+                Some(index) => self.verify_checkpoint(index).await,
+                None => return self.finish_pass(),
+            },
+        };
+
+        let time = pass.time_for(if self.first_pass { bytes } else { bytes * LATER_SLOWER });
+        self.pass = Some(pass);
+        time
+    }
+
+    /// Verifies one piece of the log. Returns the number of bytes to count against the rate.
+    async fn verify_log(&mut self, position: ScrubPosition) -> u64 {
+        let (next, bytes) = match self.scrubber.reader.scrub(position, STEP_BYTES) {
+            Ok(step) => (step.next, step.bytes),
             Err(ScrubError::Damaged { damage, skip }) => {
-                self.position = skip;
-                self.on_damage(*damage).await;
-                Duration::ZERO
+                self.note_damage(*damage);
+                (Some(skip), STEP_BYTES)
             }
             Err(ScrubError::Io { segment, cause }) => {
                 error!("cannot open segment {segment} to verify it: {cause}; check the disk");
-                self.position = ScrubPosition::after(segment);
-                RETRY
+                (Some(ScrubPosition::after(segment)), STEP_BYTES)
             }
             Err(cause) => {
                 error!("cannot verify the log: {cause}");
-                PASS_PAUSE
+                (None, STEP_BYTES)
             }
-        }
+        };
+
+        let index_of = |file| if let NeededFile::Checkpoint(index) = file { Some(index) } else { None };
+        self.position = match next {
+            Some(next) => Position::Log(next),
+            None => Position::Checkpoints(self.needed_files().await.into_iter().filter_map(index_of).collect()),
+        };
+        bytes
     }
 
-    /// Ends a pass over the log by verifying the checkpoints, and prepares the next pass.
-    async fn finish_pass(&mut self, pace: &mut RateLimit) {
-        self.check_checkpoints(pace).await;
+    /// Verifies a checkpoint, and returns its size. A damaged file is renamed and reported.
+    async fn verify_checkpoint(&self, index: u64) -> u64 {
+        let dir = &self.scrubber.log.local.config.data_dir;
+        let bytes = std::fs::metadata(dir.join(graven_snapshot::name_of(index))).map_or(0, |file| file.len());
+        if checkpoints::is_damaged(dir, index) {
+            self.report_lost(NeededFile::Checkpoint(index)).await;
+        }
+        bytes
+    }
+
+    /// Prepares the next pass, and returns the pause before it.
+    fn finish_pass(&mut self) -> Duration {
         if std::mem::take(&mut self.first_pass) {
             info!("verified all sealed segments once since the start");
         }
-        self.position = ScrubPosition::default();
-        *pace = RateLimit::new((self.scrubber.bytes_per_second / LATER_SLOWER).max(1));
+        self.position = Position::Log(ScrubPosition::default());
+        PASS_PAUSE
     }
 
-    /// Verifies all checkpoint files. A damaged file is renamed and reported to the replica, which
-    /// then writes a new checkpoint.
-    async fn check_checkpoints(&self, pace: &mut RateLimit) {
-        let dir = &self.scrubber.data_dir;
-        let Ok(stored) = graven_snapshot::stored(&RealDisk::open(dir)) else { return };
-        for index in stored {
-            let size = std::fs::metadata(dir.join(graven_snapshot::name_of(index))).map_or(0, |file| file.len());
-            pace.pass(usize::try_from(size).unwrap_or(usize::MAX)).await;
-            if checkpoints::is_damaged(dir, index) {
-                // The channel is closed if the node is stopping.
-                let _ = self.scrubber.inputs.send(Input::CheckpointLost(index)).await;
-            }
-        }
-    }
-
-    /// Handles a reader's report that entry `index` is damaged: starts repairing the entry's
-    /// segment, unless the segment is already known to be damaged.
-    async fn on_report(&mut self, index: u64) {
+    /// Handles a reader's report that entry `index` is damaged.
+    fn on_report(&mut self, index: u64) {
         let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
-        if self.broken.contains_key(&segment) {
+        let what = "an entry is damaged";
+        self.note_damage(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what });
+    }
+
+    /// Makes the repair of a segment due at once, unless its damage is known already.
+    fn note_damage(&mut self, damage: Damage) {
+        if self.broken.contains_key(&damage.segment) {
             return;
         }
-        let what = "an entry is damaged";
-        self.on_damage(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what }).await;
-    }
 
-    async fn on_damage(&mut self, damage: Damage) {
         error!("damage found in the log of this running node: {damage}; its entries are fetched from other nodes");
         let now = Instant::now();
         let hopeless = self.others().is_empty();
         self.broken.insert(damage.segment, Broken { damage, since: now, retry_at: now, hopeless });
-        self.retry().await;
     }
 
     /// Retries the repair of each damaged segment whose retry time has come.
@@ -292,7 +337,8 @@ impl State {
         let due: Vec<Damage> =
             self.broken.values().filter(|broken| broken.retry_at <= now).map(|broken| broken.damage.clone()).collect();
 
-        for damage in due {
+        // A segment is rebuilt with the header of the next one, so the newest goes first.
+        for damage in due.into_iter().rev() {
             self.scrubber.log_health.send_replace(LogHealth::repairing(&damage));
             self.tell_protocol().await;
             match self.repair(damage.segment).await {
@@ -327,7 +373,7 @@ impl State {
 
     /// Requests a repair of the whole log at the node's next startup.
     fn request_repair_at_start(&self) {
-        let disk = RealDisk::open(&self.scrubber.data_dir);
+        let disk = RealDisk::open(&self.scrubber.log.local.config.data_dir);
         if repair::is_requested(&disk) {
             return;
         }
@@ -356,7 +402,7 @@ impl State {
         if damaged || self.is_abstaining {
             self.is_abstaining = damaged;
             // The channel is closed if the node is stopping.
-            let _ = self.scrubber.inputs.send(Input::Damaged(damaged)).await;
+            let _ = self.scrubber.log.inputs.send(Input::Damaged(damaged)).await;
         }
     }
 
@@ -373,7 +419,7 @@ impl State {
     }
 
     fn others(&self) -> Vec<Peer> {
-        peers_file::others(&self.scrubber.members.borrow(), self.scrubber.fetcher.local.node)
+        peers_file::others(&self.scrubber.log.members.borrow(), self.scrubber.fetcher.local.node)
     }
 
     async fn repair(&mut self, segment: SegmentId) -> Result<(), NotRepaired> {

@@ -13,6 +13,7 @@ use graven_net::peer::Roster;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::archive::file::read_range;
 use graven_replica::archive::table::FileId;
+use graven_replica::disk::needed_files::NeededFile;
 use graven_wal::{ReadError, RealDisk};
 use tracing::warn;
 
@@ -38,7 +39,7 @@ impl NodeBulk {
         let inputs = context.log.inputs.clone();
         // Reports a damaged snapshot file to the replica; runs on threads that may block. Sending
         // fails only if the node is stopping.
-        let lost = move |id| drop(inputs.blocking_send(Input::SnapshotLost(id)));
+        let lost = move |id| drop(inputs.blocking_send(Input::FileLost(NeededFile::Snapshot(id))));
         let disk = RealDisk::open(&context.local.config.data_dir);
         let requests = Arc::clone(&context.snapshots.state_requests);
         let snapshots = SnapshotSource::new(disk, context.snapshots.readers.clone(), requests, Box::new(lost));
@@ -108,7 +109,7 @@ impl BulkSource for NodeBulk {
         let base = self.storage.reader.first_index() - 1;
         // Reports a damaged checkpoint to the replica. Best effort: if the queue is full, the next
         // startup notices that the file is gone.
-        let lost = |index| drop(self.log.inputs.try_send(Input::CheckpointLost(index)));
+        let lost = |index| drop(self.log.inputs.try_send(Input::FileLost(NeededFile::Checkpoint(index))));
         open_checkpoint(&self.log.local.config.data_dir, place, base, lost)
     }
 

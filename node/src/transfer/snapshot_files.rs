@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::OptionFuture;
 use graven_net::bulk::SnapshotWanted;
 use graven_net::task;
+use graven_replica::disk::needed_files::NeededFile;
 use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta};
 use graven_snapshot::body::{self, BodyError, BodyReader, Info};
 use graven_wal::{Disk, RealDisk};
@@ -18,7 +19,8 @@ use super::fetch_snapshot::SnapshotFetcher;
 use crate::ask::look;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::input::Input;
-use crate::peers_file;
+use crate::scrub_pace::{Pass, ScrubPace};
+use crate::{machine_files, peers_file};
 
 /// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
 /// at a time, and dropping a snapshot name removes at most two files.
@@ -46,8 +48,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Starts the tasks that download, remove and verify snapshot files.
 pub(crate) fn start(context: &NodeContext, tasks: mpsc::Receiver<SnapshotFileTask>) {
     task::spawn(keep(Arc::clone(&context.log), Arc::clone(&context.storage), context.snapshots.names.clone(), tasks));
-    task::spawn(scrub(Arc::downgrade(&context.log)));
-    task::spawn(report_missing(Arc::downgrade(&context.log)));
+    task::spawn(scrub(Arc::downgrade(&context.log), context.storage.scrub_pace.clone()));
 }
 
 /// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
@@ -183,58 +184,32 @@ pub(crate) fn sweep<D: Disk>(
     Ok(())
 }
 
-/// Tells the replica of files that it counts on and that somebody has deleted, until the node
-/// stops. The replica then fetches them again.
-async fn report_missing(log: Weak<ReplicatedLog>) {
-    loop {
-        tokio::time::sleep(LIST_EVERY).await;
-        let Some(log) = log.upgrade() else { return };
-        let Ok(mut ids) = look(&log, |replica| replica.held().clone()).await else { continue };
-
-        let dir = log.local.config.data_dir.clone();
-        let missing = task::spawn_blocking(move || {
-            ids.retain(|id| matches!(dir.join(body::file_of(*id)).try_exists(), Ok(false)));
-            ids
-        });
-        // The replica ignores a snapshot that it has deleted itself in the meantime.
-        for id in missing.await.unwrap_or_default() {
-            let _ = log.inputs.send(Input::SnapshotLost(id)).await;
+/// Verifies the named snapshots and those of the state machine periodically and slowly, until the
+/// node stops. Damaged files are set aside and replaced.
+async fn scrub(log: Weak<ReplicatedLog>, pace: ScrubPace) {
+    while let Some(files) = files_to_verify(&log).await {
+        let Some(pass) = pace.begin() else { return };
+        for file in files {
+            scrub_one(&log, &pace, &pass, file).await;
         }
-    }
-}
 
-/// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
-/// files are set aside and fetched again.
-async fn scrub(log: Weak<ReplicatedLog>) {
-    loop {
-        let Some(running) = log.upgrade() else { return };
-        let disk = RealDisk::open(&running.local.config.data_dir);
-        let cluster = running.local.identity.cluster;
-        drop(running);
-        for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
-            scrub_one(&log, id).await;
-        }
+        drop(pass);
         tokio::time::sleep(SCRUB_EVERY).await;
     }
 }
 
-/// Ids of the named snapshots that have a file in the data directory. Lists the directory instead
-/// of asking the replica, whose list may be incomplete just after startup.
-fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
-    // If the directory cannot be listed, this scrub pass is skipped; the next one tries again.
-    let stored = body::stored(disk).unwrap_or_default();
-    // Ignores files that were copied here from another cluster.
-    let is_own = |stored: &body::Stored| stored.info.as_ref().map_or(true, |info| info.header.cluster == cluster);
-    stored.iter().filter(|stored| is_own(stored)).filter_map(|stored| body::id_of(&stored.file)).collect()
+/// The names of the snapshot files that this node counts on; `None` if the node is stopping.
+async fn files_to_verify(log: &Weak<ReplicatedLog>) -> Option<Vec<String>> {
+    let log = log.upgrade()?;
+    let named = look(&log, |replica| replica.held().clone()).await.ok()?;
+
+    let disk = RealDisk::open(&log.local.config.data_dir);
+    let states = task::spawn_blocking(move || machine_files::stored(&disk)).await.ok()?;
+    Some(named.into_iter().map(body::file_of).chain(states.into_iter().map(|(_, file)| file)).collect())
 }
 
-async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
-    let file = body::file_of(id);
+async fn scrub_one(log: &Weak<ReplicatedLog>, pace: &ScrubPace, pass: &Pass, file: String) {
     let Some(running) = log.upgrade() else { return };
-    let bytes_per_second = running.local.config.wal.scrub_bytes_per_second;
-    if bytes_per_second == 0 {
-        return;
-    }
     let disk = RealDisk::open(&running.local.config.data_dir);
     drop(running);
 
@@ -248,10 +223,12 @@ async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
             Ok(_) => return,
             Err(cause) => break cause,
         };
+
+        pace.yield_to_readers().await;
         let read = task::spawn_blocking(move || reader.read_chunk(number).map(|chunk| (reader, chunk.len())));
         match read.await {
             Ok(Ok((reader, len))) => {
-                tokio::time::sleep(Duration::from_secs_f64(len as f64 / bytes_per_second as f64)).await;
+                tokio::time::sleep(pass.time_for(len as u64)).await;
                 opened = Ok(reader);
             }
             Ok(Err(cause)) => break cause,
@@ -261,9 +238,9 @@ async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
     };
 
     let Some(running) = log.upgrade() else { return };
-    // A missing file is not damage: the snapshot is still being downloaded, or was removed
-    // meanwhile.
+    // A missing file may have been removed on purpose. The roll call finds the others.
     if !cause.is_missing() {
+        let id = body::id_of(&file).unwrap_or_default();
         drop(task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
     }
 }
@@ -294,7 +271,7 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
 
     // Sending fails only if the node is stopping. The next startup then notices that the snapshot
     // file is missing.
-    let _ = log.inputs.blocking_send(Input::SnapshotLost(id));
+    let _ = log.inputs.blocking_send(Input::FileLost(NeededFile::Snapshot(id)));
 }
 
 /// Suffix of partially received files.
@@ -302,5 +279,3 @@ const PARTIAL: &str = ".part";
 /// Pause between two passes of verifying all snapshot files. The pause is long, because damage is
 /// also detected whenever a snapshot is served.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
-/// Interval at which the files of all named snapshots are checked for existence.
-const LIST_EVERY: Duration = Duration::from_secs(10);

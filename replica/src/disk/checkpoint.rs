@@ -177,6 +177,8 @@ pub(crate) struct Checkpoints {
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
     is_encoding: bool,
+    /// Whether the newest checkpoint was lost, and none has been saved since.
+    lacks_newest: bool,
     /// The last save of a checkpoint, if it failed because the disk was full.
     refused: Option<RefusedSave>,
     /// The index of the last entry that was deleted from the log.
@@ -256,6 +258,7 @@ impl Checkpoints {
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
         let kept = Kept::of(&checkpoint.base);
         self.kept = vec![kept];
+        self.lacks_newest = false;
         self.grown = 0;
         self.refused = None;
         self.day = Some(checkpoint.base.timestamp_ms / DAY_MS);
@@ -354,7 +357,8 @@ impl Checkpoints {
         let today = (at.timestamp_ms > 0).then_some(at.timestamp_ms / DAY_MS);
         self.day = self.day.or(today);
         let is_daily = self.hold.is_some() && self.day < today;
-        if !is_daily && !self.is_due(ctx, tables, grown) {
+        let replaces_lost = self.lacks_newest && self.saving == 0;
+        if !is_daily && !replaces_lost && !self.is_due(ctx, tables, grown) {
             return;
         }
 
@@ -416,16 +420,30 @@ impl Checkpoints {
 
         if saved {
             self.kept.push(kept);
+            self.lacks_newest = false;
         } else {
             self.grown += grown;
         }
         self.refused = (!saved).then_some(RefusedSave { at: now, grown: self.grown });
     }
 
-    /// Handles the removal of a damaged checkpoint by making a new checkpoint due immediately.
-    pub(crate) fn lost(&mut self, ctx: &Context, index: u64) {
+    /// Forgets a missing or damaged checkpoint. If it was the newest, another one is due at once.
+    pub(crate) fn lost(&mut self, index: u64) {
+        self.lacks_newest |= self.kept.last().is_some_and(|newest| newest.index == index);
         self.kept.retain(|kept| kept.index != index);
-        self.grown = self.grown.max(ctx.config.checkpoint_bytes);
+    }
+
+    /// The checkpoint for a follower that needs deleted entries. That is the oldest one, unless the
+    /// follower would then lack something, because a still older one was lost.
+    pub(crate) fn for_followers(&self, ctx: &Context, tables: &Tables) -> Option<Kept> {
+        let base = ctx.core.base().index.0;
+        let oldest = self.kept.iter().find(|kept| kept.index >= base).copied()?;
+
+        let first_needed = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
+        let spares_records = oldest.index == base || oldest.next_offset <= first_needed.max(self.log_begins);
+        // The follower may become leader, and then needs the entries of unfinished transactions.
+        let spares_staged = self.first_staged.is_none_or(|first| oldest.index < first);
+        (spares_records && spares_staged).then_some(oldest)
     }
 
     /// Deletes the log up to a checkpoint. Keeps the unarchived records from `first_offset` on, all

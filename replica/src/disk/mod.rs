@@ -6,10 +6,12 @@
 //! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
 //!   `wal/src/repair.rs`; at start `node/src/transfer/startup_repair.rs`, while running
 //!   `node/src/threads/scrub.rs`.
+//! - **Deleted files**: `needed_files.rs`. Elsewhere: the roll call in `node/src/threads/scrub.rs`.
 
 pub(crate) mod checkpoint;
 pub mod found;
 pub mod jobs;
+pub mod needed_files;
 pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod replay;

@@ -6,6 +6,9 @@
 //! replace its log. During that job the follower accepts no appends, and neither votes nor
 //! campaigns, because its log is in transition.
 //!
+//! A leader that has lost the checkpoint at which its log begins has none to offer, because a later
+//! one would leave the follower without untrimmed records. It hands the leadership over instead.
+//!
 //! On disk, the checkpoint is first written durably under a temporary name, then the log is reset
 //! to begin after the checkpoint, and then the checkpoint is renamed. After a power failure at any
 //! point, startup finds either the old log or the new one with its checkpoint
@@ -19,7 +22,7 @@ use graven_snapshot::Checkpoint;
 
 use crate::background::Outcome;
 use crate::context::Context;
-use crate::disk::checkpoint::{Checkpoints, State};
+use crate::disk::checkpoint::State;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::{Alarm, Chore, Effect, Fetch, Now};
@@ -32,6 +35,10 @@ const OFFER_EVERY_US: u64 = 500_000;
 /// If a checkpoint did not fit on this follower's disk, the follower ignores the leader's offers of
 /// a checkpoint for this long. Each new attempt decodes and writes the whole checkpoint again.
 const ROOM_US: u64 = 3_000_000;
+/// Time for which a leader without a checkpoint to offer waits before it hands over. It doubles
+/// with each attempt, up to about an hour, because the other voters may have none either.
+const HAND_OVER_US: u64 = 3_000_000;
+const DOUBLINGS_MAX: usize = 10;
 
 /// State of checkpoint transfers. It covers the checkpoints that this node offers as a leader, and
 /// the checkpoint that it receives as a follower.
@@ -40,6 +47,10 @@ pub(crate) struct Installs {
     /// The followers that need a checkpoint, each with the time at which the leader next offers it
     /// a checkpoint.
     offers: BTreeMap<NodeId, Tick>,
+    /// Since when followers have waited for a checkpoint that this leader does not have.
+    lacking_since: Option<Tick>,
+    /// The number of times that this node has tried to hand over for that reason.
+    hand_overs: usize,
     fetching: Option<Fetch>,
     /// The last checkpoint that this node started to fetch. The field is cleared once the node has
     /// caught up with the leader's commit index.
@@ -83,6 +94,7 @@ impl Installs {
     /// Stops offering checkpoints to followers, after a loss of leadership.
     pub(crate) fn forget_offers(&mut self) {
         self.offers.clear();
+        self.lacking_since = None;
     }
 
     pub(crate) fn offers(&self) -> usize {
@@ -115,27 +127,21 @@ impl Installs {
         self.offers.entry(to).or_insert(now);
     }
 
-    /// Offers checkpoints to the followers whose next offer is due.
+    /// Offers the checkpoint `kept` to the followers whose next offer is due.
     pub(crate) fn make_offers(
         &mut self,
         ctx: &mut Context,
-        checkpoints: &Checkpoints,
+        kept: Option<Kept>,
         pins: &mut LogPins,
         lags: &mut FollowerLags,
         now: Tick,
     ) {
-        let base = ctx.core.base().index.0;
-        let kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
-        // Offer only a checkpoint that is older than the entries staged by unfinished transactions,
-        // because the follower may become leader and need those entries. The oldest checkpoint
-        // meets this condition, unless an earlier checkpoint was lost to damage.
-        let kept = kept.filter(|kept| checkpoints.first_staged.is_none_or(|first| kept.index < first));
+        let is_lacking = kept.is_none() && !self.offers.is_empty();
+        self.lacking_since = is_lacking.then(|| self.lacking_since.unwrap_or(now));
 
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
             let Some(Kept { index, term, .. }) = kept else {
-                // This leader has no durable checkpoint yet, so the follower has to wait until one
-                // is saved.
                 self.offers.insert(to, now.after(OFFER_EVERY_US));
                 continue;
             };
@@ -152,6 +158,26 @@ impl Installs {
             }
             self.offers.insert(to, now.after(OFFER_EVERY_US));
         }
+    }
+
+    /// Hands the leadership to the other voters in turn, if this leader has long had no checkpoint
+    /// for a follower. Returns whether it was time for that.
+    pub(crate) fn maybe_hand_over(&mut self, ctx: &mut Context, now: Tick) -> bool {
+        let wait_us = HAND_OVER_US << self.hand_overs.min(DOUBLINGS_MAX);
+        if self.lacking_since.take_if(|since| now.since(*since) >= wait_us).is_none() {
+            return false;
+        }
+
+        let core = &ctx.core;
+        let current = core.progress().filter(|follower| follower.matched >= core.commit());
+        let voters = current.map(|follower| follower.node).filter(|node| core.membership().is_voter(*node));
+        let successors = Vec::from_iter(voters);
+        if let Some(turn) = self.hand_overs.checked_rem(successors.len()) {
+            // This fails only while another transfer is in progress.
+            let _ = ctx.core.transfer(now, successors[turn]);
+        }
+        self.hand_overs += 1;
+        true
     }
 
     /// Starts fetching the checkpoint at `base` that the leader offers, unless a transfer is in

@@ -249,6 +249,22 @@ impl<D: Disk> Archiver<D> {
         Some(file.bytes)
     }
 
+    /// Looks for stored files that somebody has deleted. They are fetched in the next round.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn find_deleted(&mut self) -> io::Result<()> {
+        let names = BTreeSet::from_iter(self.disk.list()?);
+        let whole = self.stored.iter().flatten().filter(|id| !names.contains(&id.name()));
+        let indexes = self.indexes.keys().filter(|id| !self.is_stored(**id) && !names.contains(&id.index_name()));
+        for id in whole.chain(indexes) {
+            self.records.note_damage(*id);
+        }
+
+        self.reserve.retain(|name| names.contains(*name));
+        Ok(())
+    }
+
     fn try_round(&mut self, task: &ArchiveTask, peers: &mut impl Peers, round: &mut Round) -> io::Result<()> {
         self.rounds += 1;
         if !task.leads {

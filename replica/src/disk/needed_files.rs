@@ -1,0 +1,57 @@
+//! The files beside the log that a replica counts on, and what it does when one of them is lost.
+//!
+//! The host checks regularly that each of them exists, and its scrubber verifies them. The log
+//! lists its own segments, and the [archiver](crate::archive::Archiver) its own files.
+
+use graven_snapshot::body;
+
+use crate::disk::queue::After;
+use crate::effect::{Chore, Now};
+use crate::replica::Replica;
+
+/// A file in the data directory that the replica counts on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NeededFile {
+    /// The checkpoint that ends with this entry.
+    Checkpoint(u64),
+    /// The named snapshot with this id.
+    Snapshot(u64),
+    /// The record of how far the log was deleted. Without it, a trimmed log does not start.
+    Released,
+}
+
+impl NeededFile {
+    /// The file's name in the data directory.
+    #[must_use]
+    pub fn name(self) -> String {
+        match self {
+            NeededFile::Checkpoint(index) => graven_snapshot::name_of(index),
+            NeededFile::Snapshot(id) => body::file_of(id),
+            NeededFile::Released => graven_snapshot::RELEASED_FILE.to_owned(),
+        }
+    }
+}
+
+impl Replica {
+    /// The files that this replica takes to be durable on its node.
+    #[must_use]
+    pub fn needed_files(&self) -> Vec<NeededFile> {
+        let checkpoints = self.checkpoints.kept.iter().map(|kept| NeededFile::Checkpoint(kept.index));
+        let snapshots = self.held().iter().map(|id| NeededFile::Snapshot(*id));
+        let released = (self.checkpoints.released > 0).then_some(NeededFile::Released);
+        checkpoints.chain(snapshots).chain(released).collect()
+    }
+
+    /// Reports that `file` is missing, or was set aside as damaged. The replica replaces it, unless
+    /// it has deleted the file itself in the meantime.
+    pub fn file_lost(&mut self, now: Now, file: NeededFile) {
+        match file {
+            NeededFile::Checkpoint(index) => self.checkpoint_lost(now, index),
+            NeededFile::Snapshot(id) => self.snapshot_lost(now, id),
+            // The install records a later entry, which an earlier one must not replace.
+            NeededFile::Released if self.installs.is_installing() => {}
+            NeededFile::Released => self.ctx.chore(Chore::Release(self.checkpoints.released), After::Nothing),
+        }
+    }
+}
