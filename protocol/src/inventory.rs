@@ -7,7 +7,8 @@ use crate::MemberChange;
 use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 
-/// Asks the leader for the snapshots and states that fewer than a majority of the voters has.
+/// Asks the leader for the snapshots and states that fewer than a majority of the voters has, or
+/// that a running member lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListShortfalls;
 
@@ -29,6 +30,8 @@ pub struct Shortfall {
     pub voters: u64,
     /// Whether no running member has it, not even a learner.
     pub is_lost: bool,
+    /// The names of the running members that report that they lack it, learners included.
+    pub lacking: Vec<String>,
 }
 
 /// A membership change that does not wait for items that no running member has.

@@ -102,8 +102,9 @@ impl<'a> Inventory<'a> {
         awaited.filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
     }
 
-    /// The items that fewer than a majority of the voters is known to have. The archive is left
-    /// out, because each node reports its missing files in its status.
+    /// The items that fewer than a majority of the voters is known to have, or that a running
+    /// member lacks. The archive is left out, because each node reports its missing files in its
+    /// status.
     fn shortfalls(self, ctx: &Context, now: Tick) -> Vec<Shortfall> {
         let Some(members) = ctx.members.newest() else { return Vec::new() };
         let voters = &ctx.core.membership().voters;
@@ -114,14 +115,26 @@ impl<'a> Inventory<'a> {
             };
             let is_voter = |member: &&Member| voters.contains(&NodeId(member.id));
             let copies = members.present().filter(is_voter).filter(may_have).count();
-            (2 * copies <= voters.len()).then(|| Shortfall {
+            let lacking = members.present().filter(|member| self.reports_lack(ctx, now, member, item));
+            let lacking = Vec::from_iter(lacking.map(|member| member.name.clone()));
+
+            (2 * copies <= voters.len() || !lacking.is_empty()).then(|| Shortfall {
                 item: item.to_string(),
                 copies: copies as u64,
                 voters: voters.len() as u64,
                 is_lost: self.lost_files(ctx, now, item) > 0,
+                lacking,
             })
         };
         self.items(ctx).into_iter().filter(|item| !matches!(item, Item::Archive { .. })).filter_map(shortfall).collect()
+    }
+
+    /// Whether `member` runs and says that it lacks `item`. A report on a state that is merely
+    /// outdated does not count.
+    fn reports_lack(self, ctx: &Context, now: Tick, member: &Member, item: Item<'_>) -> bool {
+        let is_current = item != Item::MachineState
+            || self.reports.machine_of(ctx, NodeId(member.id)) == Some(MachineState::Missing);
+        is_current && matches!(self.holding(ctx, now, member, item), Holding::Lacks(1..))
     }
 
     /// All items, as of the end of the log.
@@ -217,10 +230,38 @@ fn is_running(ctx: &Context, now: Tick, member: &Member) -> bool {
 }
 
 impl Replica {
-    /// The named snapshots and machine states that fewer than a majority of the voters has; `None`
-    /// unless this node leads.
+    /// The named snapshots and machine states that fewer than a majority of the voters has, or that
+    /// a running member lacks; `None` unless this node leads.
     #[must_use]
     pub fn shortfalls(&self, now: Tick) -> Option<Vec<Shortfall>> {
         self.leads().then(|| Inventory::new(&self.reports, &self.tables).shortfalls(&self.ctx, now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_raft::{Message, Report};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::testing::{START, TestNode};
+
+    #[test]
+    fn a_member_without_a_state_is_named_although_a_majority_has_one() {
+        let mut leader = TestNode::start(&SimDisk::new(1), 3, START);
+        leader.replica.tables.trims.change(|trims| trims.first_offset = 1);
+        let mut lacking_after = |node: u64, state: MachineState| {
+            let report = Report { wall_ms: START.wall_ms, snapshot: 0, held: vec![state.encode()] };
+            let message = Message::Report { term: leader.replica.view().term, report };
+            leader.replica.receive(leader.now, NodeId(node), message);
+
+            let shortfalls = leader.replica.shortfalls(leader.now.tick).expect("the node leads");
+            Vec::from_iter(shortfalls.into_iter().map(|shortfall| (shortfall.copies, shortfall.lacking)))
+        };
+
+        let whole = MachineState::ReachesLog { as_of: 1 };
+        assert_eq!(lacking_after(2, whole), []);
+        assert_eq!(lacking_after(3, MachineState::Missing), [(2, vec!["n3".to_owned()])]);
+        assert_eq!(lacking_after(3, whole), []);
     }
 }

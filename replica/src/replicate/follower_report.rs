@@ -44,7 +44,7 @@ pub(crate) enum MachineState {
 }
 
 impl MachineState {
-    fn encode(self) -> u64 {
+    pub(crate) fn encode(self) -> u64 {
         match self {
             MachineState::Missing => MACHINE_STATE,
             MachineState::ReachesLog { as_of } => MACHINE_STATE + 1 + as_of,

@@ -36,8 +36,8 @@ pub(super) struct ClusterFacts {
     pub(super) uncompacted: (u64, Vec<String>),
     /// The usage of the shared tables; empty if the node did not report it.
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
-    /// The snapshots and states with too few copies; empty if the leader did not report them.
-    pub(super) shortfalls: Vec<graven_protocol::inventory::Shortfall>,
+    /// The snapshots and states with too few copies, or why the leader was not available for that.
+    pub(super) shortfalls: Result<Vec<graven_protocol::inventory::Shortfall>, String>,
     /// What takes the leader's disk space; empty if the leader did not report it.
     pub(super) space: SpaceUse,
     /// Whether a node has refused its health report because of this client's rights.
@@ -66,7 +66,7 @@ impl ClusterFacts {
             front: None,
             uncompacted: Default::default(),
             tables: Vec::new(),
-            shortfalls: Vec::new(),
+            shortfalls: Ok(Vec::new()),
             space: SpaceUse::default(),
             lacks_rights: false,
             cursors: Vec::new(),

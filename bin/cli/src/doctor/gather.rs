@@ -73,7 +73,11 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
         facts.space = client.run(&DescribeSpace).await.unwrap_or_default();
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
-        facts.shortfalls = client.run(&ListShortfalls).await.unwrap_or_default();
+        facts.shortfalls = match client.run(&ListShortfalls).await {
+            Err(error) if error.code() == ErrorCode::Unavailable => Err(error.to_string()),
+            // Older leaders do not know the request, and restricted clients may not make it.
+            listed => Ok(listed.unwrap_or_default()),
+        };
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }

@@ -9,6 +9,7 @@
 //! | `damaged`, `recovering` | error, warning | a log lacks entries |
 //! | `diverged`, `vote_in_doubt` | error | a node must not start again |
 //! | `no_copy`, `few_copies` | error, warning | no member, or no majority, has a snapshot |
+//! | `lacks_copy` | warning | a running member lacks a snapshot or a state |
 //! | `no_room` | error | the leader refuses new records |
 //! | `disk_tight` | warning | a node has less room than obligations |
 //! | `compaction_lag` | note | a topic makes the archive run early |

@@ -4,15 +4,50 @@ use graven_protocol::inventory::Shortfall;
 
 use super::{Found, Level};
 
-pub(super) fn judge(shortfalls: &[Shortfall], found: &mut Found) {
-    for Shortfall { item, copies, voters, is_lost } in shortfalls {
-        if *is_lost {
-            let advice = "start a member that has it; otherwise see \"Lost snapshot\" in docs/operations.md";
-            found.add(Level::Error, "no_copy", None, format!("no running member has {item}"), advice);
-        } else {
-            let what = format!("only {copies} of the {voters} voters run and have {item}");
-            let advice = "keep all nodes running until the others have fetched it; if that lasts, read their logs";
-            found.add(Level::Warning, "few_copies", None, what, advice);
+pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Found) {
+    match shortfalls {
+        Ok(shortfalls) => shortfalls.iter().for_each(|shortfall| judge_item(shortfall, found)),
+        Err(cause) => {
+            let what = format!("the copies of snapshots were not counted: {cause}");
+            found.add(Level::Warning, "no_health", None, what, "try again when the cluster has a lasting leader");
         }
+    }
+}
+
+fn judge_item(Shortfall { item, copies, voters, is_lost, lacking }: &Shortfall, found: &mut Found) {
+    if *is_lost {
+        let advice = "start a member that has it; otherwise see \"Lost snapshot\" in docs/operations.md";
+        return found.add(Level::Error, "no_copy", None, format!("no running member has {item}"), advice);
+    }
+
+    if 2 * copies <= *voters {
+        let what = format!("only {copies} of the {voters} voters run and have {item}");
+        let advice = "keep all nodes running until the others have fetched it; if that lasts, read their logs";
+        found.add(Level::Warning, "few_copies", None, what, advice);
+    }
+    for name in lacking {
+        let advice = "wait until it has fetched it from the others; if that lasts, read its log";
+        found.add(Level::Warning, "lacks_copy", Some(name), format!("it lacks {item}"), advice);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn codes(shortfalls: &Result<Vec<Shortfall>, String>) -> Vec<&'static str> {
+        let mut found = Found::default();
+        judge(shortfalls, &mut found);
+        found.findings.iter().map(|finding| finding.code).collect()
+    }
+
+    #[test]
+    fn a_learner_without_a_copy_is_a_finding_and_so_is_a_failed_count() {
+        let lacking = vec!["n4".to_owned()];
+        let learner = Shortfall { item: "the state".to_owned(), copies: 3, voters: 3, is_lost: false, lacking };
+
+        assert_eq!(codes(&Ok(vec![learner.clone()])), ["lacks_copy"]);
+        assert_eq!(codes(&Ok(vec![Shortfall { copies: 1, ..learner }])), ["few_copies", "lacks_copy"]);
+        assert_eq!(codes(&Err("no leader".to_owned())), ["no_health"]);
     }
 }

@@ -81,7 +81,7 @@ fn well() -> ClusterFacts {
         front: None,
         uncompacted: Default::default(),
         tables: Vec::new(),
-        shortfalls: Vec::new(),
+        shortfalls: Ok(Vec::new()),
         space: SpaceUse::default(),
         lacks_rights: false,
         cursors: Vec::new(),
