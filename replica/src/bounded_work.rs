@@ -1,41 +1,47 @@
 //! Tests that the work for one input does not grow with the tables.
 //!
-//! Work is counted in calls of the allocator, so the result does not depend on the machine. Each
-//! input is tried with small and with large tables.
+//! Each input is tried with small and with large tables. Its [`Work`] is counted, so the result
+//! does not depend on the machine. With `GRAVEN_LONG=1` the large tables are at their limits, and
+//! the test is a benchmark too: it prints the processor time of each input.
 
-use bytes::Bytes;
-use graven_frame::{GroupBuilder, GroupHeaderSpec, Kind};
-use graven_protocol::group_header::KEY_BIT;
-use graven_protocol::streams::StreamAttributes;
+mod fill;
+
+use graven_frame::Kind;
 use graven_raft::{Index, LogId, Message, NodeId, Term};
 use graven_wal::sim::SimDisk;
 
+use self::fill::{HOUR_MS, Rows, add_other_tables, archive_file, filled, put, submit};
+use crate::archive::table::{ArchiveCommand, PackedStep, Step};
 use crate::context::ControlEntry;
-use crate::groups::table::{Committed, GroupChange, GroupCommand};
-use crate::keys::commands::KeyRequest;
-use crate::keys::table::KeyChange;
-use crate::locks::table::LockCommand;
-use crate::streams::table::{NewStream, StreamCommand, encode_excluded};
-use crate::testing::{START, TestNode};
-use crate::{Command, Now, RequestId};
+use crate::streams::table::{StreamCommand, encode_excluded};
+use crate::testing::{TestNode, Work};
+use crate::trims::stop::reach;
+use crate::work::slowest::Slowest;
+use crate::{Now, RequestId};
 
 /// More rows than any input handles at once.
 const FEW: u64 = 2_500;
-const MANY: u64 = 7_500;
-const HOUR_MS: u64 = 3_600_000;
+const MANY: u64 = 5_000;
 
 #[test]
 fn no_input_takes_more_work_with_larger_tables() {
-    for ((input, few), (_, many)) in work_of_inputs(FEW).into_iter().zip(work_of_inputs(MANY)) {
-        // Copying or freeing one table would take several calls for each row.
-        assert!(many < few + (MANY - FEW) / 4, "{input}: {few} with {FEW} rows in each table, {many} with {MANY}");
+    for ((input, few), (_, many)) in work_of_inputs(Rows::each(FEW)).into_iter().zip(work_of_inputs(Rows::each(MANY))) {
+        // Walking, copying or freeing one table would take at least a step for each row.
+        let steps_max = few.steps + (MANY - FEW) / 2;
+        assert!(many.steps < steps_max, "{input}: {few:?} with {FEW} rows in each table, {many:?} with {MANY}");
+    }
+
+    if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") {
+        for (input, work) in work_of_inputs(Rows::LIMITS) {
+            println!("{input:40} {:6.1} ms {:8} steps", work.processor_time.as_secs_f64() * 1000.0, work.steps);
+        }
     }
 }
 
 #[test]
 fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
     let disk = SimDisk::new(1);
-    let node = filled(&disk, FEW);
+    let node = filled(&disk, Rows::each(FEW));
     let stopped = node.now;
     node.stop();
 
@@ -59,7 +65,7 @@ fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
 #[test]
 fn an_outage_still_counts_for_rows_that_a_later_one_has_reached_first() {
     let disk = SimDisk::new(1);
-    let node = filled(&disk, FEW);
+    let node = filled(&disk, Rows::each(FEW));
     let stopped = node.now;
     node.stop();
 
@@ -82,7 +88,7 @@ fn an_outage_still_counts_for_rows_that_a_later_one_has_reached_first() {
 #[test]
 fn a_new_leader_ends_all_of_many_leases_and_deletes_their_keys() {
     let disk = SimDisk::new(1);
-    let node = filled(&disk, FEW);
+    let node = filled(&disk, Rows::each(FEW));
     let now = node.now;
     node.stop();
 
@@ -96,21 +102,16 @@ fn a_new_leader_ends_all_of_many_leases_and_deletes_their_keys() {
 }
 
 /// The most work that one call of the replica takes, for each kind of input.
-fn work_of_inputs(rows: u64) -> Vec<(&'static str, u64)> {
+fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     let disk = SimDisk::new(1);
     let mut node = filled(&disk, rows);
+    add_other_tables(&mut node, rows);
+    node.most_work = Work::default();
+
     let mut work = Vec::new();
     let mut note = |input, node: &mut TestNode| work.push((input, std::mem::take(&mut node.most_work)));
-    node.most_work = 0;
-
-    let view = node.input(|replica, _| replica.table_view());
-    submit(&mut node, [put(1)]);
-    drop(view);
-    note("a report", &mut node);
-
-    node.input(|replica, now| replica.due_streams(now, RequestId(1), 16));
-    node.settle();
-    note("retention", &mut node);
+    report(&mut node, &mut note);
+    free_space(&mut node, &mut note);
 
     let before = node.replica.checkpoints.kept.last().copied();
     node.replica.checkpoints.grown = u64::from(u32::MAX);
@@ -120,11 +121,15 @@ fn work_of_inputs(rows: u64) -> Vec<(&'static str, u64)> {
 
     let later = Now { wall_ms: node.now.wall_ms + HOUR_MS, ..node.now };
     node.stop();
+    let mut node = TestNode::open(&disk.copy(), later);
+    finish_outage(&mut node);
+    pass_in_steps(&mut node, 400);
+    note("a change of leader", &mut node);
+    remove_rows(&mut node, &mut note);
+
     let mut node = TestNode::open(&disk, later);
     finish_outage(&mut node);
-    pass_in_steps(&mut node, 200);
-    note("a change of leader", &mut node);
-
+    node.most_work = Work::default();
     node.input(|replica, now| replica.submit(now, RequestId(1), "", put(3)));
     let last = node.replica.view().last_index;
     assert!(node.replica.tables.keys.pending().next().is_some());
@@ -148,30 +153,74 @@ fn work_of_inputs(rows: u64) -> Vec<(&'static str, u64)> {
     work
 }
 
-/// Starts a leader with `rows` streams, cursors, groups, leases, keys and idempotency keys. All of
-/// them can expire.
-fn filled(disk: &SimDisk, rows: u64) -> TestNode {
-    let mut node = TestNode::start(disk, 1, START);
-    let ids = || 1..=rows;
+/// The inputs that report or list. What they return is used and freed on other threads.
+fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
+    let view = node.input(|replica, _| replica.table_view());
+    submit(node, [put(1)]);
+    drop(view);
+    note("a list, a scrape or a report", node);
 
-    let attributes = StreamAttributes { ttl_seconds: Some(7200), ..StreamAttributes::default() };
-    let stream = |id| NewStream { name: format!("s{id}"), attributes: attributes.clone(), ..NewStream::default() };
-    submit(&mut node, ids().map(|id| StreamCommand::Create(stream(id))));
+    node.input(|replica, now| (replica.table_usage(now.wall_ms), replica.shortfalls(now.tick), replica.needed_files()));
+    note("the usage of tables, and the inventory", node);
 
-    let commit = |id| GroupChange::Commit(vec![(id, Committed::default())]);
-    submit(&mut node, ids().map(|id| GroupCommand::new(format!("g{id}"), commit(id))));
+    let _tasks = node.input(|replica, _| (replica.deferred_archive_task(Some(u64::MAX)), replica.repair_task()));
+    note("the tasks of archive and bucket", node);
 
-    submit(&mut node, ids().map(|_| LockCommand::Open { owner: String::new(), ttl_ms: HOUR_MS as u32 }));
-    submit(&mut node, ids().map(put));
+    let _survey = node.input(|replica, _| replica.deferred_hold_survey());
+    note("the survey of holds", node);
 
-    for id in ids() {
-        let mut group = GroupBuilder::new();
-        group.push(b"", b"x").expect("small");
-        let spec = GroupHeaderSpec { session: Some(KEY_BIT | id), sequence: Some(1), ..GroupHeaderSpec::default() };
-        node.replica.append(RequestId(1), group.finish(spec));
+    node.input(|replica, now| replica.survey_schedules(now, RequestId(1)));
+    node.settle();
+    note("a round of scheduled records", node);
+}
+
+/// The inputs of retention, trims and the archive.
+fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
+    node.input(|replica, now| replica.due_streams(now, RequestId(1), 16));
+    node.settle();
+    node.input(|replica, _| reach(&replica.tables, u64::MAX));
+    let queue = node.replica.streams().named("queue").expect("created").info.id;
+    let slowest = node.input(|replica, _| Slowest::new(replica.streams(), replica.stream_cursors()).of(queue));
+    assert_eq!(slowest, 1);
+    note("retention", node);
+
+    // Readers and the archive's thread share the list of files.
+    let read = node.replica.archive().clone();
+    let file = archive_file(read.front);
+    let replaces = file.first_offset..file.next_offset;
+    let step = Step { serial: 2, replaces, as_of: 1, file: Some(file), packed: Some(PackedStep::default()) };
+    for command in [ArchiveCommand::Offer(step), ArchiveCommand::Complete(2)] {
+        let entry = ControlEntry::new(Kind::Trim, command.encode());
+        node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
+        node.settle();
     }
-    submit(&mut node, [put(1)]);
-    node
+    assert_eq!(node.replica.archive().files.len(), read.files.len() + 1);
+    note("a step of the archive", node);
+
+    let read = node.replica.archive().clone();
+    node.input(|replica, now| replica.trim(now, RequestId(1), 1));
+    node.settle();
+    assert_eq!(node.replica.archive().files.len(), read.files.len() - 1);
+    note("a trim", node);
+}
+
+/// The inputs that remove many rows.
+fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
+    submit(node, [StreamCommand::Drop(1)]);
+    while node.replica.stream_cursors().has_dropped() {
+        node.pass(1);
+    }
+    note("the drop of a stream with many cursors", node);
+
+    node.pass(HOUR_MS);
+    for _ in 0..10_000 {
+        if node.replica.keys().bytes() == 0 {
+            break;
+        }
+        node.pass(10);
+    }
+    assert_eq!(node.replica.keys().bytes(), 0);
+    note("the end of all leases", node);
 }
 
 fn finish_outage(node: &mut TestNode) {
@@ -185,24 +234,4 @@ fn pass_in_steps(node: &mut TestNode, ms: u64) {
     for _ in 0..ms / 10 {
         node.pass(10);
     }
-}
-
-/// Submits `commands`, and checks that all are accepted.
-fn submit(node: &mut TestNode, commands: impl IntoIterator<Item = impl Command>) {
-    for (nth, command) in commands.into_iter().enumerate() {
-        node.input(|replica, now| replica.submit(now, RequestId(1), "", command));
-        if nth % 100 == 0 {
-            node.settle();
-        }
-    }
-    node.settle();
-
-    assert_eq!(node.replica.waiting(), (0, 0));
-    assert_eq!(node.answers.drain(..).find_map(Result::err), None);
-}
-
-/// Puts a key under the lease `id`.
-fn put(id: u64) -> KeyRequest {
-    let change = KeyChange { lease: Some(id), ..KeyChange::new(format!("k{id}"), Some(Bytes::from_static(b"v"))) };
-    KeyRequest { change, expected: None }
 }

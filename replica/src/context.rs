@@ -53,6 +53,8 @@ pub(crate) struct Context {
     /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
     /// if it has made no such decision.
     pub(crate) schedule_watermark: Option<Watermark>,
+    /// Due time and id of the next hidden stream that a round of deliveries checks for compaction.
+    pub(crate) schedule_check: (u64, u64),
 }
 
 /// A log entry that carries no client records, such as a trim or a membership change.

@@ -97,6 +97,7 @@ impl Replica {
         self.lags.look(&self.ctx, now.tick);
         self.full_followers.look(&mut self.ctx, &mut self.checkpoints, now);
         self.leases.look(now.tick);
+        self.tables.free_dropped_cursors();
         self.watch_space(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
         self.settle(now);

@@ -57,7 +57,10 @@ impl<K, V> SharedMap<K, V> {
     fn iter_from(&self, chunk: usize, at: usize) -> impl Iterator<Item = (&K, &V)> {
         let first = self.chunks.get(chunk).map_or(&[][..], |chunk| &chunk.entries[at..]);
         let later = self.chunks.iter().skip(chunk + 1).flat_map(|chunk| chunk.entries.iter());
-        first.iter().chain(later).map(|(key, value)| (key, value))
+        let entries = first.iter().chain(later);
+        #[cfg(test)]
+        let entries = entries.inspect(|_| VISITED.set(VISITED.get() + 1));
+        entries.map(|(key, value)| (key, value))
     }
 }
 
@@ -249,6 +252,12 @@ impl<K: Ord + Clone> SharedSet<K> {
 
 /// A change copies at most this many entries, and the largest table has about 8,000 chunks.
 const CHUNK_MAX: usize = 128;
+
+#[cfg(test)]
+thread_local! {
+    /// The number of entries that this thread has iterated over.
+    pub(crate) static VISITED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
 
 #[cfg(test)]
 mod tests {

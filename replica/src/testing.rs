@@ -1,11 +1,13 @@
 //! A replica with a simulated disk and clock, for unit tests.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
 use graven_raft::{Message, NodeId, Tick};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Identity, Options, PrepareState, Wal};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::archive::{RecordReader, SizeSurveyor};
 use crate::config::{ReplicaConfig, Retention};
@@ -14,6 +16,7 @@ use crate::disk::restore;
 use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
+use crate::shared_map::VISITED;
 use crate::space::Measurement;
 
 /// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
@@ -30,7 +33,15 @@ pub(crate) struct TestNode {
     /// Headers of the entries that the node wrote.
     pub(crate) written: Vec<Header>,
     /// The most work that one [`TestNode::input`] has taken.
-    pub(crate) most_work: u64,
+    pub(crate) most_work: Work,
+}
+
+/// The cost of an input.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Work {
+    /// Allocations, frees, allocated kilobytes and visited rows. They do not depend on the machine.
+    pub(crate) steps: u64,
+    pub(crate) processor_time: Duration,
 }
 
 impl TestNode {
@@ -80,7 +91,7 @@ impl TestNode {
             checkpoint_bytes: SEGMENT_BYTES,
             recovering: None,
             retention: Retention::default(),
-            level_wait: std::time::Duration::ZERO,
+            level_wait: Duration::ZERO,
         };
 
         let reader = wal.reader();
@@ -97,7 +108,7 @@ impl TestNode {
             jobs: VecDeque::new(),
             answers: Vec::new(),
             written: Vec::new(),
-            most_work: 0,
+            most_work: Work::default(),
         };
         while !node.replica.leads() {
             if !node.step() {
@@ -109,13 +120,18 @@ impl TestNode {
         node
     }
 
-    /// Passes an input to the replica, and counts its work: allocations, frees and kilobytes.
+    /// Passes an input to the replica, and measures its [`Work`].
     pub(crate) fn input<T>(&mut self, input: impl FnOnce(&mut Replica, Now) -> T) -> T {
         let mut result = None;
+        VISITED.set(0);
+        let began = processor_time();
         let counted = allocation_counter::measure(|| result = Some(input(&mut self.replica, self.now)));
+        let took = processor_time() - began;
 
         let frees = counted.count_total.saturating_add_signed(-counted.count_current);
-        self.most_work = self.most_work.max(counted.count_total + frees + counted.bytes_total / 1024);
+        let steps = counted.count_total + frees + counted.bytes_total / 1024 + VISITED.get();
+        self.most_work.steps = self.most_work.steps.max(steps);
+        self.most_work.processor_time = self.most_work.processor_time.max(took);
         result.expect("the input has run")
     }
 
@@ -213,6 +229,10 @@ impl TestNode {
     pub(crate) fn checkpoints(&self) -> Vec<u64> {
         self.replica.checkpoints.kept.iter().map(|kept| kept.next_offset).collect()
     }
+}
+
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("not negative")
 }
 
 fn options() -> Options {

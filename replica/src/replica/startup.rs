@@ -137,6 +137,7 @@ impl Replica {
                 last_token: 0,
                 last_round: 0,
                 schedule_watermark: None,
+                schedule_check: (0, 0),
                 log,
                 config,
             },

@@ -184,6 +184,13 @@ impl Tables {
         }
     }
 
+    /// Takes a step in freeing the cursors of dropped streams, if any are left.
+    pub(crate) fn free_dropped_cursors(&mut self) {
+        if self.stream_cursors.latest().has_dropped() || self.stream_cursors.visible().has_dropped() {
+            self.stream_cursors.change(StreamCursors::free_dropped);
+        }
+    }
+
     /// Replaces all tables with those of an installed checkpoint. Their change counters keep
     /// increasing, so that watchers notice the replacement. Returns the old tables.
     pub(crate) fn replace(&mut self, mut by: Tables) -> Tables {

@@ -80,7 +80,7 @@ impl<T: Table> Replicated<T> {
     }
 
     /// Applies `change` to both the committed and the uncommitted state, without a log entry. This
-    /// is meant for state that comes from a checkpoint.
+    /// is meant for state that comes from a checkpoint, and for changes that no reader sees.
     pub(crate) fn change(&mut self, change: impl Fn(&mut T)) {
         change(Arc::make_mut(&mut self.visible));
         change(Arc::make_mut(&mut self.latest));

@@ -97,6 +97,7 @@ impl ArchiveTask {
         Box::new(move || {
             if let Some((input, tables)) = task.plan_input.as_mut().zip(tables) {
                 input.streams = tables.streams.all().cloned().collect();
+                input.has_dead_records |= tables.streams.has_dead_records();
                 input.slowest = slowest_cursors(&tables);
             }
             task
@@ -127,7 +128,7 @@ impl ArchiveTask {
             keeps_from: keeps_from(tables),
             timestamp_ms: readable.timestamp_ms,
             packs,
-            has_dead_records: streams.has_dead_records() || expired_before > 0,
+            has_dead_records: expired_before > 0,
             expired_before,
             pressure,
             slowest: IdMap::default(),

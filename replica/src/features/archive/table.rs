@@ -145,6 +145,11 @@ impl ArchiveFile {
         self.packed.map_or(self.bytes, |packed| packed.raw_bytes)
     }
 
+    /// How many packed files this file counts as towards the limit of the list.
+    fn weight(&self) -> usize {
+        if self.packed.is_some() { 1 } else { PACKED_PER_FILE }
+    }
+
     /// Whether the fields are within their bounds, and consistent.
     #[must_use]
     pub fn is_valid(&self) -> bool {
@@ -192,21 +197,28 @@ impl FileList {
     /// Whether the files are valid, sorted, and end at or before `front`.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let is_before =
-            |one: &ArchiveFile, next: &ArchiveFile| (one.class(), one.next_offset) <= (next.class(), next.first_offset);
-        self.weight() <= FILES_MAX * PACKED_PER_FILE
-            && self.whole_offsets <= self.front
-            && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
-            && self
-                .files
-                .iter()
-                .filter_map(|file| file.packed)
-                .all(|packed| usize::from(packed.prefix) <= self.homes.len())
-            && self.files.is_sorted_by(is_before)
+        self.whole_offsets <= self.front && self.would_accept(self.files.iter(), self.front)
+    }
+
+    /// Whether this list would be valid with these `files` and this `front`.
+    fn would_accept<'a>(&self, files: impl Iterator<Item = &'a ArchiveFile>, front: u64) -> bool {
+        let mut weight = 0;
+        let mut previous_end = (FileClass::Main, 0);
+        for file in files {
+            let has_home = file.packed.is_none_or(|packed| usize::from(packed.prefix) <= self.homes.len());
+            let is_in_order = previous_end <= (file.class(), file.first_offset) && file.next_offset <= front;
+            if !(file.is_valid() && has_home && is_in_order) {
+                return false;
+            }
+
+            weight += file.weight();
+            previous_end = (file.class(), file.next_offset);
+        }
+        weight <= FILES_MAX * PACKED_PER_FILE
     }
 
     fn weight(&self) -> usize {
-        self.files.iter().map(|file| if file.packed.is_some() { 1 } else { PACKED_PER_FILE }).sum()
+        self.files.iter().map(ArchiveFile::weight).sum()
     }
 
     /// The number of files as a percentage of the maximum number, rounded down.
@@ -266,21 +278,28 @@ impl FileList {
     /// The file list that results from applying `step`.
     #[must_use]
     pub fn after(&self, step: &Step) -> FileList {
-        let compacted = step.packed.clone().unwrap_or_default();
         let mut files = Vec::with_capacity(self.files.len() + 2);
-        for (class, replaces, new) in [
-            (FileClass::Main, &step.replaces, &step.file),
-            (FileClass::Compacted, &compacted.replaces, &compacted.file),
-        ] {
-            let before = self.files_of(class).iter().filter(|file| file.first_offset < replaces.start);
-            let after = self.files_of(class).iter().filter(|file| file.first_offset >= replaces.end);
-            files.extend(before.chain(new).chain(after).cloned());
-        }
+        files.extend(self.files_after(step).cloned());
 
         let front = self.front.max(step.replaces.end);
         let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
         let as_of = self.as_of.max(step.as_of);
         FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
+    }
+
+    /// The files of [`FileList::after`], without a copy of the list.
+    fn files_after<'a>(&'a self, step: &'a Step) -> impl Iterator<Item = &'a ArchiveFile> {
+        let spliced = |class, replaces: &Range<u64>, new: Option<&'a ArchiveFile>| {
+            let files = self.files_of(class);
+            let position = |offset| files.partition_point(|file| file.first_offset < offset);
+            files[..position(replaces.start)].iter().chain(new).chain(&files[position(replaces.end)..])
+        };
+
+        let main = spliced(FileClass::Main, &step.replaces, step.file.as_ref());
+        main.chain(match &step.packed {
+            Some(packed) => spliced(FileClass::Compacted, &packed.replaces, packed.file.as_ref()),
+            None => spliced(FileClass::Compacted, &(0..0), None),
+        })
     }
 
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
@@ -296,9 +315,13 @@ impl FileList {
     /// files.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let mix = |sum: u64, number: u64| (sum ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
-        self.files.iter().fold(1 << 63, |sum, file| mix(mix(sum, file.id.serial), file.id.crc.into()))
+        fingerprint_of(self.files.iter())
     }
+}
+
+fn fingerprint_of<'a>(files: impl Iterator<Item = &'a ArchiveFile>) -> u64 {
+    let mix = |sum: u64, number: u64| (sum ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+    files.fold(1 << 63, |sum, file| mix(mix(sum, file.id.serial), file.id.crc.into()))
 }
 
 /// A change of the archive: the live records in a range of offsets move into one new file in each
@@ -469,19 +492,22 @@ impl Archive {
     /// Stores `step` as the pending archive step, unless it would result in an invalid file list.
     fn offer(&mut self, step: Option<Arc<Step>>) {
         self.offered = step.and_then(|step| {
-            let after = self.list.after(&step);
-            after.is_valid().then(|| PendingStep { step, fingerprint: after.fingerprint() })
+            let list = &self.list;
+            let is_valid = list.would_accept(list.files_after(&step), list.front.max(step.replaces.end));
+            let fingerprint = fingerprint_of(list.files_after(&step));
+            is_valid.then_some(PendingStep { step, fingerprint })
         });
     }
 
     /// Makes `step` the pending step, unless it was planned against an outdated file list.
     fn announce(&mut self, step: &Step) {
         if step.serial.checked_sub(1) == Some(self.list.serial) {
-            Arc::make_mut(&mut self.list).serial = step.serial;
             self.offer(Some(Arc::new(step.clone())));
             if step.files().next().is_none() {
                 self.complete();
             }
+            // This comes last, because it copies the list unless `complete` has just done that.
+            Arc::make_mut(&mut self.list).serial = step.serial;
         }
     }
 

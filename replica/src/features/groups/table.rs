@@ -148,6 +148,8 @@ pub struct ConsumerGroups {
     rows: SharedMap<String, Arc<ConsumerGroup>>,
     /// The groups without members, as (time of last use, name).
     idle: SharedSet<(u64, String)>,
+    /// The names of the other groups.
+    active: SharedSet<String>,
 }
 
 impl ConsumerGroups {
@@ -160,6 +162,17 @@ impl ConsumerGroups {
     /// All groups in order of name.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ConsumerGroup)> {
         self.rows.iter().map(|(name, group)| (name, &**group))
+    }
+
+    /// The groups that have members, in order of name.
+    pub(crate) fn with_members(&self) -> impl Iterator<Item = (&String, &ConsumerGroup)> {
+        self.active.iter().filter_map(|name| Some((name, self.get(name)?)))
+    }
+
+    /// Removes a group's offset in one stream. Returns the group's owner and the freed bytes.
+    pub(crate) fn forget_commit(&mut self, (stream, name): &CursorKey) -> Option<(Owner, usize)> {
+        let group = Arc::make_mut(self.rows.get_mut(name)?);
+        Some((group.owner, group.offsets.remove(stream)?.cost(name)))
     }
 
     /// Whether a consumer group has committed an offset to this cursor, and no other consumer has
@@ -206,12 +219,15 @@ impl ConsumerGroups {
 
     pub(crate) fn remove(&mut self, name: &str) -> Option<ConsumerGroup> {
         let (name, group) = self.rows.remove_entry(name)?;
+        self.active.remove(&name);
         self.idle.remove(&(group.used_ms, name));
         Some(Arc::unwrap_or_clone(group))
     }
 
     pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
-        if !group.has_members() {
+        if group.has_members() {
+            self.active.insert(name.clone());
+        } else {
             self.idle.insert((group.used_ms, name.clone()));
         }
         self.rows.insert(name, Arc::new(group));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
 use graven_protocol::{ErrorCode, Failure};
 
-use super::table::{ClaimState, LOCKS_BYTES_MAX, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
+use super::table::{ClaimState, LOCKS_BYTES_MAX, Lease, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
 use crate::append::pending_replies::Ready;
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
@@ -20,6 +20,8 @@ use crate::shares::{Capacity, Submitter, Usage};
 /// Maximum number of lock commands in one log entry. With names and values of maximum length, they
 /// take 800 KiB.
 const COMMANDS_MAX: usize = 512;
+/// An entry ends no further expired lease once it removes this many claims.
+const ENDED_CLAIMS_MAX: usize = 1024;
 const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
 
 /// The leader's lock commands that are not in the log yet, and the requests that wait for a lock.
@@ -83,7 +85,14 @@ impl Queue for LockQueue {
 
         let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
         if leader.ctx.no_room().is_none() {
-            draft.commands.extend(leader.leases.due(now).into_iter().map(|lease| LockCommand::End { lease }));
+            let mut claims = 0;
+            for lease in leader.leases.due(now) {
+                draft.commands.push(LockCommand::End { lease });
+                claims += locks.lease(lease).map_or(0, Lease::claim_count);
+                if claims >= ENDED_CLAIMS_MAX {
+                    break;
+                }
+            }
             draft.requests.resize(draft.commands.len(), None);
         }
         while draft.commands.len() < COMMANDS_MAX

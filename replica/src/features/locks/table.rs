@@ -209,6 +209,12 @@ pub struct Lease {
     claims: BTreeMap<u64, (LockName, u64)>,
 }
 
+impl Lease {
+    pub(crate) fn claim_count(&self) -> usize {
+        self.claims.len()
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimState {
     Holds { fence: u64 },

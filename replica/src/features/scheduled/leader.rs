@@ -36,6 +36,8 @@ const CLOCK_AHEAD_MS_MAX: u64 = 250;
 const WATERMARK_US: u64 = 60_000_000;
 /// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
+/// Maximum number of hidden streams without due records that one round checks for compaction.
+const CHECKED_MAX: usize = 1024;
 /// A hidden stream is not compacted while its already delivered records take at most
 /// 1/`SLACK_PARTS` of a log segment.
 const SLACK_PARTS: u64 = 64;
@@ -205,7 +207,7 @@ pub(crate) fn check_close(streams: &Streams, id: u64) -> Result<(), Rejection> {
 /// Returns an error if trimming the log up to the offset `before` would remove scheduled records
 /// that are not delivered yet.
 pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
-    let hidden = streams.waiting().min_by_key(|hidden| hidden.mark().place)?;
+    let hidden = streams.oldest_waiting()?;
     let offset = hidden.mark().place.saturating_sub(1);
     let name = &streams.latest(target_of(&hidden.info.name)?)?.info.name;
     let message = format!(
@@ -222,22 +224,29 @@ pub struct DeliveryInput {
     /// The log's first offset, and the offset after entry `index`.
     pub(super) log_first: u64,
     pub(super) log_next: u64,
-    /// The hidden streams with waiting records, earliest due time first.
-    pub(super) hidden: Vec<Arc<Stream>>,
+    /// A shared copy of the table. It counts up to the log's end if there are tasks, and otherwise
+    /// as far as it is committed.
+    streams: Arc<Streams>,
     pub(super) tasks: Vec<Task>,
 }
 
 impl DeliveryInput {
+    /// The hidden streams with waiting records, earliest due time first.
+    pub(super) fn hidden(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        let waiting = self.streams.waiting();
+        waiting.filter_map(|row| if self.tasks.is_empty() { self.streams.committed(row.info.id) } else { Some(row) })
+    }
+
     /// Whether no scheduled record is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.hidden.is_empty()
+        self.hidden().next().is_none()
     }
 
     /// Whether any waiting record is due at `time_ms`, or a hidden stream needs work now.
     #[must_use]
     pub fn has_work_by(&self, time_ms: u64) -> bool {
-        !self.tasks.is_empty() || self.hidden.first().is_some_and(|hidden| hidden.schedule().next_due_ms <= time_ms)
+        !self.tasks.is_empty() || self.hidden().next().is_some_and(|hidden| hidden.schedule().next_due_ms <= time_ms)
     }
 }
 
@@ -275,25 +284,23 @@ impl Replica {
     /// and has records to move, it fixes the due time up to which records are delivered (the
     /// watermark). It then answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
-        let streams = &self.tables.streams;
+        let streams = Arc::new(self.tables.streams.share());
         let log_first = self.tables.trims.visible().first_offset;
         let tasks = self.schedule_tasks(now);
         let Some(Task { watermark, .. }) = tasks.first() else {
-            let hidden = streams.waiting().filter_map(|hidden| streams.committed(hidden.info.id)).cloned().collect();
             let end = self.ctx.log.readable();
-            let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+            let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, streams, tasks };
             return self.ctx.answer(request, Ok(Answer::of(input)));
         };
 
         self.ctx.schedule_watermark = Some(*watermark);
         let end = self.ctx.log.last();
-        let hidden = streams.waiting().cloned().collect();
-        let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+        let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, streams, tasks };
         self.ctx.hold_one(now, request, Ok(Answer::of(input)));
         self.settle(now);
     }
 
-    fn schedule_tasks(&self, now: Now) -> Vec<Task> {
+    fn schedule_tasks(&mut self, now: Now) -> Vec<Task> {
         let ctx = &self.ctx;
         let streams = &self.tables.streams;
         let Some(time_ms) = cluster_time(ctx, &self.reports, now).filter(|_| ctx.refusal().is_none()) else {
@@ -302,9 +309,13 @@ impl Replica {
         let token = ctx.schedule_watermark.map_or(0, |last| last.token + 1);
         let watermark = Watermark { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
 
+        // The streams that are not due take turns at being checked for compaction.
+        let due = streams.waiting().take_while(|hidden| hidden.schedule().next_due_ms <= time_ms);
+        let mut later = streams.waiting_from(ctx.schedule_check.max((time_ms.saturating_add(1), 0)));
+
         let mut tasks = Vec::new();
         let mut targets = 0;
-        for hidden in streams.waiting() {
+        for hidden in due.chain(later.by_ref().take(CHECKED_MAX)) {
             let compacts = self.keeps_too_much(hidden);
             if compacts || hidden.schedule().next_due_ms <= time_ms {
                 let Some(target) = target_of(&hidden.info.name).and_then(|id| streams.latest(id)) else { continue };
@@ -316,6 +327,9 @@ impl Replica {
                 break;
             }
         }
+
+        let next = later.next().map(|hidden| (hidden.schedule().next_due_ms, hidden.info.id));
+        self.ctx.schedule_check = next.unwrap_or_default();
         tasks
     }
 

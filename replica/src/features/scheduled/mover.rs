@@ -76,11 +76,11 @@ impl Mover {
     }
 
     fn update_heaps(&mut self, entries: &mut Entries<'_>, input: &DeliveryInput, plan: &mut Plan) {
-        let ids: HashSet<u64> = input.hidden.iter().map(|hidden| hidden.info.id).collect();
+        let ids: HashSet<u64> = input.hidden().map(|hidden| hidden.info.id).collect();
         self.heaps.retain(|id, _| ids.contains(id));
 
         let mut budget = SCANS_PER_ROUND * self.move_bytes;
-        for hidden in &input.hidden {
+        for hidden in input.hidden() {
             let heap = self.heaps.entry(hidden.info.id).or_default();
             match heap.scan(entries, hidden, budget.min(SCANS_PER_STREAM * self.move_bytes)) {
                 Ok(bytes) => {

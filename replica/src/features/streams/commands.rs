@@ -34,7 +34,8 @@ use crate::topics::compaction;
 use crate::work::slowest::Slowest;
 use crate::work::table::StreamCursors;
 
-/// Maximum number of commands per entry; 400 KiB with the longest names.
+/// No further requests, or expiries, are added to an entry that has this many commands for them.
+/// That makes 400 KiB with the longest names. A topic has a command for each partition.
 const COMMANDS_MAX: usize = 512;
 /// The bytes that each partition adds to a command for a topic.
 const PARTITION_BYTES: usize = 25;
@@ -165,7 +166,11 @@ impl StreamQueue {
         // feature level shows that all nodes understand such entries.
         let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
 
+        let commands_max = commands.len() + COMMANDS_MAX;
         for _ in 0..COMMANDS_MAX {
+            if commands.len() >= commands_max {
+                break;
+            }
             let Some((request, (by, command))) = self.waiting.pop() else { break };
             let verdict = if ctx.config.state_machine {
                 // With an embedded state machine, the log is trimmed after each snapshot, which
@@ -316,7 +321,11 @@ impl Queue for StreamQueue {
         let ctx = &mut *leader.ctx;
         let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
         let mut validator = Validator { cursors, ..Validator::new(streams) };
+        let commands_max = commands.len() + COMMANDS_MAX;
         for id in ended {
+            if commands.len() >= commands_max {
+                break;
+            }
             validator.accept(topics::expire(streams, id, time_ms), &mut commands);
         }
         self.last_id = streams.last_id();

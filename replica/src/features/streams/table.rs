@@ -145,6 +145,8 @@ pub(crate) struct Summary {
     due: SharedSet<(u64, u64)>,
     /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
     pins: SharedSet<(u64, u64)>,
+    /// The part of `pins` that stops the log's retention: admins' streams, and hidden ones.
+    admin_pins: SharedSet<(u64, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
     until_read: SharedSet<(u64, u64)>,
     /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
@@ -190,6 +192,7 @@ impl Summary {
         reorder(&mut self.ending, Stream::end_ms);
         reorder(&mut self.due, Stream::due_ms);
         reorder(&mut self.pins, Stream::pin);
+        reorder(&mut self.admin_pins, |row| row.pin().filter(|_| !row.owner.is_some() || row.is_hidden()));
         reorder(&mut self.until_read, |row| row.is_kept_until_read().then(|| row.first_offset()));
         reorder(&mut self.replays, Stream::replay_end_ms);
         self.schedules.replace(before, after);
@@ -352,9 +355,9 @@ impl Streams {
     /// below `limit`. Lists each such stream, the oldest record first. Hidden streams count too:
     /// they block a trim only until their scheduled records are copied to the end of the log.
     pub(crate) fn kept_for_admin(&self, limit: u64) -> impl Iterator<Item = (u64, &Arc<Stream>)> {
-        let pins = self.summary.pins.iter().take_while(move |(place, _)| *place <= limit);
+        let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place <= limit);
         let kept = pins.filter_map(move |(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
-        kept.filter(move |(offset, row)| *offset < limit && (!row.owner.is_some() || row.is_hidden()))
+        kept.filter(move |(offset, _)| *offset < limit)
     }
 
     /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also

@@ -55,7 +55,7 @@ impl<'a> Slowest<'a> {
 
     fn groups_by_topic(&self) -> HashMap<String, BTreeSet<&'a str>> {
         let mut by_topic = HashMap::<_, BTreeSet<_>>::new();
-        for (name, group) in self.cursors.groups().iter().filter(|(_, group)| group.has_members()) {
+        for (name, group) in self.cursors.groups().with_members() {
             let committed = group.offsets.keys().filter_map(|id| self.streams.latest(*id));
             let committed = committed.map(|stream| topic_of(self.streams, stream).to_owned());
             for topic in committed.chain(group.subscriptions()) {

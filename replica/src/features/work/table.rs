@@ -1,8 +1,10 @@
 //! The cursors of all streams; each is a [`WorkQueue`].
 //!
 //! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
-//! `Batch` in bincode's standard encoding. An entry that drops a stream removes its cursors.
-//! Checkpoint format: `snapshot/FORMAT.md`.
+//! `Batch` in bincode's standard encoding. Checkpoint format: `snapshot/FORMAT.md`.
+//!
+//! An entry that drops a stream hides its cursors at once. If they are many, each node frees them
+//! in steps, at its own pace. Neither commands nor checkpoints depend on how far it has come.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -37,6 +39,9 @@ pub(crate) const CURSOR_BYTES: usize = 128;
 /// Memory limit for bincode when it decodes cursors. It exceeds the encoded size, because bincode
 /// counts each varint at its full in-memory width.
 const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
+
+/// Maximum number of cursors of dropped streams that are freed in one step.
+const FREED_AT_ONCE: usize = 1024;
 
 /// The id of a cursor's stream, and the cursor's name.
 pub type CursorKey = (u64, String);
@@ -258,29 +263,32 @@ pub struct StreamCursors {
     /// The cursors that have unfinished records.
     busy: SharedSet<CursorKey>,
     groups: ConsumerGroups,
+    /// The ids of dropped streams whose cursors are not all freed yet.
+    dropped: SharedSet<u64>,
 }
 
 impl StreamCursors {
     /// Looks up a cursor by stream id and name. Dropping a stream deletes its cursors.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
-        self.rows.get(key).map(Arc::as_ref)
+        self.rows.get(key).filter(|_| !self.dropped.contains(&key.0)).map(Arc::as_ref)
     }
 
     /// The cursors of `stream` whose names sort after `after`, in ascending order of name.
     pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
         let later = self.rows.range_from(Bound::Excluded(&(stream, after.to_owned())));
-        later.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), &**row))
+        let exists = !self.dropped.contains(&stream);
+        later.take_while(move |((of, _), _)| exists && *of == stream).map(|((_, name), row)| (name.as_str(), &**row))
     }
 
     /// All cursors, by stream id and name.
     pub fn iter(&self) -> impl Iterator<Item = (&CursorKey, &WorkQueue)> {
-        self.rows.iter().map(|(key, row)| (key, &**row))
+        self.rows.iter().filter(|(key, _)| !self.dropped.contains(&key.0)).map(|(key, row)| (key, &**row))
     }
 
     /// The cursors that have failed records which are not yet moved to the dead letter stream.
     pub fn failing(&self) -> impl Iterator<Item = &CursorKey> {
-        self.failing.iter()
+        self.failing.iter().filter(|key| !self.dropped.contains(&key.0))
     }
 
     /// Kafka's consumer groups, whose committed offsets are cursors in this table.
@@ -319,6 +327,24 @@ impl StreamCursors {
         let later = part.first_cursor().into_iter().flat_map(|first| self.busy.range_from(first));
         let covered = later.take_while(|key| part.ends_after(&Position::Cursor((*key).clone())));
         covered.filter_map(|key| Some((key, self.get(key)?)))
+    }
+
+    pub(crate) fn has_dropped(&self) -> bool {
+        !self.dropped.is_empty()
+    }
+
+    /// Frees some cursors of dropped streams.
+    pub(crate) fn free_dropped(&mut self) {
+        for _ in 0..FREED_AT_ONCE {
+            let Some(stream) = self.dropped.first().copied() else { return };
+            let next = self.rows.range_from(Bound::Included(&(stream, String::new()))).next();
+            let Some(key) = next.map(|(key, _)| key).filter(|key| key.0 == stream).cloned() else {
+                self.dropped.remove(&stream);
+                continue;
+            };
+            self.remove(&key);
+            self.forget_commit(&key);
+        }
     }
 
     fn apply_batch(&mut self, Batch { time_ms, commands }: &Batch) {
@@ -404,10 +430,10 @@ impl StreamCursors {
     }
 
     /// Deletes a group's committed offset after its cursor was dropped.
-    fn forget_commit(&mut self, (stream, name): &CursorKey) {
-        if let Some(mut group) = self.remove_group(name) {
-            group.offsets.remove(stream);
-            self.insert_group(name.clone(), group);
+    fn forget_commit(&mut self, key: &CursorKey) {
+        if let Some((owner, bytes)) = self.groups.forget_commit(key) {
+            self.bytes -= bytes;
+            self.usage.remove(owner, bytes);
         }
     }
 
@@ -490,12 +516,10 @@ impl Table for StreamCursors {
     fn apply(&mut self, entry: &CursorEntry) {
         match entry {
             CursorEntry::Dropped(streams) => {
-                let keys =
-                    |id: &u64| self.of_stream(*id, "").map(|(name, _)| (*id, name.to_owned())).collect::<Vec<_>>();
-                for key in streams.iter().flat_map(keys).collect::<Vec<_>>() {
-                    self.remove(&key);
-                    self.forget_commit(&key);
+                for stream in streams {
+                    self.dropped.insert(*stream);
                 }
+                self.free_dropped();
             }
             CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
                 for command in commands {
@@ -508,6 +532,14 @@ impl Table for StreamCursors {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
+        if self.has_dropped() {
+            let mut freed = self.clone();
+            while freed.has_dropped() {
+                freed.free_dropped();
+            }
+            return freed.encode();
+        }
+
         let rows = Vec::from_iter(self.iter());
         let groups = Vec::from_iter(self.groups.iter());
 
@@ -584,5 +616,29 @@ mod tests {
         }
         let used_ms = table.groups().get(&name).map(|group| group.used_ms);
         assert_eq!(used_ms, Some(20), "the group has no offset in stream 2");
+    }
+
+    #[test]
+    fn the_many_cursors_of_a_dropped_stream_are_gone_before_they_are_freed() {
+        let with_groups = |streams: &[u64]| {
+            let offsets = Vec::from_iter(streams.iter().map(|stream| (*stream, Committed::default())));
+            let commit = |nth| GroupCommand::new(format!("g{nth}"), GroupChange::Commit(offsets.clone()));
+            let commands = (0..FREED_AT_ONCE + 10).map(commit).collect();
+
+            let mut table = StreamCursors::default();
+            table.apply(&CursorEntry::Groups(GroupBatch { time_ms: 10, commands }));
+            table
+        };
+        let expected = with_groups(&[2]);
+        let mut table = with_groups(&[1, 2]);
+        table.apply(&CursorEntry::Dropped(vec![1]));
+
+        assert!(table.has_dropped());
+        assert!(table.iter().eq(expected.iter()) && table.of_stream(1, "").next().is_none());
+        assert_eq!(table.get(&(1, "g999".to_owned())), None);
+        assert_eq!(table.encode(), expected.encode());
+
+        table.free_dropped();
+        assert_eq!((table.has_dropped(), table.bytes), (false, expected.bytes));
     }
 }

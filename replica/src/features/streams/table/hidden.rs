@@ -19,6 +19,8 @@ pub(crate) struct Schedules {
     /// For each hidden stream with waiting scheduled records: the earliest due time, and the
     /// stream's id.
     waiting: SharedSet<(u64, u64)>,
+    /// The same streams, by the place of their oldest record in the log.
+    by_place: SharedSet<(u64, u64)>,
 }
 
 impl Schedules {
@@ -30,6 +32,7 @@ impl Schedules {
             self.bytes -= schedule.bytes;
             self.by_owner.remove(row.owner, schedule.records as usize);
             self.waiting.remove(&(schedule.next_due_ms, row.info.id));
+            self.by_place.remove(&(row.mark().place, row.info.id));
         }
         if let Some(row) = after.filter(waits) {
             let schedule = row.schedule();
@@ -37,6 +40,7 @@ impl Schedules {
             self.bytes += schedule.bytes;
             self.by_owner.add(row.owner, schedule.records as usize);
             self.waiting.insert((schedule.next_due_ms, row.info.id));
+            self.by_place.insert((row.mark().place, row.info.id));
         }
     }
 }
@@ -60,7 +64,17 @@ impl Streams {
     /// The hidden streams that have waiting scheduled records, ordered by their earliest due time.
     /// Includes uncommitted changes.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = &Arc<Stream>> {
-        self.summary.schedules.waiting.iter().filter_map(|(_, id)| self.latest(*id))
+        self.waiting_from((0, 0))
+    }
+
+    /// Like [`Streams::waiting`], from a due time and an id on.
+    pub(crate) fn waiting_from(&self, first: (u64, u64)) -> impl Iterator<Item = &Arc<Stream>> {
+        self.summary.schedules.waiting.range_from(&first).filter_map(|(_, id)| self.latest(*id))
+    }
+
+    /// The one of [`Streams::waiting`] whose records begin earliest in the log.
+    pub(crate) fn oldest_waiting(&self) -> Option<&Arc<Stream>> {
+        self.latest(self.summary.schedules.by_place.first()?.1)
     }
 
     /// Marks the log entry `index` as not applied yet, so that a further command of the same entry
