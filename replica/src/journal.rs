@@ -57,7 +57,7 @@ impl Journal {
 
     pub(crate) fn note_lost_checkpoint(&mut self, now: Tick) {
         let line = "a follower needs the checkpoint at which this log begins, and it is lost: this node tries to hand \
-                    the leadership over; see \"Lost files\" in docs/operations.md";
+                    the leadership over; see \"Lost files\" in docs/operate/operations.md";
         self.write(now, line.to_owned());
     }
 

@@ -16,7 +16,7 @@ pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Fou
 
 fn judge_item(Shortfall { item, copies, voters, is_lost, lacking }: &Shortfall, found: &mut Found) {
     if *is_lost {
-        let advice = "start a member that has it; otherwise see \"Lost snapshot\" in docs/operations.md";
+        let advice = "start a member that has it; otherwise see \"Lost snapshot\" in docs/operate/operations.md";
         return found.add(Level::Error, "no_copy", None, format!("no running member has {item}"), advice);
     }
 
