@@ -15,8 +15,9 @@ use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome, Request, Response
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::connection_pool::{ConnectionPool, SILENT_LEADER_TIMEOUT};
+use super::connection_pool::ConnectionPool;
 use super::dial::Link;
+use super::leader::SILENT_LEADER_TIMEOUT;
 use super::session::{Session, Verdict};
 use super::standby;
 use super::unexpected;

@@ -27,8 +27,9 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery, the current leader |
-//! | `search`, `standby`, `probe` | which node is dialled, and when |
+//! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery |
+//! | `leader`, `retries` | the way to the leader; retries and their errors |
+//! | `maintenance`, `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
 //! | `subscription`, `entry_records`, `reader`, `replay`, `backup` | reading the log |
 //! | `keys` | the key-value store |
@@ -113,14 +114,17 @@ mod entry_records;
 mod error;
 mod keys;
 mod known_nodes;
+mod leader;
 mod lease;
 mod locks;
+mod maintenance;
 mod position;
 mod probe;
 mod reader;
 mod record;
 mod renewal;
 mod replay;
+mod retries;
 mod scheduled;
 mod search;
 mod send_once;
