@@ -1,0 +1,71 @@
+//! The stream of a snapshot transfer, and the blocks that a node sends on it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use graven_protocol::snapshots::{BLOCK_BYTES, BlockHead};
+use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::client::dial::Link;
+use crate::wire;
+
+/// The receiving half of a snapshot upload or download, which reads blocks and verifies their CRC.
+pub(super) struct Incoming {
+    pub(super) link: Arc<Link>,
+    recv: quinn::RecvStream,
+}
+
+pub(super) async fn open(
+    link: Arc<Link>,
+    kind: StreamKind,
+    message: &[u8],
+) -> Result<(quinn::SendStream, Incoming), String> {
+    if link.feature_level < SNAPSHOTS_LEVEL {
+        return Err(format!("node {} does not support snapshots; upgrade it first", link.name));
+    }
+    let lost = |cause: &dyn fmt::Display| link.lost(&cause.to_string());
+    let (mut send, recv) = link.open(kind).await.map_err(|cause| lost(&cause))?;
+    send.write_all(message).await.map_err(|cause| lost(&cause))?;
+    Ok((send, Incoming { link, recv }))
+}
+
+impl Incoming {
+    pub(super) async fn next(&mut self) -> Result<(BlockHead, Vec<u8>), String> {
+        let lost = |cause: &dyn fmt::Display| self.link.lost(&cause.to_string());
+        let mut head = [0; BLOCK_BYTES];
+        self.recv.read_exact(&mut head).await.map_err(|cause| lost(&cause))?;
+        let head = BlockHead::decode(head).map_err(|cause| lost(&cause))?;
+
+        let mut bytes = vec![0; head.len()];
+        self.recv.read_exact(&mut bytes).await.map_err(|cause| lost(&cause))?;
+        if !head.holds(&bytes) {
+            return Err(lost(&"the checksum of a block does not match"));
+        }
+        Ok((head, bytes))
+    }
+
+    pub(super) async fn message<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+        match self.next().await? {
+            (BlockHead::Message { .. }, bytes) => self.decode(&bytes),
+            _ => Err(self.link.lost("a message is missing")),
+        }
+    }
+
+    pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, String> {
+        wire::decode::<MAX_MESSAGE_BYTES, T>(bytes).map_err(|cause| self.link.lost(&cause.to_string()))
+    }
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Result<Vec<u8>, Failure> {
+    wire::encode::<MAX_MESSAGE_BYTES>(message)
+        .map_err(|cause| Failure::refused(ErrorCode::Usage, format!("the request cannot be sent: {cause}")))
+}
+
+pub(super) fn unavailable(sentence: impl Into<String>) -> Failure {
+    Failure::refused(ErrorCode::Unavailable, sentence)
+}
+
+/// The lowest feature level at which nodes support snapshots.
+const SNAPSHOTS_LEVEL: u32 = 2;

@@ -1,0 +1,404 @@
+//! Downloads a snapshot from any node, and resumes at another one if that node fails.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::{Buf, Bytes};
+use futures_core::future::BoxFuture;
+use graven_protocol::snapshots::{
+    BlockHead, BodyDigest, END_BYTES, GetAnswer, GetRequest, STATE_MACHINES, SnapshotInfo, WRITING_STATE, decode_end,
+};
+use graven_protocol::{ErrorCode, Failure, StreamKind};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+use super::blocks::{Incoming, encode, open, unavailable};
+use crate::client::Inner;
+use crate::lock::lock;
+use crate::task;
+
+/// The state of a snapshot download, including what is needed to resume it at another node.
+pub(in crate::client) struct Download {
+    inner: Arc<Inner>,
+    /// The only node to download from; `None` allows any node.
+    pub(super) node: Option<String>,
+    pub(in crate::client) info: SnapshotInfo,
+    incoming: Option<Incoming>,
+    /// Index of the next chunk to fetch. If the serving node is lost, the download resumes at this
+    /// chunk.
+    chunk: u64,
+    digest: BodyDigest,
+    /// The nodes that have failed since the last chunk arrived. A reconnect prefers other nodes.
+    avoid: Vec<String>,
+}
+
+impl fmt::Debug for Download {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Download").field("info", &self.info).field("chunk", &self.chunk).finish_non_exhaustive()
+    }
+}
+
+enum Piece {
+    Chunk(Bytes),
+    End,
+}
+
+impl Download {
+    /// Starts downloading the current snapshot of this name, from any node.
+    pub(in crate::client) async fn open(inner: &Arc<Inner>, name: &str) -> Result<Download, Failure> {
+        if name.is_empty() {
+            // The empty name is refused by the client, because a node would take it as a request
+            // for the state of its embedded state machine.
+            return Err(Failure::refused(
+                ErrorCode::Usage,
+                "the name of a snapshot is empty; `graven snapshot list` shows them",
+            ));
+        }
+
+        let request = GetRequest { name: name.to_owned(), id: None, chunk: 0 };
+        let deadline = Instant::now() + inner.pool.timeout;
+        let (info, incoming) = connect(inner, None, &request, &mut Vec::new(), deadline).await?;
+        Ok(Download { incoming: Some(incoming), ..Download::unopened(inner.clone(), info) })
+    }
+
+    /// Opens the saved state of an embedded state machine: see `Client::own_state`. All nodes are
+    /// asked concurrently, because a node that was down may have only an old saved state, or no
+    /// saved state.
+    pub(super) async fn open_own(
+        inner: &Arc<Inner>,
+        node: Option<&str>,
+        min_offset: u64,
+    ) -> Result<Option<Download>, Failure> {
+        let names = node.map_or_else(|| inner.pool.names(), |node| vec![node.to_owned()]);
+        let count = names.len();
+        let is_known = node.is_none_or(|node| inner.pool.address(node).is_some());
+
+        let mut asked = JoinSet::new();
+        for name in names {
+            asked.spawn(ask_for_state(inner.clone(), name, min_offset));
+        }
+
+        let mut without_state = 0;
+        let mut has_older = false;
+        let mut last_error = None;
+        while let Some(answer) = asked.join_next().await {
+            match answer {
+                Ok(Ok((info, incoming))) if info.offset >= min_offset => {
+                    let unopened = Download::unopened(inner.clone(), info);
+                    return Ok(Some(Download { node: node.map(str::to_owned), incoming: Some(incoming), ..unopened }));
+                }
+                Ok(Ok(_)) => has_older = true,
+                Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
+                    // The node that answered runs no embedded state machine. So no node of the
+                    // cluster runs one, and there is no saved state to look for.
+                    if failure.number(STATE_MACHINES) == Some(0) {
+                        return Ok(None);
+                    }
+                    without_state += 1;
+                }
+                // Nodes of earlier versions refuse the empty name as invalid.
+                Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => without_state += 1,
+                Ok(Err(failure)) => last_error = Some(failure),
+                Err(cause) => last_error = Some(unavailable(cause.to_string())),
+            }
+        }
+
+        match last_error {
+            // Some node could not be asked for its saved state. That is acceptable if nothing was
+            // trimmed (`min_offset` is 0). It is also acceptable if a majority has no saved state,
+            // because the log is trimmed only up to a state that a majority has saved.
+            Some(failure) if has_older || without_state == 0 || (min_offset > 0 && without_state * 2 <= count) => {
+                Err(failure)
+            }
+            None if has_older && node.is_none() => {
+                Err(unavailable(format!("no node has a state of its machine that reaches offset {min_offset} yet")))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Prepares a download of the whole snapshot, without connecting. The connection is made at the
+    /// first read.
+    pub(super) fn unopened(inner: Arc<Inner>, info: SnapshotInfo) -> Download {
+        Download { inner, node: None, info, incoming: None, chunk: 0, digest: BodyDigest::default(), avoid: Vec::new() }
+    }
+
+    pub(in crate::client) fn read(self) -> SnapshotReader {
+        let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
+        let task = task::spawn(self.run(chunks)).abort_handle();
+        SnapshotReader { chunks: received, chunk: Bytes::new(), ended: false, task }
+    }
+
+    async fn run(mut self, chunks: mpsc::Sender<Result<Bytes, Failure>>) {
+        loop {
+            // Reserves buffer space before fetching, so that the download advances only as the user
+            // reads.
+            let Ok(permit) = chunks.reserve().await else { return };
+            match self.next().await {
+                Ok(Piece::Chunk(bytes)) => permit.send(Ok(bytes)),
+                Ok(Piece::End) => {
+                    // An empty chunk tells the reader that the download is complete. If the channel
+                    // closes without an empty chunk, the download was aborted.
+                    permit.send(Ok(Bytes::new()));
+                    return;
+                }
+                Err(failure) => {
+                    permit.send(Err(failure));
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Fetches the next chunk of the snapshot, and resumes at another node if the current one
+    /// fails.
+    async fn next(&mut self) -> Result<Piece, Failure> {
+        let deadline = Instant::now() + self.inner.pool.timeout;
+        loop {
+            let mut incoming = match self.incoming.take() {
+                Some(incoming) => incoming,
+                None => self.resume(deadline).await?,
+            };
+
+            let silent = incoming.link.lost("it stopped sending the snapshot");
+            let link = incoming.link.clone();
+            let block = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), incoming.next());
+            let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
+            let block = block.unwrap_or(Err(silent));
+
+            let lost = match block {
+                Ok((BlockHead::Chunk { .. }, bytes)) => {
+                    self.digest.update(&bytes);
+                    self.chunk += 1;
+                    self.avoid.clear();
+                    self.incoming = Some(incoming);
+                    return Ok(Piece::Chunk(bytes.into()));
+                }
+                Ok((BlockHead::End { .. }, bytes)) => return self.end(&bytes),
+                Ok((BlockHead::Message { .. }, bytes)) => match incoming.decode::<GetAnswer>(&bytes) {
+                    Ok(GetAnswer::Failed(failure)) if may_succeed_elsewhere(&failure) => failure.message,
+                    Ok(GetAnswer::Failed(failure)) => return Err(failure),
+                    Ok(_) => incoming.link.lost("an unexpected second start"),
+                    Err(lost) => lost,
+                },
+                Err(lost) => lost,
+            };
+
+            tracing::debug!("{lost}; continuing with chunk {}", self.chunk);
+            self.avoid.push(incoming.link.name.clone());
+            if Instant::now() >= deadline {
+                return Err(unavailable(lost));
+            }
+        }
+    }
+
+    /// Requests the rest of the snapshot, starting at the first missing chunk.
+    async fn resume(&mut self, deadline: Instant) -> Result<Incoming, Failure> {
+        let request = GetRequest { name: self.info.name.clone(), id: Some(self.info.id), chunk: self.chunk };
+        let node = self.node.as_deref();
+        let (info, incoming) = connect(&self.inner, node, &request, &mut self.avoid, deadline).await?;
+        if (info.id, info.bytes, info.digest) != (self.info.id, self.info.bytes, self.info.digest) {
+            let message = format!("node {} sent another snapshot than the requested one", incoming.link.name);
+            return Err(Failure::refused(ErrorCode::Internal, message));
+        }
+        Ok(incoming)
+    }
+
+    fn end(&self, bytes: &[u8]) -> Result<Piece, Failure> {
+        let received = bytes.first_chunk::<END_BYTES>().copied().map(decode_end);
+        let info = &self.info;
+        let (total, digest) = self.digest.value();
+        if received == Some((total, digest)) && total == info.bytes && digest == info.digest {
+            return Ok(Piece::End);
+        }
+
+        let message =
+            format!("the snapshot {} does not match its digest after {total} bytes; download it again", info.name);
+        Err(Failure::refused(ErrorCode::Damaged, message))
+    }
+}
+
+fn may_succeed_elsewhere(failure: &Failure) -> bool {
+    matches!(
+        failure.code,
+        ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Damaged | ErrorCode::Unauthenticated
+    )
+}
+
+/// Requests the newest state of the machine in `node`, and waits as long as the node is writing it.
+async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Result<(SnapshotInfo, Incoming), Failure> {
+    let request = GetRequest { name: String::new(), id: None, chunk: 0 };
+    // A machine with its own store may first offer a state that it wrote for somebody else.
+    let mut may_be_outdated = true;
+    loop {
+        let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
+        match connect(&inner, Some(&node), &request, &mut Vec::new(), deadline).await {
+            Ok((info, _)) if info.offset < min_offset && may_be_outdated => may_be_outdated = false,
+            Err(failure) if failure.number(WRITING_STATE).is_some() => tokio::time::sleep(STATE_POLL).await,
+            answer => return answer,
+        }
+    }
+}
+
+/// How often a client asks a node that is writing the state of its machine.
+const STATE_POLL: Duration = Duration::from_millis(250);
+
+/// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the
+/// nodes that fail to `avoid`.
+fn connect<'a>(
+    inner: &'a Arc<Inner>,
+    node: Option<&'a str>,
+    request: &'a GetRequest,
+    avoid: &'a mut Vec<String>,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<(SnapshotInfo, Incoming), Failure>> {
+    Box::pin(async move {
+        let pool = &inner.pool;
+        let message = encode(request)?;
+        let mut last_failure = None;
+
+        loop {
+            let mut asked = None;
+            let attempt = async {
+                let link = match node {
+                    Some(node) => pool.link_to(node).await?,
+                    None => pool.any_link_except(|name| avoid.iter().any(|other| other == name)).await?,
+                };
+                asked = Some(link.name.clone());
+
+                let link = pool.dedicated_link(&link).await?;
+                let (mut send, mut incoming) =
+                    open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
+                // Fails only if the node has stopped the stream. The node's answer, which is read
+                // next, gives the reason.
+                let _ = send.finish();
+
+                match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
+                    Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
+                    Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
+                    Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
+                    Ok(Err(lost)) => Err(unavailable(lost)),
+                    Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
+                }
+            };
+
+            match tokio::time::timeout_at(deadline, attempt).await {
+                Ok(Ok(opened)) => return Ok(opened),
+                Ok(Err(failure)) if may_succeed_elsewhere(&failure) => last_failure = Some(failure),
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => {}
+            }
+
+            if let Some(name) = asked {
+                avoid.push(name);
+                if pool.names().iter().all(|name| avoid.contains(name)) {
+                    // Every node has failed once. Clears the list of nodes to avoid, because some
+                    // of them may have recovered.
+                    avoid.clear();
+                }
+            }
+            pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(false))).await?;
+        }
+    })
+}
+
+/// Reads the body of a snapshot, as an [`AsyncRead`].
+///
+/// The reader buffers a few chunks of at most 1 MiB, and fetches no more until they are read. If
+/// the serving node is lost, the download continues at another node. End of file is reported only
+/// after the snapshot's size and digest were verified. Dropping the reader ends the download.
+///
+/// Errors contain a [`Failure`]: `conflict` when the snapshot was dropped or replaced, `damaged`
+/// when the received bytes differ from the uploaded ones, and `unavailable`.
+#[derive(Debug)]
+pub struct SnapshotReader {
+    chunks: mpsc::Receiver<Result<Bytes, Failure>>,
+    /// The bytes of the last received chunk that the user has not read yet.
+    chunk: Bytes,
+    ended: bool,
+    task: AbortHandle,
+}
+
+impl AsyncRead for SnapshotReader {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        while self.chunk.is_empty() && !self.ended {
+            match ready!(self.chunks.poll_recv(cx)) {
+                Some(Ok(chunk)) => {
+                    self.ended = chunk.is_empty();
+                    self.chunk = chunk;
+                }
+                Some(Err(failure)) => return Poll::Ready(Err(io_error(failure))),
+                None => return Poll::Ready(Err(io_error(unavailable("the download was aborted")))),
+            }
+        }
+
+        let len = self.chunk.len().min(buf.remaining());
+        buf.put_slice(&self.chunk[..len]);
+        self.chunk.advance(len);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for SnapshotReader {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+fn io_error(failure: Failure) -> io::Error {
+    let kind = match failure.code {
+        ErrorCode::Damaged => io::ErrorKind::InvalidData,
+        ErrorCode::Conflict | ErrorCode::OutOfRange => io::ErrorKind::NotFound,
+        ErrorCode::Timeout => io::ErrorKind::TimedOut,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, failure)
+}
+
+/// A snapshot delivered by a subscription: the application's state after all records before
+/// [`SnapshotItem::offset`]. The subscriber should replace its state with the snapshot. The
+/// subscription then continues with the record at that offset. Cheap to clone.
+#[derive(Debug, Clone)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct SnapshotItem {
+    pub name: String,
+    /// The offset of the first record that the snapshot does not include.
+    pub offset: u64,
+    pub info: SnapshotInfo,
+    inner: Arc<Inner>,
+    opened: Arc<Mutex<Option<Download>>>,
+}
+
+impl SnapshotItem {
+    pub(in crate::client) fn new(download: Download) -> SnapshotItem {
+        let info = download.info.clone();
+        let inner = download.inner.clone();
+        let opened = Arc::new(Mutex::new(Some(download)));
+        SnapshotItem { name: info.name.clone(), offset: info.offset, info, inner, opened }
+    }
+
+    /// Reads the snapshot's data from the beginning. The subscription continues whether or not the
+    /// data is read. Must be called on a tokio runtime.
+    ///
+    /// The first call uses the download that the subscription has already opened. That download
+    /// works even if the snapshot is replaced meanwhile, as long as the node that serves it stays
+    /// up.
+    #[must_use]
+    pub fn reader(&self) -> SnapshotReader {
+        let opened = lock(&self.opened).take();
+        opened.unwrap_or_else(|| Download::unopened(self.inner.clone(), self.info.clone())).read()
+    }
+}
+
+/// Number of snapshot chunks that a download fetches before the user reads them.
+const CHUNKS_AHEAD: usize = 1;
+/// How long a node may take to accept a download. The node must first ask the leader which snapshot
+/// is the newest.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A download that gets no chunk for this long continues at another node.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,198 @@
+//! Uploads a snapshot to the leader.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use graven_protocol::snapshots::{
+    BodyDigest, CHUNK_BYTES, PutAnswer, PutRequest, SnapshotInfo, chunk_head, end_block, message_block,
+};
+use graven_protocol::{ErrorCode, Failure, StreamKind};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::time::Instant;
+
+use super::blocks::{Incoming, encode, open, unavailable};
+use crate::chunk_writer::split;
+use crate::client::Inner;
+use crate::client::dial::Link;
+
+/// A snapshot upload that the leader has accepted, before any data is sent.
+pub(super) struct Upload {
+    send: quinn::SendStream,
+    incoming: Incoming,
+}
+
+impl Upload {
+    /// Asks the leader to accept an upload, with retries across leader changes until the timeout.
+    pub(super) async fn accepted(inner: &Arc<Inner>, request: &PutRequest) -> Result<Upload, Failure> {
+        let pool = &inner.pool;
+        let message = message_block(&encode(request)?);
+        let deadline = Instant::now() + pool.timeout;
+        let mut last_failure = None;
+
+        loop {
+            if let Some(failure) = pool.fatal_leader_failure() {
+                return Err(failure);
+            }
+
+            let attempt = async {
+                let link = pool.leader_link().await.map_err(|failure| failure.message)?;
+                let link = tokio::select! {
+                    biased;
+                    () = std::future::ready(()), if link.is_forwarded => link,
+                    link = pool.dedicated_link(&link) => link.map_err(|failure| failure.message)?,
+                    () = pool.superseded(&link) => return Err("another node leads now".to_owned()),
+                };
+
+                let (send, mut incoming) = open(link.clone(), StreamKind::PutSnapshot, &message).await?;
+                let answer = tokio::select! {
+                    answer = incoming.message::<PutAnswer>() => answer?,
+                    () = pool.superseded_while_silent(&link) => return Err("another node leads now".to_owned()),
+                };
+                Ok((Upload { send, incoming }, answer))
+            };
+
+            match tokio::time::timeout_at(deadline, attempt).await {
+                Ok(Ok((upload, PutAnswer::Go))) => return Ok(upload),
+                Ok(Ok((_, PutAnswer::NotLeader(view)))) => pool.merge_view(&view),
+                Ok(Ok((_, PutAnswer::Failed(failure)))) if failure.code == ErrorCode::Unavailable => {
+                    last_failure = Some(failure);
+                }
+                Ok(Ok((_, PutAnswer::Failed(failure)))) => return Err(failure),
+                Ok(Ok(_)) => last_failure = Some(unavailable("the leader answered before the snapshot was sent")),
+                Ok(Err(sentence)) => last_failure = Some(unavailable(sentence)),
+                Err(_) => {}
+            }
+
+            if Instant::now() >= deadline {
+                return Err(last_failure.unwrap_or_else(|| pool.timed_out(false)));
+            }
+            pool.pause().await;
+        }
+    }
+
+    /// Sends the snapshot's data, and waits until it is committed. `bytes` is the announced size,
+    /// and `patience` the timeout for writing one chunk.
+    pub(super) async fn send(
+        self,
+        mut body: impl AsyncRead + Send + Unpin,
+        bytes: Option<u64>,
+        patience: Duration,
+    ) -> Result<SnapshotInfo, Failure> {
+        let Upload { mut send, mut incoming } = self;
+        let link = incoming.link.clone();
+        // The node's answer is polled while the data is sent, because the node may refuse the
+        // upload at any point.
+        let mut answer = Box::pin(async move { incoming.message::<PutAnswer>().await });
+
+        let mut digest = BodyDigest::default();
+        loop {
+            let chunk = tokio::select! {
+                biased;
+                early = &mut answer => return early_end(early, &link),
+                chunk = next_chunk(&mut body) => chunk,
+            };
+            let chunk = chunk.map_err(|cause| {
+                let message = format!("the snapshot's source cannot be read: {cause}; nothing was stored");
+                Failure::refused(ErrorCode::Usage, message)
+            })?;
+
+            digest.update(&chunk);
+            let (total, value) = digest.value();
+            let is_end = chunk.is_empty();
+            if bytes.is_some_and(|bytes| total > bytes || (is_end && total != bytes)) {
+                let message = format!("the snapshot has {total} bytes or more, {} were announced", bytes.unwrap_or(0));
+                return Err(Failure::refused(ErrorCode::Usage, message));
+            }
+
+            let head = if is_end { end_block(total, value) } else { chunk_head(&chunk) };
+            let write = async {
+                for bytes in std::iter::once(head).chain(split(chunk)) {
+                    send.write_chunk(bytes).await?;
+                }
+                Ok::<_, quinn::WriteError>(())
+            };
+
+            // Also waits for the node's answer: if the node has stopped reading, the write blocks,
+            // and the answer says why.
+            let written = tokio::select! {
+                biased;
+                early = &mut answer => return early_end(early, &link),
+                written = tokio::time::timeout(patience, write) => written,
+            };
+            match written {
+                Ok(Ok(())) if is_end => break,
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(_) => {
+                    let early = tokio::time::timeout(REASON_TIMEOUT, &mut answer).await;
+                    let silent = || Err(link.lost("it stopped reading the snapshot"));
+                    return early_end(early.unwrap_or_else(|_| silent()), &link);
+                }
+            }
+        }
+
+        // Fails only if the node has stopped the stream. The node's answer, which is awaited next,
+        // gives the reason.
+        let _ = send.finish();
+
+        let (total, _) = digest.value();
+        let wait = patience.saturating_add(Duration::from_secs(total / SPREAD_BYTES_PER_SECOND));
+        let Ok(answer) = tokio::time::timeout(wait, answer).await else {
+            let message = format!(
+                "the snapshot has not reached a majority of the nodes within {wait:?}, and may still do so; see \
+                 `graven snapshot list` and `graven space`"
+            );
+            return Err(Failure::unknown(ErrorCode::Timeout, message));
+        };
+        upload_result(answer, &link)
+    }
+}
+
+/// The result of an upload whose data was sent completely.
+fn upload_result(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
+    match answer {
+        Ok(PutAnswer::Done(info)) => Ok(info),
+        Ok(PutAnswer::Failed(failure)) => Err(failure),
+        Ok(PutAnswer::NotLeader(_)) => Err(unavailable(format!(
+            "node {} was not the leader any more at the end of the upload; put it again",
+            link.name
+        ))),
+        Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
+        Err(lost) => Err(Failure::unknown(
+            ErrorCode::Unavailable,
+            format!("{lost}; the snapshot may be stored: see `graven snapshot list`, or put it again, which is safe"),
+        )),
+    }
+}
+
+/// The error for an upload that ended before all data was sent, because the node answered early or
+/// the connection was lost.
+fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
+    match answer {
+        Ok(PutAnswer::Failed(failure)) => Err(failure),
+        Ok(PutAnswer::NotLeader(_)) => {
+            Err(unavailable(format!("node {} is not the leader any more; put it again", link.name)))
+        }
+        Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
+        Err(lost) => Err(unavailable(format!("{lost}; nothing was stored, put it again"))),
+    }
+}
+
+/// Reads up to [`CHUNK_BYTES`] from `body`. The result is shorter only at the end of `body`, and
+/// empty after it.
+async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    while chunk.len() < CHUNK_BYTES {
+        let mut room = (&mut *body).take((CHUNK_BYTES - chunk.len()) as u64);
+        if room.read_buf(&mut chunk).await? == 0 {
+            break;
+        }
+    }
+    Ok(chunk.into())
+}
+
+/// How long an upload waits for the node's error message, after a write has failed or timed out.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// The slowest rate at which the nodes are expected to copy a snapshot from their leader.
+const SPREAD_BYTES_PER_SECOND: u64 = 1 << 20;
