@@ -13,6 +13,8 @@ NATS_ROWS = [
     Row("their p99", "ms", "graven 64 p99", "peer 64 p99"),
     Row("1,000 callers", "records/s", "graven 1000", "peer 1000"),
     Row("their p99", "ms", "graven 1000 p99", "peer 1000 p99"),
+    Row("their connecting", "ms", "graven 1000 connecting", "peer 1000 connecting"),
+    Row("their steady rate", "records/s", "graven 1000 steady", "peer 1000 steady"),
     Row("work queue, 64 callers", "records/s", "graven work", "peer work"),
 ]
 KAFKA_ROWS = [
@@ -28,16 +30,20 @@ def both(*names: str) -> list[str]:
 
 
 def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
-    # A thousand callers need some seconds for their handshakes.
     for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)):
-        with figures.attempt(*both(load, f"{load} p99")), bench.directory() as home:
+        # The rows of the program's table, and the names of their figures.
+        names = {"records/s": load, "p99, ms": f"{load} p99"}
+        if load == "1000":
+            names |= {"connecting, ms": "1000 connecting", "steady records/s": "1000 steady"}
+
+        with figures.attempt(*both(*names.values())), bench.directory() as home:
             (home / "nats-server").symlink_to(peers.nats_server())
             (home / "graven").symlink_to(bench.program("graven"))
             arguments = [str(bench.rounds), str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
             bench.settle()
             printed = output([bench.program("beside-nats"), *arguments], home, path=f"{home}:")
             rows = {cells[1]: cells[2:4] for cells in (line.split(" | ") for line in printed.splitlines()[2:])}
-            for row, name in (("records/s", load), ("p99, ms", f"{load} p99")):
+            for row, name in names.items():
                 for figure, cell in zip(both(name), rows[row], strict=True):
                     figures.add(figure, float(cell))
 

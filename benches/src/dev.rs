@@ -75,8 +75,16 @@ impl Dev {
     /// flight each.
     #[must_use]
     pub fn cold_appends(&self, callers: usize, seconds: u64) -> Command {
+        let mut command = self.warm_appends(callers, seconds);
+        command.arg("--cold");
+        command
+    }
+
+    /// Like [`Dev::cold_appends`], but the clock starts after the connections and a warm-up.
+    #[must_use]
+    pub fn warm_appends(&self, callers: usize, seconds: u64) -> Command {
         let mut command = self.command();
-        command.args(["bench", "append", "--cold", "--in-flight", "1", "--batch", "1", "--size", "256"]);
+        command.args(["bench", "append", "--in-flight", "1", "--batch", "1", "--size", "256"]);
         command.args(["--clients", &callers.to_string(), "--connections", &callers.to_string()]);
         command.args(["--seconds", &seconds.to_string()]);
         command

@@ -24,7 +24,7 @@ const ROWS: [&str; 7] = [
     "others that have failed",
     "until all append again after a restart of all nodes, s",
 ];
-/// Long enough for the connected client to move to TCP.
+/// Long enough for the connected client to reach its usual latency.
 const WARM_UP: Duration = Duration::from_secs(1);
 const USUAL: Duration = Duration::from_secs(2);
 

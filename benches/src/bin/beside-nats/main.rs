@@ -15,6 +15,10 @@
 //! is loaded by the minimal client in [`nats`], which does less per request than a real one.
 //! A load is a number of callers, or `work` for a [`work`] queue.
 //!
+//! Two rows show the parts of that apart. *Connecting* is the time until every caller has its first
+//! acknowledgement. The *steady* rate comes from a second run on the same cluster, whose clock
+//! starts after the connections and a warm-up.
+//!
 //! The callers of both systems dial the leader first. With `--untold` they dial a follower: NATS
 //! then relays their requests, and graven's callers connect to the leader as well.
 
@@ -34,6 +38,10 @@ struct Figures {
     p999_ms: f64,
     /// Processor time of all nodes per record.
     node_us: f64,
+    /// The time until every caller had its first acknowledgement. Only for appends.
+    connecting_ms: f64,
+    /// The rate of callers that are already connected; 0 for a work queue.
+    steady_records_per_second: f64,
 }
 
 impl Figures {
@@ -44,8 +52,11 @@ impl Figures {
         cpu_seconds: impl FnOnce() -> Result<f64>,
     ) -> Result<Figures> {
         let mut times = Vec::new();
+        let mut connecting_ms: f64 = 0.0;
         for caller in callers {
-            times.extend(caller.await??);
+            let own = caller.await??;
+            connecting_ms = connecting_ms.max(own.first().copied().unwrap_or(begun.elapsed().as_secs_f64() * 1e3));
+            times.extend(own);
         }
         let took = begun.elapsed().as_secs_f64();
         let cpu = cpu_seconds()?;
@@ -57,6 +68,8 @@ impl Figures {
             p99_ms: at(990),
             p999_ms: at(999),
             node_us: cpu * 1e6 / records,
+            connecting_ms,
+            steady_records_per_second: 0.0,
         })
     }
 }
@@ -137,6 +150,10 @@ fn main() -> Result<()> {
         row("p99, ms", |figures| figures.p99_ms);
         row("p99.9, ms", |figures| figures.p999_ms);
         row("processor time of the nodes for a record, us", |figures| figures.node_us);
+        if matches!(load, Load::Appends(_)) {
+            row("connecting, ms", |figures| figures.connecting_ms);
+            row("steady records/s", |figures| figures.steady_records_per_second);
+        }
     }
     Ok(())
 }
@@ -145,10 +162,17 @@ fn graven(dev: &Dev, callers: usize, seconds: u64) -> Result<Figures> {
     let pids = dev.pids()?;
     let cpu_before = cpu_seconds(&pids)?;
     let told = figures_of(&mut dev.cold_appends(callers, seconds))?;
+    let cpu = cpu_seconds(&pids)? - cpu_before;
+    let steady = figures_of(&mut dev.warm_appends(callers, seconds))?;
+
+    // Earlier versions do not report this. Their slowest append is normally a first one.
+    let connecting_us = number(&told, "connecting_us").or_else(|_| number(&told, "max_us"))?;
     Ok(Figures {
         records_per_second: number(&told, "records_per_second")?,
         p99_ms: number(&told, "p99_us")? / 1e3,
         p999_ms: number(&told, "p999_us")? / 1e3,
-        node_us: (cpu_seconds(&pids)? - cpu_before) * 1e6 / number(&told, "records")?,
+        node_us: cpu * 1e6 / number(&told, "records")?,
+        connecting_ms: connecting_us / 1e3,
+        steady_records_per_second: number(&steady, "records_per_second")?,
     })
 }

@@ -18,6 +18,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, BufStream};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -29,6 +30,8 @@ const STREAM: &str =
 const CONSUMER: &str = r#"{"stream_name":"LOG","config":{"durable_name":"W","ack_policy":"explicit"}}"#;
 /// The servers first have to find each other.
 const START_WITHIN: Duration = Duration::from_secs(30);
+/// As long as that of `graven bench append`.
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Measures a new cluster.
 pub(super) fn measure(kind: Load, first: First, seconds: u64) -> Result<Figures> {
@@ -230,5 +233,35 @@ async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Re
         })
     });
 
-    Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(&pids)? - cpu_before)).await
+    let mut figures = Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(&pids)? - cpu_before)).await?;
+    if let Load::Appends(callers) = kind {
+        figures.steady_records_per_second = steady_rate(cluster, cluster.ports[dialled], callers, time).await?;
+    }
+    Ok(figures)
+}
+
+/// The appends per second of callers that connect, one after the other, before the clock starts.
+async fn steady_rate(cluster: &Cluster, port: u16, callers: usize, time: Duration) -> Result<f64> {
+    let mut connected = Vec::new();
+    for _ in 0..callers {
+        connected.push(Caller::connect(&cluster.connector, port).await?);
+    }
+
+    let begin = Instant::now() + WARM_UP;
+    let end = begin + time;
+    let mut tasks = JoinSet::<Result<u32>>::new();
+    for mut caller in connected {
+        tasks.spawn(async move {
+            let payload: [u8; 256] = std::array::from_fn(|_| rand::random());
+            let mut records = 0;
+            while Instant::now() < end {
+                caller.append(&payload).await?;
+                records += u32::from((begin..end).contains(&Instant::now()));
+            }
+            Ok(records)
+        });
+    }
+
+    let records = tasks.join_all().await.into_iter().sum::<Result<u32>>()?;
+    Ok(f64::from(records) / time.as_secs_f64())
 }

@@ -114,6 +114,9 @@ impl Append {
         if !is_interrupted && let Some(unsent) = self.load.unsent_calls(self.seconds, &outcome) {
             figures["unsent_calls"] = json!(unsent);
         }
+        if self.cold {
+            figures["connecting_us"] = json!(outcome.connecting.as_micros() as u64);
+        }
         if let Some(stages) = &stages {
             figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();
         }
@@ -153,6 +156,9 @@ impl Append {
             of("/clients_cpu_seconds_per_million_records"),
         );
 
+        if self.cold {
+            text.push_str(&format!("connecting: {} us until the last client's first answer\n", of("/connecting_us")));
+        }
         if let Some(unsent @ 1..) = figures["unsent_calls"].as_u64() {
             text.push_str(&format!("behind the rate: {unsent} planned calls were never sent, and have no latency\n"));
         }

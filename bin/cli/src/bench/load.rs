@@ -60,6 +60,8 @@ pub(super) struct Outcome {
     pub(super) records: u64,
     /// Number of calls that were planned for the measured time, and sent.
     sent_calls: u64,
+    /// The time until the last client had its first acknowledgement, or ended without one.
+    pub(super) connecting: Duration,
     /// Number of clients that stopped early because of an error.
     pub(super) errors: u64,
     first_error: Option<String>,
@@ -124,10 +126,14 @@ impl Clients {
                     return client.run(appender).await;
                 }
                 client.first_due = Some(begin);
-                match connection.appender().await {
-                    Ok(appender) => client.run(appender).await,
-                    Err(error) => Outcome::new()?.ended_by(error.into()),
+                let mut outcome = match connection.appender().await {
+                    Ok(appender) => client.run(appender).await?,
+                    Err(error) => Outcome::new()?.ended_by(error.into())?,
+                };
+                if outcome.connecting.is_zero() {
+                    outcome.connecting = begin.elapsed();
                 }
+                Ok(outcome)
             });
         }
 
@@ -150,6 +156,7 @@ impl Running {
             let outcome = outcome.map_err(Failure::internal)??;
             total.records += outcome.records;
             total.sent_calls += outcome.sent_calls;
+            total.connecting = total.connecting.max(outcome.connecting);
             total.errors += outcome.errors;
             total.first_error = total.first_error.or(outcome.first_error);
             total.latencies.add(&outcome.latencies);
@@ -260,6 +267,10 @@ impl Appending {
     /// Adds an append that was just acknowledged to `outcome`, if it belongs to the measured time.
     fn count(&self, outcome: &mut Outcome, sent: Instant, records: u64) {
         let now = Instant::now();
+        if outcome.connecting.is_zero() {
+            outcome.connecting = now.saturating_duration_since(self.begin);
+        }
+
         let is_measured = (self.begin..self.end).contains(&now);
         if is_measured {
             outcome.records += records;
@@ -317,7 +328,8 @@ impl Appending {
 
 impl Outcome {
     fn new() -> CliResult<Outcome> {
-        Ok(Outcome { latencies: Latencies::new()?, records: 0, sent_calls: 0, errors: 0, first_error: None })
+        let latencies = Latencies::new()?;
+        Ok(Outcome { latencies, records: 0, sent_calls: 0, connecting: Duration::ZERO, errors: 0, first_error: None })
     }
 
     /// Counts an error that ended a client. An error in the configuration or the credentials ends
