@@ -2,9 +2,8 @@
 //!
 //! A client that does not share its connection sends one packet per append and receives one packet
 //! per answer, so packet handling dominates the cost of an append. TCP packets cost less, because
-//! the kernel does the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client
-//! that appends moves its append stream to a TCP connection to the same port number. All other
-//! traffic stays on QUIC, and so do appends where a firewall blocks TCP.
+//! the kernel does the work that quinn does for QUIC (`docs/decisions/transport.md`). So clients
+//! append over a TCP connection to the same port number, and over QUIC where that fails.
 
 use std::future::poll_fn;
 use std::io;
@@ -87,27 +86,24 @@ pub(crate) struct TcpReader {
 }
 
 #[derive(Debug)]
-pub(crate) struct TcpWriter(WriteHalf<TlsStream<TcpStream>>);
+pub(crate) struct TcpWriter(pub(crate) WriteHalf<TlsStream<TcpStream>>);
 
 pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpReader) {
     let (read, write) = tokio::io::split(stream.into());
     (TcpWriter(write), TcpReader { stream: read, turn_bytes: 0 })
 }
 
-/// Connects to `remote` with packets no larger than QUIC's, which carry `datagram_bytes`.
-///
-/// QUIC finds the path's MTU by probing. TCP relies on ICMP messages, and hangs behind a tunnel
-/// that drops large packets silently.
-pub(crate) async fn connect(remote: SocketAddr, datagram_bytes: u16) -> io::Result<TcpStream> {
+/// Connects to `remote`. Between hosts, packets are no larger than those that QUIC needs on every
+/// path: TCP relies on ICMP messages to find the MTU, and hangs behind a tunnel that drops large
+/// packets silently.
+pub(crate) async fn connect(remote: SocketAddr) -> io::Result<TcpStream> {
     let socket = if remote.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     #[cfg(target_os = "linux")]
-    if datagram_bytes < crate::socket::MTU_MAX_BETWEEN_HOSTS {
+    if !remote.ip().to_canonical().is_loopback() {
         /// TCP's header has 20 bytes, and UDP's has 8.
         const LONGER_HEADER_BYTES: u16 = 12;
-        SockRef::from(&socket).set_tcp_mss(u32::from(datagram_bytes - LONGER_HEADER_BYTES))?;
+        SockRef::from(&socket).set_tcp_mss(u32::from(crate::transport::MTU_MIN - LONGER_HEADER_BYTES))?;
     }
-    #[cfg(not(target_os = "linux"))]
-    let _only_linux_limits_segments = datagram_bytes;
 
     let stream = socket.connect(remote).await?;
     prepare(&stream)?;
@@ -190,8 +186,7 @@ impl StreamWriter for TcpWriter {
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unanswered keep-alive probes after which a TCP connection counts as lost, 8 s after its last
-/// packet. Unacknowledged data has the same 8 s limit. Appends time out after 10 s by default, so
-/// the client still has time to retry over QUIC.
+/// packet. Unacknowledged data has the same 8 s limit.
 const PROBES: u32 = 5;
 /// Bytes read from one connection before its task yields to the thread's other connections.
 /// Processing them takes about 100 us.

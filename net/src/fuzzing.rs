@@ -41,6 +41,7 @@ use crate::peer::hello::{
 };
 use crate::peer::{APPEND_BYTES_MAX, CONTROL_MESSAGE_BYTES_MAX, Lane, Refusal, Roster, RosterEntry};
 use crate::server::append::{parse, too_large};
+use crate::tcp_frames::{FrameReader, Pieces};
 use crate::tls::{Identity, NodeIdentity, UnixTime, Verified};
 use crate::wire;
 
@@ -68,10 +69,21 @@ pub fn client_request(bytes: &[u8]) {
 }
 
 /// Fuzz target for a client's append stream. The first byte is a chunk size; the remaining bytes
-/// are fed to the decoder in chunks of that size.
+/// are fed to the decoder in chunks of that size. They are also read as the frames of a TCP
+/// connection.
 pub fn client_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     groups(rest, *cut);
+    tcp_frames(rest, *cut);
+}
+
+fn tcp_frames(rest: &[u8], cut: u8) {
+    let mut frames = FrameReader::new(Pieces(pieces(rest, cut).into()), MAX_REQUEST_BYTES);
+    let mut body_bytes = 0;
+    while let Ok(Some(frame)) = block_on(frames.next()) {
+        body_bytes += frame.body.len();
+    }
+    assert!(body_bytes <= rest.len(), "a byte was read twice");
 }
 
 fn groups(rest: &[u8], cut: u8) {

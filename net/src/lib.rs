@@ -63,6 +63,7 @@ pub mod server;
 mod socket;
 #[doc(hidden)]
 pub mod task;
+mod tcp_frames;
 #[doc(hidden)]
 pub mod text_file;
 pub mod tls;

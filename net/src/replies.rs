@@ -1,7 +1,7 @@
 //! Reads a node's replies to calls, operations and key requests. Used by clients, and by nodes that
 //! forward such requests.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use graven_protocol::MAX_MESSAGE_BYTES;
 use graven_protocol::call::CallReply;
 use graven_protocol::keys::{KeyChange, KeyReply, VALUE_BYTES_MAX};
@@ -35,6 +35,21 @@ pub(crate) async fn exchange(
     let mut answer = vec![0; len];
     recv.read_exact(&mut answer).await.map_err(|cause| cause.to_string())?;
     Ok((reply, answer.into()))
+}
+
+/// Like the result of [`exchange`], for a reply that has arrived as a whole.
+///
+/// # Errors
+/// The reply is malformed. The node may have executed the request.
+pub(crate) fn decode(mut bytes: Bytes) -> Result<(CallReply, Bytes), String> {
+    let malformed = || "the reply has the wrong length".to_owned();
+    let len = bytes.try_get_u32_le().map_err(|_| malformed())? as usize;
+    let head = bytes.get(..len).ok_or_else(malformed)?;
+    let reply = wire::decode::<MAX_MESSAGE_BYTES, CallReply>(head).map_err(|cause| cause.to_string())?;
+
+    let answer = bytes.slice(len..);
+    let announced = if let CallReply::Answered { bytes } = reply { bytes as usize } else { 0 };
+    if answer.len() == announced { Ok((reply, answer)) } else { Err(malformed()) }
 }
 
 /// A [`KeyReply`] as read from the stream. A `KeyReply::Item` is returned together with the key's

@@ -331,7 +331,7 @@ pub(crate) fn dialling(address: std::net::SocketAddr) -> std::io::Result<quinn::
 }
 
 /// The smallest datagram size that QUIC allows.
-const MTU_MIN: u16 = 1200;
+pub(crate) const MTU_MIN: u16 = 1200;
 /// Size of the first datagrams on a network path whose MTU is unknown. Every path on the internet
 /// and in data centres supports this size.
 const MTU_INITIAL: u16 = 1200;

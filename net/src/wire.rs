@@ -1,6 +1,5 @@
 //! Control messages on QUIC streams, with the encoding of [`graven_protocol::wire`].
 
-#[cfg(feature = "peer")]
 pub(crate) use graven_protocol::wire::encode_prefixed;
 pub use graven_protocol::wire::{WireError, decode, encode};
 use quinn::{ReadExactError, RecvStream};

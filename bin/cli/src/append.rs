@@ -138,7 +138,7 @@ impl Append {
 
     async fn append(&self, global: &Global, sources: Vec<input::Source>, format: InputFormat) -> CliResult {
         let mut signals = Signals::install()?;
-        let client = signals.interrupt(context::connect(global)).await.map_err(nothing_acknowledged)?;
+        let client = signals.interrupt(context::connect_for_appends(global)).await.map_err(nothing_acknowledged)?;
         match self.append_with(client.clone(), global, sources, format, signals).await {
             Err(failure) => Err(crate::space::name_hold(&client, failure).await),
             done => done,

@@ -77,6 +77,11 @@ pub(crate) async fn resolve_endpoints(config: &ClientConfig) {
 }
 
 pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
+    Ok(Client::connect_over_quic(client_config(global)?).await?)
+}
+
+/// Like [`connect`], but begins on TCP, which is all that appends need.
+pub(crate) async fn connect_for_appends(global: &Global) -> CliResult<Client> {
     Ok(Client::connect(client_config(global)?).await?)
 }
 

@@ -129,7 +129,7 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     let mut config = context::client_config(global)?;
     context::resolve_endpoints(&config).await;
     config.timeout = config.timeout.min(NODE_TIMEOUT);
-    match Client::connect(config.clone()).await.map_err(Failure::from) {
+    match Client::connect_over_quic(config.clone()).await.map_err(Failure::from) {
         Ok(connected) => Ok(client.insert(connected).status().await),
         // No node answered. A client that connects lazily still returns a status, with the reason
         // why each node is unreachable.

@@ -18,7 +18,6 @@ fn sleeps(pid: i32, name: &str) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_on_several_threads_append_in_order_and_read_everything() {
     const CLIENTS: u64 = 8;
-    // Enough for a client to dial TCP.
     const APPENDS: u64 = 40;
     let mut dev = Dev::start(1, &["limits.port_threads=4"]);
     let reader = connect(&dev.client).await;

@@ -3,6 +3,9 @@
 //!
 //! After a leader change or a lost connection, the sending task opens another stream and resends
 //! all unanswered appends in order. Nodes detect duplicates by session and sequence number.
+//!
+//! A stream uses the leader's TCP connection if there is one. Otherwise it uses QUIC, and moves to
+//! TCP once that can be dialled.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,12 +19,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
 use super::leader::SILENT_LEADER_TIMEOUT;
+use super::link::{Link, Need};
 use super::session::{Session, Verdict};
 use super::standby;
 use super::unexpected;
-use crate::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
+use crate::append_io::{StreamReader, StreamWriter};
 use crate::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
 
@@ -154,11 +157,6 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
 }
 
 async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
-    // A TCP connection that is ready to take over the appends, and the QUIC connection to the same
-    // node.
-    let mut over_tcp = None;
-    let mut tcp_from = Instant::now();
-
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
@@ -171,7 +169,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             sessions.abort(&failure);
             continue;
         }
-        let Ok(link) = pool.leader_link().await else {
+        let Ok(link) = pool.leader_link_for(Need::Appends).await else {
             // No leader is known yet. That is normal when a client starts.
             pool.pause().await;
             if pool.view().borrow().leader.is_some() {
@@ -180,30 +178,21 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             continue;
         };
 
-        let mut has_lost_tcp = false;
-        let end = match over_tcp.take().filter(|(quic_link, _)| Arc::ptr_eq(quic_link, &link)) {
-            Some((_, (send, recv))) => {
-                let began = Instant::now();
-                let end = serve(pool, sessions, &link, send, recv, Transport::Tcp).await;
-                has_lost_tcp = matches!(end, End::Lost);
-                if has_lost_tcp {
-                    count_tcp_loss(&link, began.elapsed());
-                }
-                end
+        let end = match link.tcp() {
+            Some(tcp) => {
+                let (send, recv) = tcp.open_appends();
+                serve(pool, sessions, &link, send, recv).await
             }
             None => match link.open(StreamKind::Append).await {
-                Ok((send, recv)) => serve(pool, sessions, &link, send, recv, Transport::Quic { tcp_from }).await,
+                Ok((send, recv)) => serve(pool, sessions, &link, send, recv).await,
                 Err(_) => End::Lost,
             },
         };
 
         match end {
-            End::SwitchToTcp(stream) => over_tcp = Some((link, *stream)),
             End::Superseded => {}
-            End::TcpStalled => tcp_from = Instant::now() + TCP_PAUSE,
-            // The TCP connection was lost, possibly because the node's process has ended. QUIC
-            // would detect that only much later.
-            End::Lost if has_lost_tcp => tokio::select! {
+            // The node's process may have ended, which a QUIC connection to it shows much later.
+            End::Lost if link.tcp().is_some() => tokio::select! {
                 () = pool.pause() => {}
                 () = pool.watch_after(Duration::ZERO, &link) => {}
             },
@@ -223,13 +212,9 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
 /// Why the client stopped using an append stream. The reason decides what the client does next.
 enum End {
     /// The client should open a new append stream: another node leads now, the leader can be
-    /// reached directly instead of through a follower, or the connection was replaced.
+    /// reached directly instead of through a follower, or there is a better connection.
     Superseded,
-    /// A TCP connection to the leader is ready to take over, and all sent appends are answered.
-    SwitchToTcp(Box<(TcpWriter, TcpReader)>),
     Lost,
-    /// The answers on a TCP connection are overdue. A NAT or a tunnel may be dropping its packets.
-    TcpStalled,
     NotLeader(LeaderView),
     /// The node refused an append for a temporary reason. All unanswered appends are resent on a
     /// new stream.
@@ -238,100 +223,54 @@ enum End {
     Refused(Failure),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Transport {
-    /// A QUIC stream, which a TCP connection may replace from the time `tcp_from` on.
-    Quic {
-        tcp_from: Instant,
-    },
-    Tcp,
-}
-
-/// Waits until the client appends at a sustained rate. Then connects to the leader over TCP, and
-/// retries until that succeeds. Never resolves if `link` reaches the leader through a follower.
-async fn connect_tcp(
-    pool: &ConnectionPool,
-    sessions: &Sessions,
-    link: &Link,
-    progress: &Progress,
-) -> (TcpWriter, TcpReader) {
-    if link.is_forwarded || !pool.route.is_network() {
-        // The client reaches the leader only through another node, so a direct TCP connection is
-        // unlikely to work.
+/// Resolves when the leader has a TCP connection that can take over from the QUIC connection
+/// `link`. Dials only while appends are being answered. Never resolves for any other `link`.
+async fn connect_tcp(pool: &Arc<ConnectionPool>, link: &Link, progress: &Progress) {
+    if link.tcp().is_some() || link.is_forwarded || !pool.route.is_network() {
         return std::future::pending().await;
     }
 
-    progress.sustained(sessions, SLOW_ANSWER + link.connection.min_rtt()).await;
-    tokio::time::sleep(TCP_SPREAD.mul_f64(rand::random_range(0.0..1.0))).await;
-
-    let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
     loop {
-        if !wait.is_zero() {
-            tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
+        let earliest = Instant::now() + TCP_DELAY.mul_f64(rand::random_range(0.5..1.5));
+        let due = pool.tcp_backoff_until(&link.name).map_or(earliest, |until| until.max(earliest));
+        tokio::time::sleep_until(due).await;
+        while progress.answered_at() < due {
+            progress.arrived.notified().await;
         }
-        match pool.dial_tcp(link).await {
-            Ok(stream) => return stream,
-            Err(cause) => tracing::debug!(node = link.name, "appends stay on QUIC for now: {cause}"),
+
+        if pool.add_tcp(link).await {
+            return;
         }
-        wait = (2 * wait).clamp(TCP_DELAY, TCP_DELAY_MAX);
     }
 }
 
-/// Counts a lost TCP connection. A connection with a long `lifetime` restarts the count.
-fn count_tcp_loss(link: &Link, lifetime: Duration) {
-    let earlier = if lifetime > TCP_DELAY_MAX { 0 } else { link.tcp_losses.load(Ordering::Relaxed) };
-    link.tcp_losses.store(earlier.saturating_add(1), Ordering::Relaxed);
-}
-
-/// Backoff before dialling TCP, after `losses` TCP connections in a row were lost: none, 800 ms,
-/// 3.2 s and so on.
-fn tcp_delay(losses: u32) -> Duration {
-    if losses == 0 {
-        return Duration::ZERO;
-    }
-    TCP_DELAY.saturating_mul(4_u32.saturating_pow(losses)).min(TCP_DELAY_MAX)
-}
-
-/// Sends appends and reads answers on one append stream until the stream ends. If the stream uses
-/// QUIC and a TCP connection becomes ready, waits for the outstanding answers and then switches to
-/// TCP.
+/// Sends appends and reads answers on one append stream until the stream ends. If a better
+/// connection becomes ready, waits for the outstanding answers and then ends the stream.
 async fn serve(
-    pool: &ConnectionPool,
+    pool: &Arc<ConnectionPool>,
     sessions: &Sessions,
     link: &Link,
     mut send: impl StreamWriter,
     recv: impl StreamReader,
-    transport: Transport,
 ) -> End {
     let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
 
     let switch = async {
-        let over_tcp = async {
-            let Transport::Quic { tcp_from } = transport else { return std::future::pending().await };
-            if tcp_from > Instant::now() {
-                tokio::time::sleep_until(tcp_from).await;
-            }
-            connect_tcp(pool, sessions, link, &progress).await
-        };
-
-        let next = tokio::select! {
-            stream = over_tcp => End::SwitchToTcp(Box::new(stream)),
-            () = link.replaced() => End::Superseded,
-        };
+        tokio::select! {
+            () = connect_tcp(pool, link, &progress) => {}
+            () = link.replaced() => {}
+        }
         drain_for_switch(sessions, &progress, link, &is_leaving).await;
-        next
     };
 
     let end = tokio::select! {
         () = write(sessions, &progress, &mut send, &is_leaving) => End::Lost,
         end = read(sessions, &progress, recv) => end,
-        end = switch => end,
+        () = switch => End::Superseded,
         () = superseded(pool, &progress, link) => End::Superseded,
         () = watch_answers(pool, sessions, &progress, link) => End::Lost,
-        () = stalled(sessions, &progress, link), if transport == Transport::Tcp => End::TcpStalled,
         () = pool.leader_reachable(link) => End::Superseded,
-        () = link.closed_here() => End::Superseded,
     };
 
     // A reset makes the node discard a partially written append.
@@ -347,7 +286,7 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
         }
     };
 
-    let mut wait = TCP_DELAY;
+    let mut wait = SWITCH_DELAY_MIN;
     loop {
         is_leaving.store(true, Ordering::Relaxed);
         if tokio::time::timeout(SWITCH_TIMEOUT + link.slack(), answered()).await.is_ok() {
@@ -360,11 +299,11 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
         }
 
         // The outstanding answers are late: the disks are slow, or there is no majority.
-        // Postpones the switch to TCP, and resumes sending on the old stream.
+        // Postpones the switch, and resumes sending on the old stream.
         is_leaving.store(false, Ordering::Relaxed);
         sessions.work.notify_one();
         tokio::time::sleep(wait).await;
-        wait = (2 * wait).min(TCP_DELAY_MAX);
+        wait = (2 * wait).min(SWITCH_DELAY_MAX);
     }
 }
 
@@ -408,11 +347,10 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
             }
         }
 
-        let count = answers.len();
         if let Some(end) = deliver(sessions, &mut answers) {
             return end;
         }
-        progress.answered(count);
+        progress.on_answers();
     }
 }
 
@@ -446,7 +384,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
 /// stopped answering appends.
 async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
     pool.other_leader(link).await;
-    let left = || SILENT_LEADER_TIMEOUT.checked_sub(progress.answers().last_at.elapsed());
+    let left = || SILENT_LEADER_TIMEOUT.checked_sub(progress.answered_at().elapsed());
     while let Some(left) = left().filter(|left| !left.is_zero()) {
         tokio::time::sleep(left).await;
     }
@@ -464,7 +402,7 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
         }
 
         tokio::time::sleep_until(since + SILENT_LEADER_TIMEOUT + link.slack()).await;
-        let answered_at = progress.answers().last_at;
+        let answered_at = progress.answered_at();
         if answered_at > since {
             since = answered_at;
             doubts_left = standby::doubts_allowed();
@@ -483,110 +421,49 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
     }
 }
 
-/// Resolves when appends have waited for [`TCP_STALL`] and four round trips without any answer.
-async fn stalled(sessions: &Sessions, progress: &Progress, link: &Link) {
-    let mut since = Instant::now();
-
-    while since.elapsed() < TCP_STALL + 2 * link.slack() {
-        let was_idle = !sessions.has_sent();
-        tokio::time::sleep(TCP_STALL / 3).await;
-        since = if was_idle { Instant::now() } else { since.max(progress.answers().last_at) };
-    }
-}
-
 /// The activity on one append stream: writes of appends, and arrivals of answers.
 #[derive(Debug)]
 struct Progress {
-    answers: Mutex<Answers>,
-    /// Notified when answers have arrived. Only the code that switches from QUIC to TCP waits for
-    /// it.
+    /// When the last answer arrived. The client keeps using a former leader's stream while answers
+    /// still arrive, which saves resending those appends.
+    answered_at: Mutex<Instant>,
+    /// Notified when answers have arrived. Only the code that switches to another connection waits
+    /// for it.
     arrived: Notify,
     /// Notified when appends are written.
     sent: Notify,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Answers {
-    count: usize,
-    /// When the last answer arrived. The client keeps using a former leader's stream while answers
-    /// still arrive, which saves resending those appends.
-    last_at: Instant,
-}
-
 impl Progress {
     fn new() -> Progress {
-        let answers = Mutex::new(Answers { count: 0, last_at: Instant::now() });
-        Progress { answers, arrived: Notify::new(), sent: Notify::new() }
+        Progress { answered_at: Mutex::new(Instant::now()), arrived: Notify::new(), sent: Notify::new() }
     }
 
-    fn answered(&self, count: usize) {
-        let mut answers = lock(&self.answers);
-        *answers = Answers { count: answers.count.wrapping_add(count), last_at: Instant::now() };
-        drop(answers);
+    fn on_answers(&self) {
+        *lock(&self.answered_at) = Instant::now();
         self.arrived.notify_one();
     }
 
-    fn answers(&self) -> Answers {
-        *lock(&self.answers)
-    }
-
-    /// Resolves when [`SUSTAINED_APPENDS`] appends were answered within [`SUSTAINED_WITHIN`].
-    /// [`SUSTAINED_SLOW_ANSWERS`] are enough if each was still outstanding `slow_after` after the
-    /// previous answer.
-    async fn sustained(&self, sessions: &Sessions, slow_after: Duration) {
-        let mut first = self.answers();
-        let mut slow_answers = 0;
-        loop {
-            if tokio::time::timeout(slow_after, self.arrived.notified()).await.is_err() {
-                slow_answers += usize::from(sessions.has_sent());
-                self.arrived.notified().await;
-            }
-
-            let newest = self.answers();
-            if newest.last_at - first.last_at > SUSTAINED_WITHIN {
-                first = newest;
-                slow_answers = 0;
-            } else if newest.count.wrapping_sub(first.count) >= SUSTAINED_APPENDS
-                || slow_answers >= SUSTAINED_SLOW_ANSWERS
-            {
-                return;
-            }
-        }
+    fn answered_at(&self) -> Instant {
+        *lock(&self.answered_at)
     }
 }
 
-/// Number of appends within [`SUSTAINED_WITHIN`] after which a client switches to TCP. Such a
-/// client is likely to keep appending, and after about forty appends TCP has saved more than its
-/// handshake cost.
-const SUSTAINED_APPENDS: usize = 16;
-const SUSTAINED_WITHIN: Duration = Duration::from_secs(4);
-/// Number of slow answers within [`SUSTAINED_WITHIN`] after which a client switches to TCP. They
-/// indicate a busy leader, which gains most from TCP and may never answer [`SUSTAINED_APPENDS`] in
-/// that time.
-const SUSTAINED_SLOW_ANSWERS: usize = 4;
-/// An answer is slow if it takes this much longer than a round trip. This is QUIC's maximum ACK
-/// delay, after which the append's ACK costs a packet of its own.
-const SLOW_ANSWER: Duration = Duration::from_millis(25);
-/// Maximum random delay of the first TCP dial, so that clients do not dial at the same moment.
-const TCP_SPREAD: Duration = Duration::from_millis(400);
+/// Mean time that a stream stays on QUIC before TCP is dialled. A client that appends only briefly
+/// is spared the handshake, and a crowd does not dial at the same moment.
+const TCP_DELAY: Duration = Duration::from_secs(1);
 /// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
 /// enough to fill the flow-control window in a few writes.
 const WRITE_BYTES: usize = 256 << 10;
-/// How long answers over TCP may be missing before the appends return to QUIC, which follows
-/// changes of address and MTU. Longer than a leader with a stalled disk takes to hand over.
-const TCP_STALL: Duration = Duration::from_millis(1500);
-/// How long appends stay on QUIC after TCP has stalled.
-const TCP_PAUSE: Duration = Duration::from_secs(3600);
 /// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
-/// First backoff after a failed TCP dial or a postponed switch to TCP.
-const TCP_DELAY: Duration = Duration::from_millis(200);
-/// Before a switch to TCP, the client stops sending and waits this long for outstanding answers. If
-/// they take longer while appends are queued, the switch is postponed. Enough for a few fsyncs.
+/// Before a switch to another connection, the client stops sending and waits this long for
+/// outstanding answers. If they take longer while appends are queued, the switch is postponed.
+/// Enough for a few fsyncs.
 const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Maximum backoff between attempts to dial TCP. The backoff is reset if a TCP connection lasted
-/// longer than this.
-const TCP_DELAY_MAX: Duration = Duration::from_secs(60);
+/// Minimum and maximum backoff after a postponed switch.
+const SWITCH_DELAY_MIN: Duration = Duration::from_millis(200);
+const SWITCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How many times per timeout period the client checks for timed-out appends. A timeout is
 /// therefore detected at most 5 % late.
 const EXPIRE_CHECKS: u32 = 20;

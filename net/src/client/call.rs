@@ -12,10 +12,11 @@ use graven_protocol::receipts::{IssueReceipt, Receipt};
 use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
 use tokio::time::Instant;
 
-use super::dial::Link;
+use super::link::{Link, Need};
 use super::send_once::{Reply, send_once};
 use super::{Ack, Client, Inner, RequestError};
 use crate::replies;
+use crate::tcp_frames::Kind;
 
 impl Client {
     /// Sends an [`Operation`] to the leader and returns its reply. Public only for the `graven`
@@ -92,7 +93,7 @@ impl Client {
         };
         let deadline = Instant::now() + self.inner.pool.timeout;
         let attempt = |link| exchange(link, StreamKind::Call, request.clone());
-        Ok(send_once(&self.inner.pool, deadline, attempt, unknown).await?)
+        Ok(send_once(&self.inner.pool, Need::Quic, deadline, attempt, unknown).await?)
     }
 }
 
@@ -126,13 +127,14 @@ impl Inner {
 
             let mut outcome = Outcome::Refused;
             loop {
-                let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
-                    Ok(reply) => {
-                        self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
-                        return Ok(reply);
-                    }
-                    Err(failure) => failure,
-                };
+                let failure =
+                    match send_once(&self.pool, Need::of_operation(&envelope), deadline, attempt, unknown).await {
+                        Ok(reply) => {
+                            self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
+                            return Ok(reply);
+                        }
+                        Err(failure) => failure,
+                    };
 
                 if failure.outcome == Outcome::Unknown && semantics != Semantics::Read {
                     outcome = Outcome::Unknown;
@@ -161,11 +163,14 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }
 
-        let (send, recv) = match link.open(kind).await {
-            Ok(stream) => stream,
-            Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+        let reply = match link.tcp() {
+            Some(tcp) => replies::decode(tcp.ask(Kind::Operation, request).await?)?,
+            None => match link.open(kind).await {
+                Ok((send, recv)) => replies::exchange(send, recv, request).await?,
+                Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+            },
         };
-        Ok(match replies::exchange(send, recv, request).await? {
+        Ok(match reply {
             (CallReply::Answered { .. }, answer) => Reply::Done(answer),
             (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
             (CallReply::Failed(failure), _) => Reply::Failed(failure),

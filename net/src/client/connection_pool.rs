@@ -6,6 +6,10 @@
 //!
 //! A handshake costs a node as much as fifty appends, so the client dials one node at a time
 //! ([`super::search`]), and opens the second connection late ([`super::standby`]).
+//!
+//! A node can have one connection of each transport. Each caller names its [`Need`], and a node is
+//! dialled only if no connection meets that need. Such a dial prefers TCP, unless QUIC is needed
+//! now, or was needed before by a client that has never appended.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,17 +21,17 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::ClientConfig;
-use super::dial::{CONNECTION_WINDOW_BYTES, Link, Route, dial, dial_tcp, tls_failure};
-use super::known_nodes::{CertificateFailures, KnownNodes, Node};
+use super::dial::{CONNECTION_WINDOW_BYTES, Route, Transports, dial, tls_failure};
+use super::known_nodes::{CertificateFailures, KnownNodes, Node, TcpBackoff};
+use super::link::{Link, Need};
 use super::maintenance::follow;
 use super::renewal::keep_renewed;
 use super::standby::Standby;
-use crate::append_io::{TcpReader, TcpWriter};
 use crate::in_process::InProcess;
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
 use crate::task;
-use crate::tls::{TlsFiles, TlsIdentity};
+use crate::tls::{Identity, Role, TlsFiles, TlsIdentity};
 use crate::transport::{self, Mtu};
 
 pub(super) struct ConnectionPool {
@@ -41,7 +45,9 @@ pub(super) struct ConnectionPool {
     /// Notified when a connection is made or lost, or a node is discovered.
     pub(super) changed: Notify,
     pub(super) standby: Standby,
-    pub(super) closed: AtomicBool,
+    pub(super) closed: watch::Sender<bool>,
+    has_needed_quic: AtomicBool,
+    has_appended: AtomicBool,
     /// The cluster's limit for the size of a record, as announced by the most recently connected
     /// node.
     record_limit: AtomicU32,
@@ -56,6 +62,7 @@ impl ConnectionPool {
         let files =
             TlsFiles { ca: config.ca.clone(), certificate: config.certificate.clone(), key: config.key.clone() };
         let tls = TlsIdentity::load(files).map_err(tls_failure)?;
+        let is_reader = matches!(tls.current().identity(), Identity::Client(client) if client.role == Role::Read);
 
         let mut nodes = KnownNodes::default();
         config.endpoints.iter().for_each(|(name, address)| nodes.configure(name, address));
@@ -72,7 +79,9 @@ impl ConnectionPool {
             view: watch::Sender::new(LeaderView::default()),
             changed: Notify::new(),
             standby: Standby::default(),
-            closed: AtomicBool::new(false),
+            closed: watch::Sender::new(false),
+            has_needed_quic: AtomicBool::new(is_reader),
+            has_appended: AtomicBool::new(false),
             record_limit: AtomicU32::new(DEFAULT_RECORD_LIMIT),
             repeated: AtomicU32::new(0),
         };
@@ -134,10 +143,44 @@ impl ConnectionPool {
         });
     }
 
-    /// Returns a connection to the named node, and dials if there is none. During the backoff after
-    /// a failed dial, returns that dial's failure at once.
+    /// Records what the client does, which decides the transport of later dials.
+    pub(super) fn expect(&self, need: Need) {
+        match need {
+            Need::Quic => self.has_needed_quic.store(true, Ordering::Relaxed),
+            Need::Appends => self.has_appended.store(true, Ordering::Relaxed),
+            Need::Any => {}
+        }
+    }
+
+    fn prefers_tcp(&self, need: Need) -> bool {
+        let may_append = self.has_appended.load(Ordering::Relaxed) || !self.has_needed_quic.load(Ordering::Relaxed);
+        need != Need::Quic && may_append && self.route.is_network()
+    }
+
+    /// The failure of the last dial of `node`, unless a dial for `need` would be the first to
+    /// try TCP.
+    pub(super) fn failure_for<'a>(&self, node: &'a Node, need: Need) -> Option<&'a Failure> {
+        node.failure.as_ref().filter(|_| node.has_tcp_failed_too || !self.prefers_tcp(need))
+    }
+
+    pub(super) fn live(&self, name: &str, need: Need) -> Option<Arc<Link>> {
+        lock(&self.nodes).get(name)?.live(need)
+    }
+
+    /// [`ConnectionPool::link_for`] with QUIC.
     pub(super) fn link_to<'a>(self: &'a Arc<Self>, name: &'a str) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
+        self.link_for(name, Need::Quic)
+    }
+
+    /// Returns a connection to the named node, and dials if none meets `need`. During the backoff
+    /// after a failed dial, returns that dial's failure at once.
+    pub(super) fn link_for<'a>(
+        self: &'a Arc<Self>,
+        name: &'a str,
+        need: Need,
+    ) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
+            self.expect(need);
             let unknown = |nodes: &KnownNodes| {
                 let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
                 Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
@@ -146,20 +189,20 @@ impl ConnectionPool {
             let dialling = {
                 let nodes = lock(&self.nodes);
                 let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
-                match node.live() {
+                match node.live(need) {
                     Some(link) => return Ok(link),
                     None => node.dialling.clone(),
                 }
             };
 
             let _dial_guard = dialling.lock().await;
-            let address = {
+            let (address, tries_tcp) = {
                 let mut nodes = lock(&self.nodes);
                 let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
-                match (node.live(), &node.failure) {
+                match (node.live(need), self.failure_for(node, need)) {
                     (Some(link), _) => return Ok(link),
                     (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
-                    _ => node.begin_dial(),
+                    _ => (node.begin_dial(), self.prefers_tcp(need) && node.tcp_backoff.is_over()),
                 }
             };
 
@@ -167,7 +210,8 @@ impl ConnectionPool {
             // the old certificate stays in use.
             self.reload_certificate();
             let begun = Instant::now();
-            let dialled = dial(&self.route, &self.tls, self.mtu, name, &address, CONNECTION_WINDOW_BYTES).await;
+            let transports = if tries_tcp { Transports::TcpOrQuic } else { Transports::Quic };
+            let dialled = self.dial(name, &address, transports).await;
 
             let mut nodes = lock(&self.nodes);
             // The mutex was released during the dial, so the node may have been evicted from the
@@ -175,40 +219,70 @@ impl ConnectionPool {
             let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
             node.is_silent = false;
 
-            match dialled {
-                Ok(link) => {
-                    self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
-                    let link = Arc::new(link);
-                    node.link = Some(link.clone());
-                    node.failure = None;
-                    node.failures = 0;
-                    node.refused = None;
-
-                    // The wait for the node's leader announcement is extended by the dial's
-                    // duration, because a node that was slow to connect is also slow to announce
-                    // the leader.
-                    let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
-                    node.attempts = 0;
-                    node.announcement_due = Instant::now() + wait;
-                    drop(nodes);
-
-                    self.standby.reset();
-                    self.watch_over(&link);
-                    self.changed.notify_one();
-                    Ok(link)
-                }
-                Err(failure) => {
-                    record_failed_dial(node, &failure);
-                    Err(failure)
-                }
+            let link = dialled.inspect_err(|failure| record_failed_dial(node, failure, transports))?;
+            if tries_tcp && link.tcp().is_none() {
+                node.tcp_backoff.on_failure();
             }
+            node.failure = None;
+            node.has_tcp_failed_too = false;
+            node.failures = 0;
+            node.refused = None;
+            node.attempts = 0;
+
+            // The wait for the node's leader announcement is extended by the dial's duration,
+            // because a node that was slow to connect is also slow to announce the leader.
+            let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
+            node.announcement_due = Instant::now() + wait;
+            if !node.is_connected() {
+                self.standby.reset();
+            }
+            Ok(self.add(node, link))
         })
     }
 
-    /// Starts the tasks of a new connection in the pool.
-    fn watch_over(self: &Arc<Self>, link: &Arc<Link>) {
-        task::spawn(follow(Arc::downgrade(self), link.clone()));
+    async fn dial(&self, name: &str, address: &str, transports: Transports) -> Result<Link, Failure> {
+        if *self.closed.borrow() {
+            return Err(client_closed());
+        }
+        dial(&self.route, &self.tls, self.mtu, name, address, transports, CONNECTION_WINDOW_BYTES).await
+    }
+
+    /// Makes `link` the node's connection of its transport, and starts its tasks.
+    fn add(self: &Arc<Self>, node: &mut Node, link: Link) -> Arc<Link> {
+        self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
+        let link = Arc::new(link);
+        *node.slot_for(&link) = Some(link.clone());
+
+        task::spawn(follow(Arc::downgrade(self), link.clone(), self.closed.subscribe()));
         task::spawn(keep_renewed(Arc::downgrade(self), link.clone()));
+        self.changed.notify_one();
+        link
+    }
+
+    /// The end of the named node's [`TcpBackoff`], if it has had one.
+    pub(super) fn tcp_backoff_until(&self, name: &str) -> Option<Instant> {
+        lock(&self.nodes).get(name)?.tcp_backoff.until
+    }
+
+    /// Tries to add a TCP connection to the node of the QUIC connection `beside`. Returns whether
+    /// that node has one now.
+    pub(super) fn add_tcp<'a>(self: &'a Arc<Self>, beside: &'a Link) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let dialled = self.dial(&beside.name, &beside.address, Transports::Tcp).await;
+            let mut nodes = lock(&self.nodes);
+            let Some(node) = nodes.get_mut(&beside.name) else { return false };
+
+            let has_tcp = |node: &Node| node.links().any(|link| link.tcp().is_some());
+            match dialled {
+                Ok(_) if has_tcp(node) => {}
+                Ok(link) => drop(self.add(node, link)),
+                Err(failure) => {
+                    tracing::debug!("appends stay on QUIC for now: {}", failure.message);
+                    node.tcp_backoff.on_failure();
+                }
+            }
+            has_tcp(node)
+        })
     }
 
     /// Tries to replace `link` by a connection whose certificates last longer. Returns whether
@@ -219,24 +293,19 @@ impl ConnectionPool {
             if self.tls.current().not_after() <= link.not_after {
                 return false;
             }
-            let dialled =
-                dial(&self.route, &self.tls, self.mtu, &link.name, &link.address, CONNECTION_WINDOW_BYTES).await;
+            let transports = if link.tcp().is_some() { Transports::Tcp } else { Transports::Quic };
+            let dialled = self.dial(&link.name, &link.address, transports).await;
             let Some(fresh) = dialled.ok().filter(|fresh| fresh.not_after > link.not_after) else { return false };
             fresh.view.send_replace(link.view.borrow().clone());
 
-            let fresh = Arc::new(fresh);
             let mut nodes = lock(&self.nodes);
-            let in_pool = nodes.get_mut(&link.name).and_then(|node| node.link.as_mut());
-            if let Some(in_pool) = in_pool.filter(|in_pool| Arc::ptr_eq(in_pool, link)) {
-                *in_pool = fresh.clone();
-                self.watch_over(&fresh);
+            if let Some(node) = nodes.get_mut(&link.name)
+                && node.slot_for(link).as_ref().is_some_and(|in_pool| Arc::ptr_eq(in_pool, link))
+            {
+                self.add(node, fresh);
             }
             true
         })
-    }
-
-    pub(super) async fn dial_tcp(&self, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
-        dial_tcp(&self.tls, link).await
     }
 
     /// Opens a separate connection to the node of `link` for a single transfer, with flow-control
@@ -247,7 +316,8 @@ impl ConnectionPool {
     pub(super) fn dedicated_link<'a>(&'a self, link: &'a Link) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
-            let dedicated_link = dial(&self.route, &self.tls, self.mtu, &link.name, &link.address, window).await?;
+            let dedicated_link =
+                dial(&self.route, &self.tls, self.mtu, &link.name, &link.address, Transports::Quic, window).await?;
             // The new `Link` shares the original link's `view` of the leader, because nobody reads
             // leader announcements on the new connection.
             Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
@@ -263,38 +333,61 @@ impl ConnectionPool {
         }
     }
 
-    /// A connection to any node, preferably to one that knows the newest term. The node named
+    /// A QUIC connection to any node, preferably to one that knows the newest term. The node named
     /// `avoid` is used only if no other is available.
     pub(super) async fn any_link(self: &Arc<Self>, avoid: Option<&str>) -> Result<Arc<Link>, Failure> {
-        self.any_link_except(|name| avoid == Some(name)).await
+        self.any_link_for(Need::Quic, |name| avoid == Some(name)).await
     }
 
-    /// [`ConnectionPool::any_link`] with several nodes to avoid.
-    pub(super) async fn any_link_except(self: &Arc<Self>, avoid: impl Fn(&str) -> bool) -> Result<Arc<Link>, Failure> {
+    /// [`ConnectionPool::any_link`] for any need, and with several nodes to avoid.
+    pub(super) async fn any_link_for(
+        self: &Arc<Self>,
+        need: Need,
+        avoid: impl Fn(&str) -> bool,
+    ) -> Result<Arc<Link>, Failure> {
+        self.expect(need);
         let leader = self.view.borrow().leader.clone();
-        let rank = |link: &Arc<Link>| {
-            let leads = leader.as_ref() == Some(&link.name);
-            (!avoid(&link.name), link.view.borrow().term, leads)
+        let rank = |link: &Arc<Link>| (link.view.borrow().term, leader.as_ref() == Some(&link.name));
+
+        // The best node may be connected only over TCP. It is dialled then, unless that has failed.
+        let is_usable = |node: &&Node| node.live(need).is_some() || node.failure.is_none();
+        let best = {
+            let nodes = lock(&self.nodes);
+            let links = nodes.values().filter(is_usable).flat_map(Node::links);
+            links.filter(|link| !avoid(&link.name)).max_by_key(rank).map(|link| link.name.clone())
         };
-        let best = lock(&self.nodes).values().filter_map(Node::live).max_by_key(rank);
-        if let Some(link) = best.filter(|link| !avoid(&link.name)) {
+        if let Some(link) = best.as_ref().and_then(|name| self.live(name, need)) {
             return Ok(link);
         }
 
         let mut names = self.names();
-        names.sort_by_key(|name| (avoid(name), leader.as_ref() != Some(name)));
-        self.link_to_first(names).await
+        names.sort_by_key(|name| (avoid(name), best.as_ref() != Some(name), leader.as_ref() != Some(name)));
+        self.link_to_first(names, need).await
     }
 
     pub(super) fn close(&self) {
-        self.closed.store(true, Ordering::Relaxed);
+        self.closed.send_replace(true);
         self.route.endpoint().close(graven_protocol::CLOSE_DONE.into(), b"done");
+        lock(&self.nodes).links().for_each(|link| link.close("done"));
     }
 
-    /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.
+    /// Waits up to [`CLOSE_DELIVERY`] for the nodes to be told that the connections are closed.
     pub(super) async fn closed(&self) {
-        let _ = tokio::time::timeout(CLOSE_DELIVERY, self.route.endpoint().wait_idle()).await;
+        let links: Vec<Arc<Link>> = lock(&self.nodes).values().filter_map(Node::tcp_link).collect();
+        let delivered = async {
+            for link in &links {
+                if let Some(tcp) = link.tcp() {
+                    tcp.deliver_close().await;
+                }
+            }
+            self.route.endpoint().wait_idle().await;
+        };
+        let _ = tokio::time::timeout(CLOSE_DELIVERY, delivered).await;
     }
+}
+
+pub(super) fn client_closed() -> Failure {
+    Failure::refused(ErrorCode::Unavailable, "the client was closed")
 }
 
 fn open_endpoint() -> Result<quinn::Endpoint, Failure> {
@@ -313,7 +406,11 @@ fn open_endpoint() -> Result<quinn::Endpoint, Failure> {
 }
 
 /// Records a failed dial of `node`, which starts a backoff.
-fn record_failed_dial(node: &mut Node, failure: &Failure) {
+fn record_failed_dial(node: &mut Node, failure: &Failure, transports: Transports) {
+    // The node is down, or cannot be reached over QUIC. Either way TCP deserves another try.
+    node.tcp_backoff = TcpBackoff::default();
+    node.has_tcp_failed_too |= transports == Transports::TcpOrQuic;
+
     // No backoff if the next attempt uses the node's alternative address: the node may have moved
     // to that address.
     let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;

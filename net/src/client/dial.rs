@@ -2,160 +2,25 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use graven_protocol::{
     ALPN, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES,
-    OLDEST_VERSION, Request, Response, StreamKind, VERSION, Welcome,
+    OLDEST_VERSION, StreamKind, VERSION, Welcome,
 };
 use quinn::ConnectionError;
-use rustls::pki_types::ServerName;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
-use tokio_rustls::TlsConnector;
 
+use super::link::{Connection, Link, exchange};
 use super::probe;
-use crate::append_io::{self, TcpReader, TcpWriter};
+use super::tcp_dial::{greet_over_tcp, greet_over_tcp_or_quic};
 use crate::in_process::InProcess;
-use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, UnixTime, server_name};
-use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
+use crate::task::boxed;
+use crate::tls::{Alert, Credentials, TlsError, TlsIdentity, UnixTime, server_name};
+use crate::transport::{Mtu, Profile};
 use crate::{resolve, wire};
-
-/// A QUIC connection to a node, after the TLS handshake and the exchange of hello messages.
-pub(super) struct Link {
-    pub(super) name: String,
-    pub(super) address: String,
-    pub(super) connection: quinn::Connection,
-    /// The leader, as last announced by this node.
-    pub(super) view: watch::Sender<LeaderView>,
-    pub(super) max_record_bytes: u32,
-    pub(super) feature_level: u32,
-    /// Whether a request for the member list is already scheduled on this connection. Prevents
-    /// duplicate requests.
-    pub(super) asking_members: AtomicBool,
-    /// Whether the node forwards streams to the leader. Unset until the client has asked the node.
-    pub(super) can_forward: OnceCell<bool>,
-    /// Number of TCP append connections to this node that were lost in a row. It determines the
-    /// backoff before the next TCP dial.
-    pub(super) tcp_losses: AtomicU32,
-    /// Whether this link reaches the leader `name` through a follower. `connection` then goes to
-    /// that follower, which relays each stream.
-    pub(super) is_forwarded: bool,
-    /// The last second in which the certificates of both sides are valid.
-    pub(super) not_after: UnixTime,
-    /// Whether a connection with renewed certificates has taken this one's place in the pool.
-    pub(super) is_replaced: watch::Sender<bool>,
-}
-
-hide_connections!(Link);
-
-impl Link {
-    pub(super) fn is_live(&self) -> bool {
-        self.connection.close_reason().is_none()
-    }
-
-    /// The node's socket address. The dual-stack QUIC socket reports IPv4 nodes as IPv4-mapped IPv6
-    /// addresses. Those are converted back to IPv4, because other sockets may not be able to use
-    /// the mapped form.
-    pub(super) fn remote(&self) -> SocketAddr {
-        let remote = self.connection.remote_address();
-        SocketAddr::new(remote.ip().to_canonical(), remote.port())
-    }
-
-    /// Extra time to add to timeouts, so that they grow with distance and load. It is twice the
-    /// smoothed round-trip time, which includes queueing in a busy node.
-    pub(super) fn slack(&self) -> Duration {
-        2 * self.connection.rtt()
-    }
-
-    /// Resolves when this client has closed the QUIC connection. The TCP append stream to the same
-    /// node must then be closed, too.
-    pub(super) async fn closed_here(&self) {
-        if self.connection.closed().await != ConnectionError::LocallyClosed {
-            std::future::pending::<()>().await;
-        }
-    }
-
-    /// Resolves when a connection with renewed certificates has taken this one's place.
-    pub(super) async fn replaced(&self) {
-        // The wait fails only if the sender is dropped, which `self` prevents.
-        let _ = self.is_replaced.subscribe().wait_for(|is_replaced| *is_replaced).await;
-    }
-
-    /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
-    /// are large enough for the path.
-    pub(super) fn long_path_bytes(&self) -> Option<u64> {
-        Some(bandwidth_delay_bytes(self.connection.min_rtt())).filter(|bytes| *bytes >= LONG_PATH_BYTES)
-    }
-
-    /// Makes a `Link` to `leader` that reuses the connection to this follower. The follower relays
-    /// the link's streams to the leader.
-    pub(super) fn forwarding_to(&self, leader: &str) -> Link {
-        Link {
-            name: leader.to_owned(),
-            address: format!("{} through node {}", self.address, self.name),
-            connection: self.connection.clone(),
-            view: self.view.clone(),
-            max_record_bytes: self.max_record_bytes,
-            feature_level: self.feature_level,
-            asking_members: AtomicBool::new(false),
-            can_forward: OnceCell::new(),
-            tcp_losses: AtomicU32::new(0),
-            is_forwarded: true,
-            not_after: self.not_after,
-            is_replaced: self.is_replaced.clone(),
-        }
-    }
-
-    /// Whether the node forwards streams to the leader; nodes of earlier versions do not. Asks
-    /// once, and caches the answer.
-    pub(super) async fn can_forward(&self) -> bool {
-        let ask = async || matches!(self.unary(&Request::CanForward).await, Ok(Response::CanForward(true)));
-        *self.can_forward.get_or_init(ask).await
-    }
-
-    pub(super) async fn open(&self, kind: StreamKind) -> Result<(quinn::SendStream, quinn::RecvStream), String> {
-        let (mut send, recv) = self.connection.open_bi().await.map_err(|cause| cause.to_string())?;
-        let kinds = [StreamKind::Forward as u8, kind as u8];
-        let kinds = if self.is_forwarded { &kinds[..] } else { &kinds[1..] };
-        send.write_all(kinds).await.map_err(|cause| cause.to_string())?;
-        Ok((send, recv))
-    }
-
-    /// Sends a request and waits for its answer, without a timeout.
-    ///
-    /// # Errors
-    /// The connection was lost. The node may have received the request.
-    pub(super) async fn unary(&self, request: &Request) -> Result<Response, String> {
-        let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(|cause| cause.to_string())?;
-        let answer = async {
-            let (send, recv) = self.open(StreamKind::Unary).await?;
-            exchange(send, recv, request).await
-        };
-        answer.await.map_err(|cause| self.lost(&cause))
-    }
-
-    pub(super) fn lost(&self, cause: &str) -> String {
-        format!("lost node {} at {}: {cause}", self.name, self.address)
-    }
-}
-
-/// Opens a TLS connection over TCP to the node of `link`, for an append stream.
-///
-/// # Errors
-/// TCP cannot be used. Nodes of earlier versions do not listen there, and some networks block it.
-pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
-    let connect = async {
-        let config = tls.current().tcp_client(ALPN_APPEND).map_err(|cause| cause.to_string())?;
-        let datagram_bytes = link.connection.stats().path.current_mtu;
-        let stream = append_io::connect(link.remote(), datagram_bytes).await.map_err(|cause| cause.to_string())?;
-        let name = ServerName::try_from(server_name(&link.name)).map_err(|cause| cause.to_string())?;
-        let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|cause| cause.to_string())?;
-        Ok(append_io::split(stream))
-    };
-    tokio::time::timeout(BUSY_DIAL_TIMEOUT, connect).await.unwrap_or_else(|_| Err("no answer".to_owned()))
-}
 
 /// The way by which a client reaches the nodes.
 #[derive(Clone)]
@@ -192,52 +57,88 @@ impl Route {
     }
 }
 
+/// The transports that a dial may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transports {
+    Quic,
+    Tcp,
+    TcpOrQuic,
+}
+
+/// One address of a node, and the client's settings for dialling it.
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) socket: SocketAddr,
+    pub(super) credentials: Arc<Credentials>,
+    route: Route,
+    mtu: Mtu,
+    window_bytes: u64,
+}
+
+/// A connection on which the node has welcomed the client.
+pub(super) struct Greeted {
+    pub(super) connection: Connection,
+    pub(super) welcome: Welcome,
+    /// The last second in which the certificates of both sides are valid.
+    pub(super) not_after: UnixTime,
+}
+
 /// Dials all addresses of a node's host name concurrently, and uses the first that answers.
-/// `window_bytes` is the receive window of one stream.
+/// `window_bytes` is the receive window of one QUIC stream.
 pub(super) async fn dial(
     route: &Route,
     tls: &TlsIdentity,
     mtu: Mtu,
     name: &str,
     address: &str,
+    transports: Transports,
     window_bytes: u64,
 ) -> Result<Link, Failure> {
     let unavailable = |cause: &str| {
         let message = format!("node {name} at {address} cannot be reached: {cause}");
         Failure::refused(ErrorCode::Unavailable, message).with("node", name).with("address", address)
     };
-    let credentials = tls.current();
-    let config = quinn::ClientConfig::new(credentials.quic_client(ALPN).map_err(tls_failure)?);
     let addresses = route.resolve(name, address).await.map_err(|cause| unavailable(&cause))?;
 
     let mut attempts = JoinSet::new();
     for socket in addresses.into_iter().take(ADDRESSES_MAX) {
-        let mut config = config.clone();
-        config.transport_config(transport_config(mtu, window_bytes, socket.ip()));
-        attempts.spawn(greet(route.clone(), config, socket, name.to_owned()));
+        let target = Target {
+            name: name.to_owned(),
+            socket,
+            credentials: tls.current(),
+            route: route.clone(),
+            mtu,
+            window_bytes,
+        };
+        attempts.spawn(boxed(async move {
+            match transports {
+                Transports::Quic => greet_over_quic(&target).await,
+                Transports::Tcp => greet_over_tcp(&target).await,
+                Transports::TcpOrQuic => greet_over_tcp_or_quic(&target).await,
+            }
+        }));
     }
 
     let mut failure = unavailable("its host name has no address");
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap_or_else(|cause| Err(DialError::Other(cause.to_string()))) {
-            Ok((connection, welcome)) if welcome.name == name => {
+            Ok(Greeted { connection, welcome, not_after }) if welcome.name == name => {
                 let view = watch::Sender::new(LeaderView::default());
                 return Ok(Link {
                     name: name.to_owned(),
                     address: address.to_owned(),
                     max_record_bytes: welcome.max_record_bytes,
                     feature_level: welcome.feature_level,
-                    not_after: credentials.not_after_with(&connection),
+                    not_after,
                     is_replaced: watch::Sender::new(false),
                     connection,
                     view,
                     asking_members: AtomicBool::new(false),
                     can_forward: OnceCell::new(),
-                    tcp_losses: AtomicU32::new(0),
                     is_forwarded: false,
                 });
             }
-            Ok((_, welcome)) => failure = unavailable(&format!("the node there is called {}", welcome.name)),
+            Ok(Greeted { welcome, .. }) => failure = unavailable(&format!("the node there is called {}", welcome.name)),
             // A certificate error is saved and not returned yet, because the host name's other
             // addresses may still succeed.
             Err(DialError::Unauthenticated(sentence)) => {
@@ -268,7 +169,7 @@ pub(super) fn tls_failure(cause: TlsError) -> Failure {
     Failure::refused(code, cause.to_string())
 }
 
-enum DialError {
+pub(super) enum DialError {
     /// One side refused the other's certificate.
     Unauthenticated(String),
     /// The node answered the hello with a failure, for example an unsupported protocol version.
@@ -296,26 +197,30 @@ fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::T
     transport
 }
 
-async fn greet(
-    route: Route,
-    config: quinn::ClientConfig,
-    address: SocketAddr,
-    name: String,
-) -> Result<(quinn::Connection, Welcome), DialError> {
+pub(super) fn hello() -> Hello {
+    Hello {
+        oldest: OLDEST_VERSION,
+        newest: VERSION,
+        feature_level: FEATURE_LEVEL,
+        software: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
+pub(super) async fn greet_over_quic(target: &Target) -> Result<Greeted, DialError> {
+    let Target { name, credentials, route, .. } = target;
+    let address = target.socket;
+    let crypto = credentials.quic_client(ALPN).map_err(|cause| DialError::Refused(tls_failure(cause)))?;
+    let mut config = quinn::ClientConfig::new(crypto);
+    config.transport_config(transport_config(target.mtu, target.window_bytes, address.ip()));
+
     let greet = async {
         let connecting = route
             .endpoint()
-            .connect_with(config, address, &server_name(route.answering(&name)))
+            .connect_with(config, address, &server_name(route.answering(name)))
             .map_err(|cause| DialError::Other(cause.to_string()))?;
         let connection = connecting.await.map_err(|cause| DialError::of(&cause))?;
 
-        let hello = Hello {
-            oldest: OLDEST_VERSION,
-            newest: VERSION,
-            feature_level: FEATURE_LEVEL,
-            software: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        let hello = wire::encode::<MAX_MESSAGE_BYTES>(&hello).map_err(|cause| DialError::Other(cause.to_string()))?;
+        let hello = wire::encode::<MAX_MESSAGE_BYTES>(&hello()).map_err(|cause| DialError::Other(cause.to_string()))?;
         let answer = async {
             let (mut send, recv) = connection.open_bi().await.map_err(|cause| cause.to_string())?;
             send.write_all(&[StreamKind::Hello as u8]).await.map_err(|cause| cause.to_string())?;
@@ -323,7 +228,10 @@ async fn greet(
         };
 
         match answer.await {
-            Ok(HelloReply::Welcome(welcome)) => Ok((connection, welcome)),
+            Ok(HelloReply::Welcome(welcome)) => {
+                let not_after = credentials.not_after_with(&connection);
+                Ok(Greeted { connection: Connection::Quic(connection), welcome, not_after })
+            }
             Ok(HelloReply::Refused(failure)) => Err(DialError::Refused(failure)),
             // Checks whether the close reason says that the node refused the client's certificate.
             // In TLS 1.3 the client's handshake completes before the node has verified the client,
@@ -334,7 +242,7 @@ async fn greet(
 
     tokio::select! {
         greeted = greet => greeted,
-        waited = dial_timeout(&route, address) => {
+        waited = dial_timeout(route, address) => {
             Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis())))
         }
     }
@@ -379,40 +287,14 @@ impl DialError {
     }
 }
 
-/// Writes `message`, finishes the stream, and reads the node's answer.
-pub(super) async fn exchange<T: serde::de::DeserializeOwned>(
-    send: quinn::SendStream,
-    mut recv: quinn::RecvStream,
-    message: Vec<u8>,
-) -> Result<T, String> {
-    let mut send = ResetOnDrop(send);
-    send.0.write_chunk(message.into()).await.map_err(|cause| cause.to_string())?;
-    // Fails only if the node has stopped the stream. Reading the answer then reveals why.
-    let _ = send.0.finish();
-
-    let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
-    wire::decode::<MAX_MESSAGE_BYTES, T>(&answer).map_err(|cause| cause.to_string())
-}
-
-/// Resets the QUIC send stream on drop. By default quinn would finish the stream, and the node
-/// would mistake a partly written request for a complete one.
-struct ResetOnDrop(quinn::SendStream);
-
-impl Drop for ResetOnDrop {
-    fn drop(&mut self) {
-        // The reset has no effect if the node has already received the whole stream.
-        let _ = self.0.reset(0u32.into());
-    }
-}
-
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The last part of [`DIAL_TIMEOUT`]. During this time the client probes the node, to tell a busy
 /// or distant node from a dead one.
 const PROBE_TIME: Duration = Duration::from_millis(800);
 /// Timeout of a dial to a node that is alive, but has other handshakes queued. Nodes discard a
 /// queued handshake after the same time, so they waste no work on a client that has given up.
-const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one host name.
 pub(super) const ADDRESSES_MAX: usize = 8;
 /// Default receive window of each stream, enough for a nearby node. A larger window would slow down

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
+use super::link::{Link, Need};
 use super::reader::SILENCE_TIMEOUT;
 use super::send_once::{Reply, send_once};
 use super::{Client, Inner, RequestError};
@@ -192,7 +192,7 @@ impl Inner {
 
             let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
             let deadline = Instant::now() + self.pool.timeout;
-            send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
+            send_once(&self.pool, Need::Quic, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
         })
     }
 

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_protocol::Failure;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use super::dial::Link;
+use super::link::{Link, Need};
 
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {
@@ -27,7 +28,9 @@ pub(super) struct Node {
     /// A second address that other nodes reported for this node. Dials alternate between the
     /// primary address and this one.
     pub(super) alternative: Option<String>,
-    pub(super) link: Option<Arc<Link>>,
+    quic: Option<Arc<Link>>,
+    tcp: Option<Arc<Link>>,
+    pub(super) tcp_backoff: TcpBackoff,
     /// Deadline for this node's first leader announcement after connecting. Once it passes, the
     /// client dials more nodes.
     pub(super) announcement_due: Instant,
@@ -43,6 +46,8 @@ pub(super) struct Node {
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
+    /// Whether one of the failed dials has tried TCP as well as QUIC.
+    pub(super) has_tcp_failed_too: bool,
     /// Set while dials keep failing with certificate errors.
     pub(super) refused: Option<CertificateFailures>,
     /// The value of [`KnownNodes::clock`] when another node last reported this node. `None` for a
@@ -55,6 +60,38 @@ pub(super) struct Node {
 pub(super) struct CertificateFailures {
     pub(super) since: Instant,
     pub(super) count: u32,
+}
+
+/// Keeps appends on QUIC for a while after TCP has failed, although the node was up.
+#[derive(Debug, Default)]
+pub(super) struct TcpBackoff {
+    failures: u32,
+    /// The time before which TCP is not dialled.
+    pub(super) until: Option<Instant>,
+}
+
+impl TcpBackoff {
+    /// Counts a failed dial or a lost connection. The first one costs no delay, the second about
+    /// 0.8 s, and each further one four times as much.
+    pub(super) fn on_failure(&mut self) {
+        if self.failures > 0 {
+            let delay = TCP_BACKOFF_UNIT.saturating_mul(4_u32.saturating_pow(self.failures)).min(TCP_BACKOFF_MAX);
+            self.until = Some(Instant::now() + delay.mul_f32(rand::random_range(0.75..1.0)));
+        }
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Counts a lost connection. One with a long `lifetime` restarts the count.
+    pub(super) fn on_loss(&mut self, lifetime: Duration) {
+        if lifetime > TCP_PROVEN_AFTER {
+            *self = TcpBackoff::default();
+        }
+        self.on_failure();
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.until.is_none_or(|until| until <= Instant::now())
+    }
 }
 
 impl KnownNodes {
@@ -98,7 +135,12 @@ impl KnownNodes {
 
     /// Makes all nodes count as disconnected, and returns their connections.
     pub(super) fn take_links(&mut self) -> Vec<Arc<Link>> {
-        self.nodes.values_mut().filter_map(|node| node.link.take()).collect()
+        self.nodes.values_mut().flat_map(|node| [node.quic.take(), node.tcp.take()]).flatten().collect()
+    }
+
+    /// The live connections to all nodes.
+    pub(super) fn links(&self) -> impl Iterator<Item = Arc<Link>> {
+        self.nodes.values().flat_map(Node::links)
     }
 
     pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Node> {
@@ -119,7 +161,9 @@ impl Node {
         Node {
             address: address.to_owned(),
             alternative: None,
-            link: None,
+            quic: None,
+            tcp: None,
+            tcp_backoff: TcpBackoff::default(),
             announcement_due: Instant::now(),
             is_silent: false,
             dialling: Arc::default(),
@@ -127,13 +171,17 @@ impl Node {
             attempts: 0,
             next_try: Instant::now(),
             failure: None,
+            has_tcp_failed_too: false,
             refused: None,
             reported_at,
         }
     }
 
-    /// The address that the next dial will use.
+    /// The address that the next dial will use. A second connection first tries that of the first.
     pub(super) fn next_address(&self) -> String {
+        if let Some(link) = self.live(Need::Any).filter(|_| self.failure.is_none()) {
+            return link.address.clone();
+        }
         let alternative = self.alternative.as_ref().filter(|_| self.attempts % 2 == 1);
         alternative.unwrap_or(&self.address).clone()
     }
@@ -145,10 +193,40 @@ impl Node {
         address
     }
 
-    pub(super) fn live(&self) -> Option<Arc<Link>> {
-        self.link.clone().filter(|link| link.is_live())
+    pub(super) fn live(&self, need: Need) -> Option<Arc<Link>> {
+        let live = |link: &Option<Arc<Link>>| link.clone().filter(|link| link.is_live());
+        match need {
+            Need::Quic => live(&self.quic),
+            Need::Any => live(&self.quic).or_else(|| live(&self.tcp)),
+            Need::Appends => live(&self.tcp).or_else(|| live(&self.quic)),
+        }
+    }
+
+    /// The live connections to this node.
+    pub(super) fn links(&self) -> impl Iterator<Item = Arc<Link>> {
+        self.quic.iter().chain(&self.tcp).filter(|link| link.is_live()).cloned()
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.links().next().is_some()
+    }
+
+    /// The place of the connection that has the transport of `link`.
+    pub(super) fn slot_for(&mut self, link: &Link) -> &mut Option<Arc<Link>> {
+        if link.tcp().is_some() { &mut self.tcp } else { &mut self.quic }
+    }
+
+    /// The TCP connection, even if it has ended.
+    pub(super) fn tcp_link(&self) -> Option<Arc<Link>> {
+        self.tcp.clone()
     }
 }
+
+const TCP_BACKOFF_UNIT: Duration = Duration::from_millis(200);
+/// On a path that lets handshakes through and drops appends, each new attempt stalls them for 2 s.
+const TCP_BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// A TCP connection that has lasted this long shows that TCP works.
+const TCP_PROVEN_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum number of discovered nodes that a client remembers, besides the configured ones. Several
 /// times the size of the largest cluster.

@@ -6,24 +6,31 @@ use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView};
+use tokio::time::Instant;
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
-use super::known_nodes::Node;
+use super::link::{Link, Need};
 use crate::lock::lock;
+use crate::task;
 
 impl ConnectionPool {
+    /// [`ConnectionPool::leader_link_for`] with QUIC.
+    pub(super) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+        self.leader_link_for(Need::Quic)
+    }
+
     /// Returns a connection to the leader, or to a follower that forwards if the leader cannot be
     /// reached directly. If a new leader is announced during the dial, connects to the new leader
     /// instead.
-    pub(super) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+    pub(super) fn leader_link_for(self: &Arc<Self>, need: Need) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
+            self.expect(need);
             let mut views = self.view();
             loop {
                 let leader = views.borrow_and_update().leader.clone();
                 // Ignores a leader that is unreachable and that no connected node names as leader.
                 // Such a leader has probably been replaced.
-                let Some(leader) = leader.filter(|name| !self.is_failing(name) || self.is_announced(name)) else {
+                let Some(leader) = leader.filter(|name| !self.is_failing(name, need) || self.is_announced(name)) else {
                     // The `maintain` task dials one node after another, until one of them announces
                     // a leader.
                     if tokio::time::timeout(LEADER_WAIT, views.changed()).await.is_ok() {
@@ -33,37 +40,69 @@ impl ConnectionPool {
                 };
 
                 let link = async {
-                    if self.is_failing(&leader)
+                    if self.is_failing(&leader, need)
                         && let Some(link) = self.link_through_follower(&leader).await
                     {
+                        self.maybe_redial_quic(&leader);
                         return Ok(link);
                     }
-                    match self.link_to(&leader).await {
+                    match self.link_for(&leader, need).await {
                         Ok(link) => Ok(link),
                         Err(failure) => self.link_through_follower(&leader).await.ok_or(failure),
                     }
                 };
                 tokio::select! {
+                    biased;
                     link = link => return link,
+                    () = self.watch_while_dialling(&leader) => {}
                     _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|name| *name != leader)) => {}
                 }
             }
         })
     }
 
-    /// Whether the named node is disconnected, and the last attempt to dial it failed.
-    fn is_failing(&self, name: &str) -> bool {
-        lock(&self.nodes).get(name).is_some_and(|node| node.live().is_none() && node.failure.is_some())
+    /// Whether no connection to the named node meets `need`, and the last attempt to dial one
+    /// failed.
+    fn is_failing(&self, name: &str, need: Need) -> bool {
+        let nodes = lock(&self.nodes);
+        nodes.get(name).is_some_and(|node| node.live(need).is_none() && self.failure_for(node, need).is_some())
+    }
+
+    /// Dials QUIC again in the background, if the named node answers only over TCP. The `maintain`
+    /// task dials only nodes without any connection.
+    fn maybe_redial_quic(self: &Arc<Self>, name: &str) {
+        let is_due = lock(&self.nodes).get(name).is_some_and(|node| {
+            node.is_connected() && node.next_try <= Instant::now() && node.dialling.try_lock().is_ok()
+        });
+        if is_due {
+            let pool = self.clone();
+            let name = name.to_owned();
+            task::spawn(async move { drop(pool.link_to(&name).await) });
+        }
+    }
+
+    /// Probes a leader that has a TCP connection while QUIC is dialled, because that connection
+    /// makes a dead leader look alive. Never resolves.
+    async fn watch_while_dialling(&self, leader: &str) {
+        loop {
+            tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
+            if let Some(link) = self.live(leader, Need::Any) {
+                self.is_in_doubt(&link).await;
+            }
+        }
     }
 
     /// A connection to a follower that forwards streams to `leader`. A follower may be able to
     /// reach the leader even if this client cannot.
-    async fn link_through_follower(&self, leader: &str) -> Option<Arc<Link>> {
+    async fn link_through_follower(self: &Arc<Self>, leader: &str) -> Option<Arc<Link>> {
         let follows = |link: &Arc<Link>| link.name != leader && link.view.borrow().leader.as_deref() == Some(leader);
-        let followers: Vec<Arc<Link>> = lock(&self.nodes).values().filter_map(Node::live).filter(follows).collect();
+        let mut followers: Vec<Arc<Link>> = lock(&self.nodes).links().filter(follows).collect();
+        followers.sort_by_key(|link| link.tcp().is_some());
+
         for follower in followers {
+            let Ok(follower) = self.link_to(&follower.name).await else { continue };
             if follower.can_forward().await {
-                return Some(Arc::new(follower.forwarding_to(leader)));
+                return follower.forwarding_to(leader).map(Arc::new);
             }
         }
         None
@@ -75,7 +114,7 @@ impl ConnectionPool {
         if !link.is_forwarded {
             std::future::pending::<()>().await;
         }
-        while self.is_failing(&link.name) {
+        while self.is_failing(&link.name, Need::Appends) {
             tokio::time::sleep(DIRECT_INTERVAL).await;
         }
     }
@@ -96,14 +135,28 @@ impl ConnectionPool {
         let _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|leader| *leader != link.name)).await;
     }
 
-    /// Resolves shortly after the node of `link` is replaced as leader. Callers await this together
-    /// with the node's answer, so that they stop waiting for a former leader.
-    pub(super) async fn superseded_while_silent(&self, link: &Link) {
+    /// Resolves shortly after the node of `link` is replaced as leader, or when a request over TCP
+    /// should be repeated over QUIC. Callers await this together with the node's answer, so that
+    /// they stop waiting in vain.
+    pub(super) async fn superseded_while_silent(self: &Arc<Self>, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT + link.slack()).await;
         tokio::select! {
             () = self.other_leader(link) => {}
             () = self.watch_after(Duration::ZERO, link) => {}
+            () = self.bypass_appends(link) => {}
         }
+    }
+
+    /// Dials QUIC if a request has waited long on a TCP connection, where megabytes of appends may
+    /// be ahead of it. Resolves when that succeeds.
+    async fn bypass_appends(self: &Arc<Self>, link: &Link) {
+        if let Some(tcp) = link.tcp() {
+            tokio::time::sleep(BYPASS_AFTER).await;
+            if tcp.has_carried_appends() && self.link_to(&link.name).await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Awaits `answer` from the node of `link`. Gives up if that node fails to announce a leader
@@ -153,3 +206,5 @@ pub(super) const SILENT_LEADER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a client that reaches the leader through a follower checks whether a direct connection
 /// works again.
 const DIRECT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a request waits behind appends on a TCP connection.
+const BYPASS_AFTER: Duration = Duration::from_secs(1);

@@ -1,16 +1,17 @@
 //! The pool's background work: keeps the leader and a standby connected, follows the nodes'
 //! announcements, and reloads the certificate.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_protocol::{LeaderView, MAX_MESSAGE_BYTES, Request, Response, StreamKind};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
 use super::known_nodes::Node;
+use super::link::{Connection, Link, Need};
 use crate::lock::lock;
 use crate::tls::Reload;
 use crate::{task, wire};
@@ -45,9 +46,7 @@ impl ConnectionPool {
         let grace = self.timeout.min(RELOAD_INTERVAL);
         task::spawn(async move {
             tokio::time::sleep(grace).await;
-            outdated
-                .iter()
-                .for_each(|link| link.connection.close(graven_protocol::CLOSE_DONE.into(), b"new certificate"));
+            outdated.iter().for_each(|link| link.close("new certificate"));
         });
         self.changed.notify_one();
     }
@@ -86,71 +85,105 @@ impl ConnectionPool {
 
         disconnected.sort_by_key(|name| leader.as_ref() != Some(name));
         // One new connection is enough for now: the caller tries again if more are needed.
-        let _ = self.link_to_first(disconnected).await;
+        let _ = self.link_to_first(disconnected, Need::Any).await;
         false
     }
 
     /// The number of connected nodes that have announced `term` or a later one.
     pub(super) fn links_in_term(&self, term: u64) -> usize {
-        lock(&self.nodes).values().filter_map(Node::live).filter(|link| link.view.borrow().term >= term).count()
+        lock(&self.nodes).values().filter(|node| node.links().any(|link| link.view.borrow().term >= term)).count()
     }
 
     /// The names of the nodes without a connection.
     pub(super) fn disconnected(&self) -> Vec<String> {
-        lock(&self.nodes).iter().filter(|(_, node)| node.live().is_none()).map(|(name, _)| name.clone()).collect()
+        lock(&self.nodes).iter().filter(|(_, node)| !node.is_connected()).map(|(name, _)| name.clone()).collect()
     }
 
     /// Whether a node was connected a moment ago, and has not yet said which node is the leader.
     fn awaits_announcement(&self) -> bool {
         let is_silent = |link: Arc<Link>| link.view.borrow().leader.is_none();
         let is_new = |node: &&Node| Instant::now() < node.announcement_due;
-        lock(&self.nodes).values().filter(is_new).filter_map(Node::live).any(is_silent)
+        lock(&self.nodes).values().filter(is_new).any(|node| node.is_connected() && node.links().all(is_silent))
     }
 
     /// Whether the named node is connected and announces itself as leader.
     pub(super) fn announces_itself(&self, name: &str) -> bool {
-        let link = lock(&self.nodes).get(name).and_then(Node::live);
-        link.is_some_and(|link| link.view.borrow().leader.as_deref() == Some(name))
+        let announces = |link: Arc<Link>| link.view.borrow().leader.as_deref() == Some(name);
+        lock(&self.nodes).get(name).is_some_and(|node| node.links().any(announces))
     }
 }
 
-/// Receives the leader announcements of a node until its connection ends.
-pub(super) async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
-    let views = async {
-        let mut recv = link.connection.accept_uni().await.ok()?;
-        let mut kind = [0];
-        recv.read_exact(&mut kind).await.ok()?;
-        if StreamKind::from_u8(kind[0]) != Some(StreamKind::Leader) {
-            return None;
-        }
-
-        loop {
-            let view = wire::read_prefixed::<MAX_MESSAGE_BYTES, LeaderView>(&mut recv).await.ok()?;
-            link.view.send_replace(view.clone());
-
-            let live_pool = pool.upgrade()?;
-            live_pool.merge_view(&view);
-            // Wakes the `maintain` task, which dials more nodes if the leader has stepped down.
-            live_pool.changed.notify_one();
-            // Nodes also send a leader announcement after each membership change, so the member
-            // list is refreshed now.
-            task::spawn(discover_members(pool.clone(), link.clone()));
-        }
+/// Receives the leader announcements of a node until its connection ends. Closes the connection
+/// with the client, even if it is no longer in the pool.
+pub(super) async fn follow(pool: Weak<ConnectionPool>, link: Arc<Link>, mut closed: watch::Receiver<bool>) {
+    let begun = Instant::now();
+    let announcements = async {
+        receive_announcements(&pool, &link).await;
+        std::future::pending().await
     };
-    let _: Option<()> = views.await;
+    let reason = tokio::select! {
+        biased;
+        () = announcements => return,
+        reason = link.closed() => reason,
+        _ = closed.wait_for(|closed| *closed) => return link.close("done"),
+    };
+    tracing::debug!("{}", link.lost(&reason));
 
-    let reason = link.connection.closed().await;
-    tracing::debug!("{}", link.lost(&reason.to_string()));
-    if let Some(pool) = pool.upgrade() {
-        pool.changed.notify_one();
+    let is_tcp_lost = match link.tcp() {
+        Some(tcp) => !tcp.ended().await.is_voluntary,
+        None => false,
+    };
+    let Some(pool) = pool.upgrade() else { return };
+    if is_tcp_lost && let Some(node) = lock(&pool.nodes).get_mut(&link.name) {
+        node.tcp_backoff.on_loss(begun.elapsed());
     }
+    pool.changed.notify_one();
+}
+
+async fn receive_announcements(pool: &Weak<ConnectionPool>, link: &Arc<Link>) -> Option<()> {
+    match &link.connection {
+        Connection::Quic(quic) => {
+            let mut recv = quic.accept_uni().await.ok()?;
+            let mut kind = [0];
+            recv.read_exact(&mut kind).await.ok()?;
+            if StreamKind::from_u8(kind[0]) != Some(StreamKind::Leader) {
+                return None;
+            }
+            loop {
+                let view = wire::read_prefixed::<MAX_MESSAGE_BYTES, LeaderView>(&mut recv).await.ok()?;
+                on_announcement(pool, link, &view);
+            }
+        }
+        Connection::Tcp(tcp) => {
+            let mut views = tcp.announcements();
+            loop {
+                let view = views.borrow_and_update().clone();
+                if let Some(view) = view {
+                    on_announcement(pool, link, &view);
+                }
+                views.changed().await.ok()?;
+            }
+        }
+    }
+}
+
+fn on_announcement(pool: &Weak<ConnectionPool>, link: &Arc<Link>, view: &LeaderView) {
+    link.view.send_replace(view.clone());
+    let Some(live_pool) = pool.upgrade() else { return };
+    live_pool.merge_view(view);
+
+    // Wakes the `maintain` task, which dials more nodes if the leader has stepped down.
+    live_pool.changed.notify_one();
+    // Nodes also send a leader announcement after each membership change, so the member list is
+    // refreshed now.
+    task::spawn(discover_members(pool.clone(), link.clone()));
 }
 
 /// Asks a node for the current members. That keeps a long-running client connected even if all
 /// configured nodes are replaced over time.
 ///
 /// A random delay spreads the requests of many clients after an election.
-async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
+async fn discover_members(pool: Weak<ConnectionPool>, link: Arc<Link>) {
     if link.asking_members.swap(true, Ordering::AcqRel) {
         return;
     }

@@ -27,7 +27,8 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery |
+//! | `connection_pool`, `known_nodes` | the connections to all nodes, node discovery |
+//! | `link`, `tcp_connection`, `dial`, `tcp_dial` | one connection, and how it is made |
 //! | `leader`, `retries` | the way to the leader; retries and their errors |
 //! | `maintenance`, `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
@@ -83,6 +84,7 @@ pub use self::error::{AppendError, ConnectError, RequestError, StreamError, Subs
 pub use self::keys::*;
 use self::lease::LeaseJob;
 pub use self::lease::since_boot;
+use self::link::Need;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
@@ -116,6 +118,7 @@ mod keys;
 mod known_nodes;
 mod leader;
 mod lease;
+mod link;
 mod locks;
 mod maintenance;
 mod position;
@@ -136,6 +139,8 @@ mod stream_sets;
 mod streams;
 mod subscribe_options;
 mod subscription;
+mod tcp_connection;
+mod tcp_dial;
 mod tokens;
 mod topic_cursor;
 mod topic_writer;
@@ -195,6 +200,9 @@ impl Inner {
 impl Client {
     /// Connects to the cluster. Returns as soon as one node answers.
     ///
+    /// A client whose role allows appends begins on TCP, which is all that appends need. It dials
+    /// QUIC when it first does something else, or if TCP fails.
+    ///
     /// # Errors
     /// `unauthenticated` when one side refuses the other's certificate; `config` when the
     /// certificate files cannot be used; `unavailable` when no node answers within the timeout.
@@ -202,17 +210,26 @@ impl Client {
         Client::lazy(config)?.connected().await
     }
 
+    /// Like [`Client::connect`], for a program that is not about to append, and so would have no
+    /// use for a TCP connection. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn connect_over_quic(config: ClientConfig) -> Result<Client, ConnectError> {
+        let pool = ConnectionPool::new(&config, None)?;
+        pool.expect(Need::Quic);
+        Client::start(&config, pool).connected().await
+    }
+
     /// Connects through the node in this process. `config` has that node's certificate.
     #[doc(hidden)]
     pub async fn connect_in_process(config: ClientConfig, local: InProcess) -> Result<Client, ConnectError> {
-        Client::start(config, Some(local))?.connected().await
+        Client::start(&config, ConnectionPool::new(&config, Some(local))?).connected().await
     }
 
     async fn connected(self) -> Result<Client, ConnectError> {
         let pool = &self.inner.pool;
         let deadline = Instant::now() + pool.timeout;
         loop {
-            let attempt = tokio::time::timeout_at(deadline, pool.any_link(None)).await;
+            let attempt = tokio::time::timeout_at(deadline, pool.any_link_for(Need::Any, |_| false)).await;
             if let Ok(Ok(_)) = attempt {
                 return Ok(self);
             }
@@ -225,11 +242,10 @@ impl Client {
     /// # Errors
     /// `config` or `unauthenticated` when the certificate files cannot be used.
     pub fn lazy(config: ClientConfig) -> Result<Client, ConnectError> {
-        Client::start(config, None)
+        Ok(Client::start(&config, ConnectionPool::new(&config, None)?))
     }
 
-    fn start(config: ClientConfig, in_process: Option<InProcess>) -> Result<Client, ConnectError> {
-        let pool = ConnectionPool::new(&config, in_process)?;
+    fn start(config: &ClientConfig, pool: Arc<ConnectionPool>) -> Client {
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
 
@@ -255,7 +271,7 @@ impl Client {
             blocking_requests: Semaphore::new(BLOCKING_REQUESTS_MAX),
             tasks,
         };
-        Ok(Client { inner: Arc::new(inner) })
+        Client { inner: Arc::new(inner) }
     }
 
     /// Maximum size of a record in bytes: the cluster's limit, or

@@ -9,7 +9,7 @@ use graven_protocol::feed::{ITEM_BYTES, ItemHead, SubscribeRequest};
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
 
-use super::dial::Link;
+use super::link::Link;
 use crate::chunk_queue::ChunkQueue;
 use crate::wire;
 
@@ -60,7 +60,8 @@ impl Reader {
 
     pub(super) async fn begin(link: Arc<Link>, kind: StreamKind, request: &impl Serialize) -> Result<Reader, End> {
         let lost = |cause: &dyn std::fmt::Display| End::Lost(cause.to_string());
-        let (mut send, recv) = link.connection.open_bi().await.map_err(|cause| lost(&cause))?;
+        let (mut send, recv) =
+            link.quic().map_err(|cause| lost(&cause))?.open_bi().await.map_err(|cause| lost(&cause))?;
         let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(|cause| lost(&cause))?;
         let mut chunks = [Bytes::copy_from_slice(&[kind as u8]), request.into()];
         send.write_all_chunks(&mut chunks).await.map_err(|cause| lost(&cause))?;

@@ -5,10 +5,8 @@
 
 use std::sync::{Arc, Weak};
 
-use graven_protocol::CLOSE_DONE;
-
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
+use super::link::Link;
 use crate::tls::{next_renewal, retirement};
 
 /// Runs until the connection of `link` has ended, at the latest with one of its certificates.
@@ -26,9 +24,9 @@ pub(super) async fn keep_renewed(pool: Weak<ConnectionPool>, link: Arc<Link>) {
     };
 
     let reason = tokio::select! {
-        _ = link.connection.closed() => return,
+        _ = link.closed() => return,
         () = retired => "new certificate",
         () = link.not_after.passed() => "a certificate has expired",
     };
-    link.connection.close(CLOSE_DONE.into(), reason.as_bytes());
+    link.close(reason);
 }

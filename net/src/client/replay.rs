@@ -13,7 +13,7 @@ use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::{ErrorCode, Failure};
 use tokio::time::timeout;
 
-use super::dial::Link;
+use super::link::Link;
 use super::{Client, Consistency, RequestError, SubscribeOptions};
 
 /// The state of a subscription to streams that are compacted, or may become so while it runs.

@@ -8,9 +8,8 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::time::Instant;
 
-use super::connection_pool::ConnectionPool;
-use super::dial::Link;
-use super::known_nodes::Node;
+use super::connection_pool::{ConnectionPool, client_closed};
+use super::link::{Link, Need};
 use crate::lock::lock;
 
 impl ConnectionPool {
@@ -38,7 +37,7 @@ impl ConnectionPool {
 
                 let asked_before = asked;
                 let attempt = async {
-                    let link = self.leader_link().await.ok()?;
+                    let link = self.leader_link_for(Need::of_request(request)).await.ok()?;
                     asked = true;
                     tokio::select! {
                         response = link.unary(request) => response.ok(),
@@ -106,11 +105,11 @@ impl ConnectionPool {
     /// Returns a failure if retrying is useless. That is the case if the client was closed, or if
     /// all nodes failed to connect and at least one failure was a certificate error.
     pub(super) fn fatal_failure(&self) -> Option<Failure> {
-        if self.closed.load(Ordering::Relaxed) {
-            return Some(Failure::refused(ErrorCode::Unavailable, "the client was closed"));
+        if *self.closed.borrow() {
+            return Some(client_closed());
         }
         let nodes = lock(&self.nodes);
-        if nodes.values().any(|node| node.live().is_some() || node.failure.is_none()) {
+        if nodes.values().any(|node| node.is_connected() || node.failure.is_none()) {
             return None;
         }
         let mut failures = nodes.values().filter_map(|node| node.failure.as_ref());
@@ -121,22 +120,23 @@ impl ConnectionPool {
     /// [`ConnectionPool::fatal_failure`], this includes repeated certificate errors from the leader
     /// while no follower can forward.
     pub(super) fn fatal_leader_failure(&self) -> Option<Failure> {
-        self.fatal_failure().or_else(|| self.leader_refused(LEADER_REFUSED).filter(|_| !self.has_forwarding_node()))
+        let refused = || self.leader_refused(Need::Any, LEADER_REFUSED).filter(|_| !self.has_forwarding_node());
+        self.fatal_failure().or_else(refused)
     }
 
     /// Whether some connected node can forward streams to the leader. A node that has not been
     /// asked yet is assumed to support forwarding.
     fn has_forwarding_node(&self) -> bool {
         let forwards = |link: Arc<Link>| link.can_forward.get().copied().unwrap_or(true);
-        lock(&self.nodes).values().filter_map(Node::live).any(forwards)
+        lock(&self.nodes).values().filter_map(|node| node.live(Need::Any)).any(forwards)
     }
 
     /// Returns the last error from dialling the leader, if all of the leader's addresses have
-    /// failed with certificate errors for at least `min_duration`.
-    fn leader_refused(&self, min_duration: Duration) -> Option<Failure> {
+    /// failed with certificate errors for at least `min_duration`, and no connection meets `need`.
+    fn leader_refused(&self, need: Need, min_duration: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
-        let node = nodes.get(&leader).filter(|node| node.live().is_none())?;
+        let node = nodes.get(&leader).filter(|node| node.live(need).is_none())?;
         let refused = node.refused?;
         let addresses = 1 + u32::from(node.alternative.is_some());
         if refused.count < addresses || refused.since.elapsed() < min_duration {
@@ -151,11 +151,14 @@ impl ConnectionPool {
     /// failure of each disconnected node, and the leader that each connected node announces.
     pub(super) fn connection_errors(&self) -> String {
         let nodes = lock(&self.nodes);
-        let reasons = nodes.iter().filter_map(|(name, node)| match node.live() {
+        let reasons = nodes.iter().filter_map(|(name, node)| match node.live(Need::Any) {
             None if node.failure.is_none() && node.is_silent => {
                 Some(format!("node {name} at {} cannot be reached: no answer", node.address))
             }
             None => Some(node.failure.as_ref()?.message.clone()),
+            Some(link) if link.tcp().is_some() && node.failure.is_some() => {
+                Some(format!("over UDP, which all but appends need, {}", node.failure.as_ref()?.message))
+            }
             Some(link) => Some(match &link.view.borrow().leader {
                 None => format!("node {name} at {} answers and knows no leader", link.address),
                 Some(leader) if leader == name => format!("node {name} at {} leads and does not answer", link.address),
@@ -181,7 +184,7 @@ impl ConnectionPool {
         if asked {
             return Failure::unknown(ErrorCode::Timeout, format!("no answer within {waited} s; see `graven status`"));
         }
-        if let Some(failure) = self.leader_refused(Duration::ZERO) {
+        if let Some(failure) = self.leader_refused(Need::Quic, Duration::ZERO) {
             return failure;
         }
         let last_error = self.connection_errors();

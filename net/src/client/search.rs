@@ -13,14 +13,18 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
 use super::known_nodes::Node;
+use super::link::{Link, Need};
 use super::probe::{self, Finding};
 use crate::lock::lock;
 
 impl ConnectionPool {
     /// Returns a connection to one of the named nodes, preferring the first.
-    pub(super) fn link_to_first(self: &Arc<Self>, mut names: Vec<String>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+    pub(super) fn link_to_first(
+        self: &Arc<Self>,
+        mut names: Vec<String>,
+        need: Need,
+    ) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
             let mut attempts = JoinSet::new();
@@ -34,7 +38,7 @@ impl ConnectionPool {
                     address = self.next_address(&newest);
                     let pool = self.clone();
                     let name = newest.clone();
-                    attempts.spawn(async move { (pool.link_to(&name).await, name) });
+                    attempts.spawn(async move { (pool.link_for(&name, need).await, name) });
                 }
 
                 let is_probing = !names.is_empty() && self.route.is_network();
@@ -102,7 +106,7 @@ impl ConnectionPool {
     /// Whether a connected node says that the named node leads.
     pub(super) fn is_announced(&self, name: &str) -> bool {
         let announces = |link: Arc<Link>| link.view.borrow().leader.as_deref() == Some(name);
-        lock(&self.nodes).values().filter_map(Node::live).any(announces)
+        lock(&self.nodes).links().any(announces)
     }
 
     fn mark_silent(&self, name: &str) {

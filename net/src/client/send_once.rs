@@ -9,7 +9,7 @@ use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome
 use tokio::time::{Instant, timeout_at};
 
 use super::connection_pool::ConnectionPool;
-use super::dial::{Link, exchange};
+use super::link::{Link, Need, exchange};
 use crate::wire;
 
 /// A refused request is retried only if at least this much time remains until the deadline.
@@ -24,7 +24,7 @@ pub(super) enum Reply<T> {
 }
 
 impl<T> Reply<T> {
-    /// The reply for a request that was never sent, because no QUIC stream could be opened. The
+    /// The reply for a request that was never sent, because no stream could be opened. The
     /// request can be retried safely.
     pub(super) fn not_sent(link: &Link, cause: &str) -> Reply<T> {
         Reply::Failed(Failure::refused(ErrorCode::Unavailable, link.lost(cause)))
@@ -60,7 +60,7 @@ impl ConnectionPool {
                     format!("the request may or may not have been executed, check before you retry it: {cause}");
                 Failure::unknown(ErrorCode::Unavailable, message)
             };
-            send_once(self, Instant::now() + self.timeout, ask, unknown).await
+            send_once(self, Need::Quic, Instant::now() + self.timeout, ask, unknown).await
         })
     }
 }
@@ -73,6 +73,7 @@ impl ConnectionPool {
 /// that `unknown` returns.
 pub(super) async fn send_once<T, F>(
     pool: &Arc<ConnectionPool>,
+    need: Need,
     deadline: Instant,
     exchange: impl Fn(Arc<Link>) -> F,
     unknown: impl Fn(&str) -> Failure,
@@ -86,7 +87,7 @@ where
             return Err(failure);
         }
 
-        if let Ok(Ok(link)) = timeout_at(deadline, pool.leader_link()).await {
+        if let Ok(Ok(link)) = timeout_at(deadline, pool.leader_link_for(need)).await {
             let answer = async {
                 tokio::select! {
                     answer = exchange(link.clone()) => answer,

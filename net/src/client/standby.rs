@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
 use super::leader::SILENT_LEADER_TIMEOUT;
+use super::link::Link;
 use super::probe::{self, Finding};
 use crate::lock::lock;
 

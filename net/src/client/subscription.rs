@@ -27,8 +27,8 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::dial::Link;
 use super::entry_records::Records;
+use super::link::{Link, Need};
 use super::position::Position;
 use super::reader::{End, Reader, SILENCE_TIMEOUT};
 use super::replay::{AtEnd, Replay};
@@ -416,7 +416,7 @@ impl SubscriptionTask {
             Some(node) => pool.link_to(node).await,
             None => {
                 let avoid = |name: &str| self.avoid.as_deref() == Some(name) || self.damaged.contains(name);
-                pool.any_link_except(avoid).await
+                pool.any_link_for(Need::Quic, avoid).await
             }
         };
         let link = link.map_err(|failure| match failure.code {

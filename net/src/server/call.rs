@@ -10,7 +10,7 @@ use graven_protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::keys::read_value;
-use super::{Caller, ErrorCode, Failure, Service, streams};
+use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
 use crate::chunk_writer::finish;
 use crate::wire;
 
@@ -56,6 +56,23 @@ pub(super) async fn serve<S: Service>(
         _ = stopped => return Ok(()),
     };
 
+    let Some(mut reply) = encode_reply(answer, limit) else { return Ok(()) };
+
+    // A large answer keeps its permit until it is sent, which bounds the memory of unread answers.
+    let permit = permit.filter(|_| reply[1].len() > MAX_MESSAGE_BYTES);
+    let written = tokio::time::timeout(ANSWER_TIMEOUT, send.write_all_chunks(&mut reply)).await;
+    drop(permit);
+
+    match written {
+        Ok(Ok(())) => finish(&mut send).await,
+        Ok(Err(_)) | Err(_) => drop(send.reset(0_u32.into())),
+    }
+    Ok(())
+}
+
+/// The length-prefixed [`CallReply`] for the service's answer, and the bytes that follow it. An
+/// answer of more than `limit` bytes becomes a failure.
+pub(super) fn encode_reply(answer: Result<Result<Bytes, LeaderView>, Failure>, limit: usize) -> Option<[Bytes; 2]> {
     let (reply, answer) = match answer {
         Ok(Ok(answer)) if answer.len() > limit => {
             let message = format!("the program's answer has {} bytes, the limit is {limit}", answer.len());
@@ -65,18 +82,7 @@ pub(super) async fn serve<S: Service>(
         Ok(Err(view)) => (CallReply::NotLeader(view), Bytes::new()),
         Err(failure) => (CallReply::Failed(failure), Bytes::new()),
     };
-    let Ok(head) = wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&reply) else { return Ok(()) };
-
-    // A large answer keeps its permit until it is sent, which bounds the memory of unread answers.
-    let permit = permit.filter(|_| answer.len() > MAX_MESSAGE_BYTES);
-    let written = tokio::time::timeout(ANSWER_TIMEOUT, send.write_all_chunks(&mut [head.into(), answer])).await;
-    drop(permit);
-
-    match written {
-        Ok(Ok(())) => finish(&mut send).await,
-        Ok(Err(_)) | Err(_) => drop(send.reset(0_u32.into())),
-    }
-    Ok(())
+    Some([wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&reply).ok()?.into(), answer])
 }
 
 /// How long a client may take to read an answer.

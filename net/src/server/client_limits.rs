@@ -28,7 +28,7 @@ use crate::rate_limit::TokenBucket;
 /// comment says otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Totals {
-    /// Maximum number of connections that have completed their handshake.
+    /// Maximum number of QUIC connections that have completed their handshake, and of TCP ones.
     pub(super) connections: usize,
     pub(super) subscriptions: usize,
     /// Bytes by which all QUIC flow-control windows together may exceed their minimum sizes.
@@ -49,6 +49,7 @@ pub(super) struct ClientLimits {
 #[derive(Debug, Default)]
 struct State {
     connections: usize,
+    tcp_connections: usize,
     subscriptions: usize,
     window_bytes: u64,
     /// Clients by name. When the map gets large, disconnected clients without recent activity are
@@ -59,6 +60,12 @@ struct State {
 }
 
 impl State {
+    fn maybe_remove_idle_clients(&mut self) {
+        if self.clients.len() >= CLIENTS_REMEMBERED {
+            self.remove_idle_clients(Instant::now());
+        }
+    }
+
     /// Forgets the disconnected clients whose rate limits have recovered.
     fn remove_idle_clients(&mut self, now: Instant) {
         self.clients.retain(|_, client| client.connections > 0 || client.tcp_connections > 0 || !client.is_idle(now));
@@ -80,8 +87,6 @@ struct Client {
     /// Identifies the client on this node.
     number: u64,
     connections: usize,
-    /// Number of the client's TCP connections. A client may open one TCP connection for each of its
-    /// QUIC connections.
     tcp_connections: usize,
     subscriptions: usize,
     session_rate: TokenBucket,
@@ -177,9 +182,7 @@ impl ClientLimits {
     /// `Reservation` is dropped.
     pub(super) fn connect(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
-        if state.clients.len() >= CLIENTS_REMEMBERED {
-            state.remove_idle_clients(Instant::now());
-        }
+        state.maybe_remove_idle_clients();
 
         let used_by_all = state.connections;
         let client = state.client(name, &self.totals);
@@ -189,13 +192,17 @@ impl ClientLimits {
         Ok(self.reserve(name, Resource::Connection))
     }
 
-    /// Counts a TCP connection of the named client, until the returned `Reservation` is dropped.
-    /// `None` if the client already has as many TCP connections as QUIC connections.
-    pub(super) fn connect_tcp(self: &Arc<Self>, name: &Arc<str>) -> Option<Reservation> {
+    /// Like [`ClientLimits::connect`], for a TCP connection. Those are counted separately.
+    pub(super) fn connect_tcp(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
-        let client = state.clients.get_mut(name).filter(|client| client.tcp_connections < client.connections)?;
+        state.maybe_remove_idle_clients();
+
+        let used_by_all = state.tcp_connections;
+        let client = state.client(name, &self.totals);
+        check_capacity(used_by_all, client.tcp_connections, self.totals.connections)?;
         client.tcp_connections += 1;
-        Some(self.reserve(name, Resource::TcpConnection))
+        state.tcp_connections += 1;
+        Ok(self.reserve(name, Resource::TcpConnection))
     }
 
     /// Counts a subscription of the named client against the subscription limits, until the
@@ -226,9 +233,9 @@ impl ClientLimits {
     pub(super) fn admit_request(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
-        let used_by_all = state.connections;
+        let used_by_all = state.connections + state.tcp_connections;
         let client = state.client(name, &self.totals);
-        let is_alone = client.connections == used_by_all;
+        let is_alone = client.connections + client.tcp_connections == used_by_all;
         if is_alone || client.request_rate.take(now) { Ok(()) } else { Err(client.request_rate.wait(now)) }
     }
 
@@ -330,7 +337,7 @@ impl ClientLimits {
     }
 
     pub(super) fn tcp_connections(&self) -> usize {
-        lock(&self.state).clients.values().map(|client| client.tcp_connections).sum()
+        lock(&self.state).tcp_connections
     }
 
     /// Total bytes that all connections have reserved to enlarge their flow-control windows.
@@ -388,7 +395,7 @@ impl Drop for Reservation {
             Resource::Connection => state.connections -= 1,
             Resource::Subscription => state.subscriptions -= 1,
             Resource::Window(bytes) => state.window_bytes -= bytes,
-            Resource::TcpConnection => {}
+            Resource::TcpConnection => state.tcp_connections -= 1,
         }
         if let Some(client) = state.clients.get_mut(&self.name) {
             match self.resource {

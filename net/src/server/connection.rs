@@ -168,20 +168,16 @@ async fn exchange_hellos<S: Service>(
     let hello = streams::read_message(&mut recv).await?.ok_or("the client reset the stream of its hello")?;
     let hello: Hello = streams::decode(&hello)?;
 
-    if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
-        let refusal = HelloReply::Refused(Failure::refused(
-            ErrorCode::Config,
-            format!(
-                "client speaks versions {} to {} of the client protocol, node {} speaks {OLDEST_VERSION} to {VERSION}; upgrade the older one",
-                hello.oldest, hello.newest, context.welcome.name
-            ),
-        ));
-        streams::write_message(&mut send, &refusal).await;
-        return Err("no common protocol version".to_owned());
-    }
+    let welcome = match welcome_for(context, node, &hello) {
+        Ok(welcome) => welcome,
+        Err(failure) => {
+            streams::write_message(&mut send, &HelloReply::Refused(failure)).await;
+            return Err("no common protocol version".to_owned());
+        }
+    };
 
-    let version = hello.newest.min(VERSION);
-    let welcome = HelloReply::Welcome(Welcome { version, name: node.to_owned(), ..context.welcome.clone() });
+    let version = welcome.version;
+    let welcome = HelloReply::Welcome(welcome);
     let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome).map_err(|cause| cause.to_string())?;
     // Does not wait for the client's ACK, which would delay the first leader announcement by a
     // round trip. Errors mean that the client has stopped the stream or closed the connection.
@@ -189,6 +185,18 @@ async fn exchange_hellos<S: Service>(
         let _ = send.finish();
     }
     Ok(ClientVersion(version))
+}
+
+/// The reply to `hello`, in the name of `node`. Fails if there is no common protocol version.
+pub(super) fn welcome_for<S>(context: &ServerContext<S>, node: &str, hello: &Hello) -> Result<Welcome, Failure> {
+    if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
+        let message = format!(
+            "client speaks versions {} to {} of the client protocol, node {} speaks {OLDEST_VERSION} to {VERSION}; upgrade the older one",
+            hello.oldest, hello.newest, context.welcome.name
+        );
+        return Err(Failure::refused(ErrorCode::Config, message));
+    }
+    Ok(Welcome { version: hello.newest.min(VERSION), name: node.to_owned(), ..context.welcome.clone() })
 }
 
 /// Tells the client who the leader is, once at the start and again after every leader change.
@@ -276,6 +284,6 @@ const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
 /// by partly received requests.
 const REQUESTS_READ_AT_ONCE: usize = 8;
 /// How long a node that shuts down waits for the service to answer appends.
-const DRAIN: Duration = Duration::from_secs(3);
+pub(super) const DRAIN: Duration = Duration::from_secs(3);
 /// How long a node that shuts down waits for its last answers to reach the client.
 const DELIVERY: Duration = Duration::from_millis(500);

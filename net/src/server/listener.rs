@@ -15,7 +15,7 @@ use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, SEND_WINDOW_MIN};
 use super::forward::{self, ForwardedClients};
 use super::tcp_executor::TcpExecutor;
-use super::{CallerLimits, Service, connection, tcp_append};
+use super::{CallerLimits, Service, connection, tcp_listener};
 use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
 use crate::bulk::server::Bulk;
 use crate::bulk::{self, BulkSource};
@@ -37,7 +37,8 @@ pub struct ServerConfig {
     pub mtu: Mtu,
     /// Key for QUIC stateless resets. They let clients notice a restart of the node at once.
     pub reset_key: Option<ResetKey>,
-    /// Maximum number of client connections. Further connections are closed with an error message.
+    /// Maximum number of client connections. The limit applies separately to QUIC and to TCP.
+    /// Further connections are closed with an error message.
     pub max_connections: usize,
     /// Maximum number of subscriptions of all clients together. Backups and key watches count, too.
     pub max_subscriptions: usize,
@@ -180,7 +181,7 @@ impl Server {
 
         let quic = quic_config(&config, &credentials, source.is_some(), OTHER_HOSTS)?;
         let unbound = |cause| StartError::Bind { address: config.listen, cause };
-        let (bound, tcp_listener) = tcp_append::bind(config.listen).map_err(unbound)?;
+        let (bound, tcp_socket) = tcp_listener::bind(config.listen).map_err(unbound)?;
         let runtime = Arc::new(EndpointRuntime::fair());
         let reset_key = config.reset_key.map(|key| key.derived(b"graven clients"));
         let endpoint = quinn::Endpoint::new(
@@ -226,7 +227,7 @@ impl Server {
         let quic_admission = Admission::new(handshakes);
         let tcp_admission = Admission::new(handshakes);
         let over_tcp =
-            tcp_append::accept(tcp_listener, address, renewals.clone(), context.clone(), tcp_admission.clone());
+            tcp_listener::accept(tcp_socket, address, renewals.clone(), context.clone(), tcp_admission.clone());
         let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, quic_admission.clone());
         let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);
@@ -312,8 +313,8 @@ impl Drop for Server {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ServerStats {
+    /// Number of QUIC connections.
     pub connections: usize,
-    /// Number of TCP connections for appends. Each belongs to a client's QUIC connection.
     pub tcp_connections: usize,
     pub subscriptions: usize,
     /// Bytes of the appends that are received and not answered yet.

@@ -63,8 +63,9 @@ mod origin;
 mod snapshots;
 mod streams;
 mod subscribe;
-mod tcp_append;
+mod tcp_connection;
 mod tcp_executor;
+mod tcp_listener;
 
 /// Executes the requests of clients. Called on the listener's tokio runtime, from many tasks
 /// concurrently.

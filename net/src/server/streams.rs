@@ -91,12 +91,16 @@ pub(super) async fn serve_unary<S: Service>(
 ) -> Result<(), Violation> {
     let Some(bytes) = read_request(context, reading, recv).await? else { return Ok(()) };
     if is_newer_request(&bytes) {
-        let message = "this node does not know the request; upgrade it first";
-        write_message(&mut send, &Response::Failed(Failure::refused(ErrorCode::Usage, message))).await;
+        write_message(&mut send, &unknown_request()).await;
         return Ok(());
     }
     serve_request(context, caller, decode(&bytes)?, send).await;
     Ok(())
+}
+
+/// The answer to a request that was added after this version.
+pub(super) fn unknown_request() -> Response {
+    Response::Failed(Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first"))
 }
 
 async fn serve_request<S: Service>(

@@ -260,8 +260,8 @@ impl Credentials {
     /// # Errors
     /// As [`Credentials::quic_server`].
     #[cfg(feature = "peer")]
-    pub(crate) fn tcp_server(&self, alpn: &[u8]) -> Result<Arc<ServerConfig>, TlsError> {
-        Ok(Arc::new(self.server(&[alpn])?))
+    pub(crate) fn tcp_server(&self, alpn: &[&[u8]]) -> Result<Arc<ServerConfig>, TlsError> {
+        Ok(Arc::new(self.server(alpn)?))
     }
 
     fn server(&self, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {

@@ -74,7 +74,7 @@ pub(crate) struct World {
     pub(crate) sessions: HashMap<u64, BTreeMap<u64, Ack>>,
     pub(crate) opened: u64,
     pub(crate) duplicates: u64,
-    addresses: BTreeMap<String, SocketAddr>,
+    pub(crate) addresses: BTreeMap<String, SocketAddr>,
     views: Vec<watch::Sender<LeaderView>>,
 }
 
@@ -219,6 +219,7 @@ impl Service for Node {
                 elect(&self.world, Some(&node));
                 Response::Transferred
             }
+            Request::CreateStream { .. } if leads => Response::StreamOpened { id: 1, is_new: true },
             Request::OpenSession | Request::Transfer { .. } => Response::NotLeader(world.view()),
             Request::Bounds { .. } => Response::Bounds(Bounds {
                 first_offset: world.first_offset,

@@ -20,11 +20,11 @@ use crate::fake::Cluster;
 use crate::long_path::until;
 
 const ATTEMPTS: usize = 8;
-/// Longer than a client waits before it dials TCP, or dials past a silent node.
+/// Longer than a client waits before it dials past a silent node.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Repeats `attempt` until it succeeds with one of the `expected` counts of each node's handshakes.
-async fn expect_handshakes(expected: &[[u64; 3]], attempt: impl AsyncFn(&mut Cluster) -> Option<Client>) {
+pub(crate) async fn expect_handshakes(expected: &[[u64; 3]], attempt: impl AsyncFn(&mut Cluster) -> Option<Client>) {
     let mut seen = Vec::new();
     for _ in 0..ATTEMPTS {
         let mut cluster = Cluster::start(3).await;
@@ -144,7 +144,9 @@ async fn a_silent_first_node_is_left_before_its_dial_times_out() {
 #[tokio::test]
 async fn an_appender_a_request_and_a_reader_each_leave_a_leader_that_falls_silent() {
     for kind in ["appender", "request", "reader"] {
-        expect_handshakes(&[[1, 1 + u64::from(kind == "reader"), 0]], async |cluster| {
+        // The reader has appended, so it dials TCP as well as QUIC. Its writer dials too.
+        let at_n2 = if kind == "reader" { 3 } else { 1 };
+        expect_handshakes(&[[1, at_n2, 0]], async |cluster| {
             let patience = Duration::from_millis(900);
             let (gate, client) = Gate::with_client(cluster, Passes::All, patience).await;
             client.append(["first"]).await.ok()?;

@@ -39,6 +39,8 @@ mod over_tcp;
 mod peer;
 #[cfg(feature = "peer")]
 mod snapshots;
+#[cfg(feature = "peer")]
+mod tcp_port;
 mod tls;
 
 /// Whether tests run at full size.

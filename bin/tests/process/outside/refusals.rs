@@ -141,8 +141,6 @@ fn certificates_without_rights_are_refused_on_every_port() {
 
     let (admin, not_admins) = pairs(&site, &stranger, "client/someone/admin");
     let (node, not_nodes) = pairs(&site, &stranger, "node/2/n2");
-    // A node accepts appends over TCP only under a name that is also connected over QUIC.
-    let _beside_tcp = runtime.block_on(connect_over_quic(&site, &admin)).expect("an admin");
     for (case, pair) in not_admins.iter().map(|(case, pair)| (*case, pair)).chain([("a node", &node)]) {
         assert_eq!(open_to_client(&site, pair, &runtime), [""; 0], "{case}");
     }

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
+use crate::client::link::Need;
 use crate::lock::lock;
 use crate::task;
 
@@ -267,7 +268,7 @@ fn connect<'a>(
             let attempt = async {
                 let link = match node {
                     Some(node) => pool.link_to(node).await?,
-                    None => pool.any_link_except(|name| avoid.iter().any(|other| other == name)).await?,
+                    None => pool.any_link_for(Need::Quic, |name| avoid.iter().any(|other| other == name)).await?,
                 };
                 asked = Some(link.name.clone());
 

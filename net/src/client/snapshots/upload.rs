@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::chunk_writer::split;
 use crate::client::Inner;
-use crate::client::dial::Link;
+use crate::client::link::Link;
 
 /// A snapshot upload that the leader has accepted, before any data is sent.
 pub(super) struct Upload {

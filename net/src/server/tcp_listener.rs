@@ -1,28 +1,33 @@
-//! Accepts append streams over TCP: see [`crate::append_io`].
+//! Accepts clients' TCP connections, and completes their handshakes.
 //!
-//! Each TCP connection is one append stream. The client also has a QUIC connection, on which it has
-//! exchanged hello messages and receives leader announcements. TCP and QUIC connections share the
-//! per-client limits.
+//! A connection carries [frames](super::tcp_connection), or for a client of an earlier version only
+//! an append stream. Apart from their number, TCP and QUIC connections share the per-client limits.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::append::{self, AppendContext};
+use super::client_limits::Reservation;
 use super::connection::caller_of;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
-use super::{Caller, Service, tcp_executor};
+use super::tcp_connection::{self, Parties};
+use super::{Caller, ErrorCode, Failure, Origin, Service, tcp_executor};
 use crate::admission::{Admission, Decision, HandshakeSlot};
 use crate::socket::BoundSocket;
 use crate::task::boxed;
-use crate::tls::{ALPN_APPEND, Credentials, Trusted, Verified, lapsed};
+use crate::tcp_frames::HANDSHAKE_QUEUED;
+use crate::tls::{ALPN_APPEND, ALPN_TCP, Credentials, Trusted, UnixTime, Verified, lapsed};
 use crate::{append_io, transport};
 
 /// Binds the same port for UDP and TCP. With port 0, tries several ports to find a port that is
@@ -74,7 +79,10 @@ pub(super) async fn accept<S: Service>(
     context: Arc<ServerContext<S>>,
     admission: Arc<Admission>,
 ) {
-    let acceptor = |credentials: &Credentials| credentials.tcp_server(ALPN_APPEND).map(TlsAcceptor::from);
+    let acceptor = |credentials: &Credentials| {
+        let config = credentials.tcp_server(&[ALPN_TCP, ALPN_APPEND]);
+        config.map(|config| Acceptor { tls: config.into(), not_after: credentials.not_after() })
+    };
     let mut current = acceptor(&renewals.borrow()).ok();
     let mut draining = context.draining.clone();
     let listener = tokio::select! {
@@ -101,7 +109,7 @@ pub(super) async fn accept<S: Service>(
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // Drops a connection that took a reserved file descriptor. Its client stays with QUIC,
+        // Drops a connection that took a reserved file descriptor. Its client dials QUIC,
         // which needs no descriptor.
         if crate::open_files::is_reserved(&stream) {
             continue;
@@ -110,18 +118,25 @@ pub(super) async fn accept<S: Service>(
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot)));
+        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, address, slot)));
     }
 
     drop(listener);
     while tasks.join_next().await.is_some() {}
 }
 
+/// The node's side of handshakes with one certificate.
+#[derive(Clone)]
+struct Acceptor {
+    tls: TlsAcceptor,
+    not_after: UnixTime,
+}
+
 /// A client's TCP connection after its TLS handshake.
 struct Authenticated {
-    stream: tokio_rustls::server::TlsStream<TcpStream>,
+    stream: TlsStream<TcpStream>,
     caller: Caller,
-    trusted: Option<Trusted>,
+    trusted: Trusted,
 }
 
 /// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
@@ -129,17 +144,19 @@ struct Authenticated {
 async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
-    stream: TcpStream,
+    mut stream: TcpStream,
     slot: HandshakeSlot,
 ) -> Option<Authenticated> {
     let handshake = async {
+        append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
+        // If this fails or is late, the handshake finds out why.
+        let _ = tokio::time::timeout(CLIENT_HELLO_WAIT, confirm_arrival(&mut stream)).await;
         slot.wait_in_queue().await;
 
-        append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
-        let trusted = Some(context.tls.trust_chain(chain));
+        let trusted = context.tls.trust_chain(chain);
         Ok::<_, String>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
     };
 
@@ -152,48 +169,95 @@ async fn shake_hands<S>(
     greeted.ok()?.inspect_err(|cause| tracing::debug!("handshake over TCP failed: {cause}")).ok()
 }
 
+/// Waits for the client's first message of TLS, and leaves it unread. Sends [`HANDSHAKE_QUEUED`] if
+/// the client expects that, so that it does not dial QUIC as well while it waits for its turn.
+async fn confirm_arrival(stream: &mut TcpStream) -> io::Result<()> {
+    let mut bytes = vec![0; CLIENT_HELLO_BYTES_MAX];
+    let len = stream.peek(&mut bytes).await?;
+    if offers_frames(&bytes[..len]) {
+        stream.write_all(&HANDSHAKE_QUEUED).await?;
+    }
+    Ok(())
+}
+
+/// Whether `bytes` are a whole `ClientHello` with [`ALPN_TCP`]. Takes no cryptography.
+fn offers_frames(mut bytes: &[u8]) -> bool {
+    let mut acceptor = rustls::server::Acceptor::default();
+    let Ok(Ok(Some(accepted))) = acceptor.read_tls(&mut bytes).map(|_| acceptor.accept()) else { return false };
+    let hello = accepted.client_hello();
+    hello.alpn().is_some_and(|mut names| names.any(|name| name == ALPN_TCP))
+}
+
 async fn serve<S: Service>(
     context: Arc<ServerContext<S>>,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     stream: TcpStream,
+    address: SocketAddr,
     slot: HandshakeSlot,
 ) {
-    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot));
+    let handshake = boxed(shake_hands(context.clone(), acceptor.tls, stream, slot));
     let Some(Authenticated { mut stream, caller, trusted }) = context.handshake_threads.run(handshake).await else {
         return;
     };
 
-    // Drops the connection of a client that is throttled for protocol violations. The client keeps
-    // appending over QUIC.
-    if context.client_limits.admit(&caller.name).is_err() {
+    let counted = admit(&context, &caller);
+    let is_welcome = if has_frames(&stream) {
+        tcp_connection::greet(&context, &mut stream, counted.as_ref().err().cloned()).await
+    } else {
+        counted.is_ok()
+    };
+    if !is_welcome {
         return;
     }
-    let Some(_counted) = context.client_limits.connect_tcp(&caller.name) else { return };
+    tracing::debug!(client = %caller.name, role = %caller.role, %address, "client connected over TCP");
 
-    let Some(executor) = context.tcp_executor.get().cloned() else {
-        return serve_appends(&context, &caller, trusted, stream.into()).await;
+    let origin = Origin::of_certificate(Some(trusted.certificate()), address);
+    let parties = Arc::new(Parties { context: context.clone(), caller, origin, listener: Handle::current() });
+    let served = async {
+        let Some(executor) = context.tcp_executor.get() else { return serve_client(parties, stream).await };
+        let moved = async move {
+            if tcp_executor::adopt(stream.get_mut().0).is_ok() {
+                serve_client(parties, stream).await;
+            }
+        };
+        executor.run(moved).await;
     };
-    let moved = async move {
-        if tcp_executor::adopt(stream.get_mut().0).is_ok() {
-            serve_appends(&context, &caller, trusted, stream.into()).await;
-        }
-    };
-    executor.run(moved).await;
+
+    tokio::select! {
+        () = served => {}
+        _ = lapsed(Some(&trusted)) => {}
+        () = acceptor.not_after.passed() => {}
+    }
 }
 
-async fn serve_appends<S: Service>(
-    context: &ServerContext<S>,
-    caller: &Caller,
-    trusted: Option<Trusted>,
-    stream: tokio_rustls::TlsStream<TcpStream>,
-) {
+/// Counts the connection against the client's limits. A client that is refused tries QUIC.
+fn admit<S>(context: &ServerContext<S>, caller: &Caller) -> Result<Reservation, Failure> {
+    let refused = |sentence: String| Failure::refused(ErrorCode::Unavailable, sentence);
+    let counted = context.client_limits.connect_tcp(&caller.name);
+    let counted = counted.map_err(|limit| refused(limit.sentence("TCP connections", "limits.connections")))?;
+
+    if context.client_limits.admit(&caller.name).is_err() {
+        let name = &caller.name;
+        return Err(refused(format!("connections of client {name} broke the protocol again and again")));
+    }
+    Ok(counted)
+}
+
+fn has_frames(stream: &TlsStream<TcpStream>) -> bool {
+    stream.get_ref().1.alpn_protocol() == Some(ALPN_TCP)
+}
+
+async fn serve_client<S: Service>(parties: Arc<Parties<S>>, stream: TlsStream<TcpStream>) {
+    let Parties { context, caller, .. } = &*parties;
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let appends = AppendContext::new(context, caller, ReceiveWindow::of_another_connection(budget));
+
+    let has_frames = has_frames(&stream);
     let (send, recv) = append_io::split(stream);
-    let ended = tokio::select! {
-        ended = append::serve_checked(context, caller, &appends, send, recv) => ended,
-        _ = lapsed(trusted.as_ref()) => Ok(()),
-        () = context.tls.current().not_after().passed() => Ok(()),
+    let ended = if has_frames {
+        tcp_connection::serve(&parties, &appends, send, recv).await
+    } else {
+        append::serve_checked(context, caller, &appends, send, recv).await
     };
 
     if let Err(Violation { sentence, is_deliberate }) = ended {
@@ -204,6 +268,11 @@ async fn serve_appends<S: Service>(
     }
 }
 
+/// How long a handshake waits for the client's first message before it joins the queue anyway. It
+/// cannot be evicted until then.
+const CLIENT_HELLO_WAIT: Duration = Duration::from_secs(1);
+/// Room for a `ClientHello` with a post-quantum key share.
+const CLIENT_HELLO_BYTES_MAX: usize = 2048;
 /// If the configured port is 0, up to this many ports are tried to find a port that is free for
 /// both UDP and TCP. If no such port is found, the last port is used for UDP only.
 const PORT_CHOICES: u32 = 16;
