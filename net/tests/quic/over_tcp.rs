@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use graven_net::client::{Client, ClientConfig, Consistency, ErrorCode, Outcome, Start};
+use graven_net::server::TcpExecutor;
 use graven_net::tls::{Authority, Role, Validity};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -331,6 +332,31 @@ async fn a_client_that_keeps_appending_uses_tcp_with_every_leader() {
     counting.check(&cluster);
     // An orderly shutdown waits for the answers.
     cluster.stop("n3").await;
+}
+
+/// As a node with few processors does on its protocol thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_thread_serves_appends_requests_and_announcements() {
+    let mut cluster = Cluster::start(2).await;
+    let (sender, executor) = oneshot::channel();
+    let thread = std::thread::spawn(move || {
+        let (executor, streams) = TcpExecutor::new();
+        sender.send(executor).unwrap();
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(streams);
+    });
+    cluster.server("n1").serve_tcp_appends_on(executor.await.unwrap());
+
+    let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
+    counting.until_over_tcp(&cluster, "n1").await;
+    counting.append_for(SUSTAINED).await;
+    assert_eq!(connections(&cluster).1, 1);
+    cluster.elect(Some("n2"));
+    until("the client knows the new leader", || counting.client.leader().as_deref() == Some("n2")).await;
+    counting.append().await;
+    counting.check(&cluster);
+
+    cluster.stop("n1").await;
+    until("the thread ends", || thread.is_finished()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
