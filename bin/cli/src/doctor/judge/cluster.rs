@@ -28,7 +28,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs client`");
 
     // A node that turns this client away may well be the leader.
-    let is_turned_away = cluster.refused.is_some() || cluster.status.nodes.iter().any(is_crowded);
+    let is_turned_away = cluster.refused.is_some() || !cluster.busy.is_empty();
     if cluster.status.leader.is_none() && !is_turned_away {
         no_leader(&cluster.status.nodes, found);
     }
@@ -81,7 +81,7 @@ fn missing_archive_files(cluster: &ClusterFacts, found: &mut Found) {
         if let Some(what) = crate::bucket::needs_bucket(node) {
             found.add(level, "bucket_removed", Some(&node.name), what, "put [bucket] back into its graven.toml");
         } else if let Some(what) = crate::status::lacks_archive(node) {
-            let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operations.md";
+            let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operate/operations.md";
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
@@ -120,7 +120,7 @@ fn bucket(cluster: &ClusterFacts, found: &mut Found) {
     }
 
     let Some(uploads) = crate::bucket::Uploads::of(&cluster.status) else { return };
-    let advice = "appends go on; see \"Trouble\" in docs/bucket.md";
+    let advice = "appends go on; see \"Trouble\" in docs/operate/bucket.md";
     if let Some(problem) = &uploads.problem {
         found.add(Level::Warning, "bucket_failing", None, format!("the bucket: {problem}; {}", uploads.age()), advice);
     } else if uploads.lag_ms > 2 * uploads.every_ms + BUCKET_SLACK_MS {
@@ -237,12 +237,6 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     cluster
 }
 
-/// Whether a node has refused this client because of its limit on connections.
-fn is_crowded(node: &NodeStatus) -> bool {
-    !node.reachable
-        && text_of(node, NodeStatus::UNREACHABLE_REASON).is_some_and(|why| why.contains("reached its limit"))
-}
-
 fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
     let all = nodes.len();
     let up = nodes.iter().filter(|node| node.reachable).count();
@@ -253,11 +247,11 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
             "start the nodes; if they run, check their addresses in this client's file, and the UDP ports between them and here"
         }
         _ if up <= all / 2 => {
-            "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operations.md"
+            "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operate/operations.md"
         }
         _ if peers.is_empty() => "read the logs of these nodes: enough of them run, and they do not agree on a leader",
         _ => {
-            "enough nodes run and do not reach each other: if they have moved, write their addresses into peers.toml beside each graven.toml and restart them (docs/members.md); else check the UDP ports between them, and their certificates"
+            "enough nodes run and do not reach each other: if they have moved, write their addresses into peers.toml beside each graven.toml and restart them (docs/operate/members.md); else check the UDP ports between them, and their certificates"
         }
     };
     found.add(
@@ -303,7 +297,7 @@ fn log_of(name: &str, nodes: &[NodeStatus]) -> String {
 fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &mut Found) {
     let name = Some(node.name.as_str());
     if let Some(trouble) = node.trouble.as_ref().filter(|_| !node.reachable) {
-        let advice = "keep its directory, stop no other node, and see \"Divergence\" in docs/operations.md";
+        let advice = "keep its directory, stop no other node, and see \"Divergence\" in docs/operate/operations.md";
         found.add(Level::Error, "diverged", name, format!("it has stopped for good: {trouble}"), advice);
         return;
     }
@@ -312,8 +306,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         found.add(Level::Error, "certificate_refused", name, refused, advice);
         return;
     }
-    if is_crowded(node) {
-        let what = text_of(node, NodeStatus::UNREACHABLE_REASON).unwrap_or_default();
+    if let Some(what) = cluster.busy.get(&node.name) {
         let advice = "the node runs; raise limits.connections, or give applications their own certificates";
         found.add(Level::Error, "unreachable", name, what, advice);
         return;
@@ -334,7 +327,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     match node.state {
         Some(NodeState::Damaged) => {
             let what = "its log is damaged, and no peer has had the missing entries so far";
-            let advice = "keep its directory, start the other nodes, and see \"Bit rot\" in docs/operations.md";
+            let advice = "keep its directory, start the other nodes, and see \"Bit rot\" in docs/operate/operations.md";
             found.add(Level::Error, "damaged", name, what, advice);
         }
         Some(NodeState::Recovering) => {
