@@ -10,14 +10,14 @@ use graven_frame::Kind;
 use graven_raft::{Index, LogId, Message, NodeId, Term};
 use graven_wal::sim::SimDisk;
 
-use self::fill::{HOUR_MS, Rows, add_other_tables, archive_file, filled, put, submit};
+use self::fill::{HOUR_MS, Rows, add_other_tables, archive_file, filled, put, scattered_puts, submit};
 use crate::archive::table::{ArchiveCommand, PackedStep, Step};
 use crate::context::ControlEntry;
 use crate::streams::table::{StreamCommand, encode_excluded};
 use crate::testing::{TestNode, Work};
 use crate::trims::stop::reach;
 use crate::work::slowest::Slowest;
-use crate::{Now, RequestId};
+use crate::{Now, Replica, RequestId};
 
 /// More rows than any input handles at once.
 const FEW: u64 = 2_500;
@@ -112,6 +112,17 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     let mut note = |input, node: &mut TestNode| work.push((input, std::mem::take(&mut node.most_work)));
     report(&mut node, &mut note);
     free_space(&mut node, &mut note);
+
+    let view = node.replica.table_view();
+    for request in scattered_puts(rows) {
+        node.input(|replica, now| replica.submit(now, RequestId(1), "", request));
+    }
+    while node.replica.waiting() != (0, 0) {
+        node.input(Replica::flush);
+        node.settle();
+    }
+    drop(view);
+    note("scattered changes of a shared table", &mut node);
 
     let before = node.replica.checkpoints.kept.last().copied();
     node.replica.checkpoints.grown = u64::from(u32::MAX);

@@ -1,7 +1,7 @@
 //! Fills the tables of a leader.
 
 use bytes::Bytes;
-use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::group_header::{Fence, KEY_BIT};
 use graven_protocol::locks::{LockClaim, LockKind, LockName};
 use graven_protocol::scheduled::{Due, Placement, SCHEDULED_MAX};
@@ -28,6 +28,7 @@ use crate::work::table::{CursorChange, CursorCommand};
 use crate::{Answer, Command, Now, Replica, RequestId};
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
+const CALLERS: u64 = 64;
 const FOREVER: StreamRetention = StreamRetention { keep: Keep::Forever, keep_bytes: None };
 
 /// The number of rows of each kind.
@@ -48,6 +49,8 @@ pub(super) struct Rows {
     /// Of each hidden stream.
     scheduled: u64,
     archive_files: u64,
+    /// The keys that are changed at once, spread over their table.
+    scattered_keys: u64,
 }
 
 impl Rows {
@@ -64,6 +67,7 @@ impl Rows {
         results: (RESULTS_MAX / SHARED_SESSIONS_MAX) as u64,
         scheduled: (SCHEDULED_MAX / (STREAMS_MAX / 3)) as u64,
         archive_files: 5 * FILES_MAX as u64 - 1,
+        scattered_keys: 4096,
     };
 
     pub(super) fn each(rows: u64) -> Rows {
@@ -79,6 +83,7 @@ impl Rows {
             results: 1,
             scheduled: 1,
             archive_files: rows,
+            scattered_keys: 8,
         }
     }
 }
@@ -100,7 +105,8 @@ pub(super) fn filled(disk: &SimDisk, rows: Rows) -> TestNode {
 
     request(&mut node, 1..=rows.idempotency_keys, |replica, _, id| {
         let spec = GroupHeaderSpec { session: Some(KEY_BIT | id), sequence: Some(1), ..GroupHeaderSpec::default() };
-        append(replica, b"", spec);
+        // One client may have only a share of the keys.
+        replica.append_of(id % CALLERS, RequestId(1), group(b"", spec));
     });
     node
 }
@@ -145,7 +151,7 @@ fn add_kept_streams(node: &mut TestNode, rows: Rows) {
     request(node, 0..=rows.streams, |replica, now, nth| {
         let retention = if nth == 0 { StreamRetention { keep: Keep::UntilRead, ..FOREVER } } else { FOREVER };
         let new = NewStream { name: name(nth), retention, ..NewStream::default() };
-        let by = Submitter::new(format!("caller{}", nth % 64).into(), false);
+        let by = Submitter::new(format!("caller{}", nth % CALLERS).into(), false);
         replica.submit(now, RequestId(1), by, StreamCommand::Create(new));
     });
 
@@ -202,9 +208,13 @@ pub(super) fn archive_file(offset: u64) -> ArchiveFile {
 }
 
 fn append(replica: &mut Replica, meta: &[u8], spec: GroupHeaderSpec) {
+    replica.append(RequestId(1), group(meta, spec));
+}
+
+fn group(meta: &[u8], spec: GroupHeaderSpec) -> Group {
     let mut group = GroupBuilder::new();
     group.push(meta, b"x").expect("small");
-    replica.append(RequestId(1), group.finish(spec));
+    group.finish(spec)
 }
 
 /// Submits `commands`, and checks that all are accepted.
@@ -235,6 +245,12 @@ fn request<T>(
 
     assert_eq!(node.replica.waiting(), (0, 0));
     node.answers.drain(..).map(|answer| answer.expect("accepted")).collect()
+}
+
+/// Changes of keys that are as far apart as possible.
+pub(super) fn scattered_puts(rows: Rows) -> impl Iterator<Item = KeyRequest> {
+    let indexes = (0..rows.scattered_keys).map(move |nth| nth * rows.keys / rows.scattered_keys);
+    indexes.map(move |index| put_under(index + 1, index % rows.leases + 1))
 }
 
 /// Puts the key `id` under the lease `id`. Keys and locks sort like their leases, so that ending

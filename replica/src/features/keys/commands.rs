@@ -19,6 +19,9 @@ use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
+/// No more requests are added to a log entry once it has this many key changes. After a checkpoint,
+/// each change may have to copy a chunk of the table.
+const ENTRY_CHANGES: usize = 512;
 /// Maximum number of key changes in one request. This is a sixteenth of the number of recent
 /// changes that nodes keep for clients that watch keys.
 const BATCH_MAX: usize = 1024;
@@ -148,7 +151,7 @@ impl Queue for KeyQueue {
 impl KeyQueue {
     fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks, space: &Account) -> Draft {
         let mut draft = Draft::default();
-        while entry.bytes < ENTRY_BYTES
+        while !entry.is_full()
             && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             self.bytes -= wanted.len_bytes();
@@ -199,11 +202,15 @@ impl Entry<'_> {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.bytes >= ENTRY_BYTES || self.changes.len() >= ENTRY_CHANGES
+    }
+
     /// Deletes as many keys of the `ended` leases as fit into the entry.
     fn delete_orphans(&mut self, ended: impl Iterator<Item = u64>) {
         let latest = self.latest;
         for key in ended.flat_map(|lease| latest.leased_to(lease)) {
-            if self.bytes >= ENTRY_BYTES {
+            if self.is_full() {
                 return;
             }
             self.add(KeyChange::new(key.to_owned(), None));
