@@ -509,7 +509,10 @@ mod tests {
         let _others = limits.connect(&other).unwrap();
         let made = (0..many).filter(|_| limits.admit_request(&greedy).is_ok()).count() as u32;
         assert!((REQUESTS_PER_SECOND..REQUESTS_PER_SECOND * 3 / 2).contains(&made), "{made}");
-        assert!(limits.admit_request(&greedy).is_err_and(|wait| wait <= Duration::from_millis(1)));
+
+        // A token may have arrived since the last refusal.
+        let wait = (0..many).find_map(|_| limits.admit_request(&greedy).err());
+        assert!(wait.is_some_and(|wait| wait <= Duration::from_millis(1)), "{wait:?}");
         assert!(limits.admit_request(&other).is_ok());
     }
 
