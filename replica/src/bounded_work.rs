@@ -32,9 +32,7 @@ fn no_input_takes_more_work_with_larger_tables() {
     }
 
     if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") {
-        for (input, work) in work_of_inputs(Rows::LIMITS) {
-            println!("{input:40} {:6.1} ms {:8} steps", work.processor_time.as_secs_f64() * 1000.0, work.steps);
-        }
+        work_of_inputs(Rows::LIMITS);
     }
 }
 
@@ -101,7 +99,7 @@ fn a_new_leader_ends_all_of_many_leases_and_deletes_their_keys() {
     assert_eq!((node.replica.locks().bytes(), node.replica.keys().bytes()), (0, 0));
 }
 
-/// The most work that one call of the replica takes, for each kind of input.
+/// Prints and returns the most work that one call of the replica takes, for each kind of input.
 fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     let disk = SimDisk::new(1);
     let mut node = filled(&disk, rows);
@@ -109,7 +107,11 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     node.most_work = Work::default();
 
     let mut work = Vec::new();
-    let mut note = |input, node: &mut TestNode| work.push((input, std::mem::take(&mut node.most_work)));
+    let mut note = |input, node: &mut TestNode| {
+        let most = std::mem::take(&mut node.most_work);
+        println!("{input:40} {:6.1} ms {:8} steps", most.processor_time.as_secs_f64() * 1000.0, most.steps);
+        work.push((input, most));
+    };
     report(&mut node, &mut note);
     free_space(&mut node, &mut note);
 
@@ -235,7 +237,8 @@ fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Tes
 }
 
 fn finish_outage(node: &mut TestNode) {
-    for _ in 0..100 {
+    // At the limits, an outage has about 200 parts.
+    for _ in 0..1000 {
         node.pass(0);
     }
     assert_eq!(node.replica.tables.outages.latest().unfinished_since(), None);

@@ -299,14 +299,24 @@ impl StreamCursors {
 
     /// The cursors of a stream, except those of consumer groups without members.
     pub(crate) fn consumers(&self, stream: u64) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
-        self.of_stream(stream, "")
-            .filter(move |&(name, row)| self.group_of(stream, name, row).is_none_or(|group| group.has_members()))
+        self.of_stream(stream, "").filter(move |&(name, row)| self.is_consumer(stream, name, row))
+    }
+
+    fn is_consumer(&self, stream: u64, name: &str, row: &WorkQueue) -> bool {
+        self.group_of(stream, name, row).is_none_or(|group| group.has_members())
     }
 
     /// The offset of the slowest of a stream's [consumers](Self::consumers); 0 if it has none.
     /// Retention uses [`super::slowest::Slowest`].
     pub(super) fn slowest(&self, stream: u64) -> u64 {
-        self.consumers(stream).map(|(_, row)| row.offset()).min().unwrap_or(0)
+        let mut slowest = None;
+        for (name, row) in self.of_stream(stream, "") {
+            // Looking up the group costs far more than the comparison.
+            if slowest.is_none_or(|offset| row.offset() < offset) && self.is_consumer(stream, name, row) {
+                slowest = Some(row.offset());
+            }
+        }
+        slowest.unwrap_or(0)
     }
 
     /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used
