@@ -54,6 +54,15 @@ impl<K, V> SharedMap<K, V> {
         self.chunks.last()?.entries.last().map(|(key, _)| key)
     }
 
+    /// The last entry whose value satisfies `is_early`, by binary search. All values that satisfy
+    /// it must come before all others.
+    pub(crate) fn last_where(&self, is_early: impl Fn(&V) -> bool) -> Option<(&K, &V)> {
+        let chunk = self.chunks.partition_point(|chunk| is_early(&chunk.entries[0].1)).checked_sub(1)?;
+        let entries = &self.chunks[chunk].entries;
+        let (key, value) = &entries[entries.partition_point(|(_, value)| is_early(value)) - 1];
+        Some((key, value))
+    }
+
     fn iter_from(&self, chunk: usize, at: usize) -> impl Iterator<Item = (&K, &V)> {
         let first = self.chunks.get(chunk).map_or(&[][..], |chunk| &chunk.entries[at..]);
         let later = self.chunks.iter().skip(chunk + 1).flat_map(|chunk| chunk.entries.iter());
@@ -250,8 +259,8 @@ impl<K: Ord + Clone> SharedSet<K> {
     }
 }
 
-/// A change copies at most this many entries, and the largest table has about 8,000 chunks.
-const CHUNK_MAX: usize = 128;
+/// A change copies at most this many entries, and the largest table has about 16,000 chunks.
+const CHUNK_MAX: usize = 64;
 
 #[cfg(test)]
 thread_local! {
@@ -287,6 +296,18 @@ mod tests {
     }
 
     const KEYS: u16 = 1500;
+
+    #[test]
+    fn a_search_by_value_finds_the_last_early_entry_of_any_chunk() {
+        let mut map = SharedMap::default();
+        for key in 0..KEYS {
+            map.insert(key, 2 * key);
+        }
+        for limit in 0..=2 * KEYS {
+            let found = map.last_where(|value| *value < limit).map(|(key, _)| *key);
+            assert_eq!(found, limit.div_ceil(2).checked_sub(1), "below {limit}");
+        }
+    }
 
     proptest! {
         #[test]

@@ -17,6 +17,7 @@ pub use graven_protocol::group_header::KEY_BIT;
 
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
+use crate::shared_map::SharedMap;
 
 /// The lowest feature level at which all nodes support idempotency keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
@@ -46,9 +47,9 @@ pub(crate) enum KeyVerdict {
 /// The appends with idempotency keys, in log order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IdempotencyKeys {
-    appends: VecDeque<KeyedAppend>,
-    /// Maps each idempotency key to the serial number of the newest append with that key. Appends
-    /// are numbered consecutively, and `appends[0]` has the number `first`.
+    /// The appends by their serial numbers, which are consecutive from `first` on.
+    appends: SharedMap<u64, KeyedAppend>,
+    /// Maps each idempotency key to the serial number of the newest append with that key.
     numbers: HashMap<u64, u64>,
     first: u64,
     /// The uncommitted log entries that extended the lifetime of all idempotency keys, as (index,
@@ -80,12 +81,24 @@ impl IdempotencyKeys {
         match self.find(key).filter(|append| append.is_valid_at(now_ms)) {
             Some(append) if append.placed.sequence == records => KeyVerdict::Duplicate(append.placed),
             Some(_) => KeyVerdict::OtherRecords,
-            // The table is full only if the `KEYS_MAX` newest keys are all still valid.
-            None if self.appends.len().checked_sub(KEYS_MAX).is_some_and(|at| self.appends[at].is_valid_at(now_ms)) => {
-                KeyVerdict::Full
-            }
+            None if self.is_full(now_ms) => KeyVerdict::Full,
             None => KeyVerdict::New,
         }
+    }
+
+    /// Whether the [`KEYS_MAX`] newest keys are all still valid.
+    fn is_full(&self, now_ms: u64) -> bool {
+        let oldest = self.end().checked_sub(KEYS_MAX as u64).and_then(|number| self.appends.get(&number));
+        oldest.is_some_and(|append| append.is_valid_at(now_ms))
+    }
+
+    /// The serial number of the next append.
+    fn end(&self) -> u64 {
+        self.first + self.appends.len() as u64
+    }
+
+    fn newest(&self) -> Option<&KeyedAppend> {
+        self.appends.get(self.appends.last_key()?)
     }
 
     /// The digest of the records that were last stored under `key`.
@@ -94,14 +107,13 @@ impl IdempotencyKeys {
     }
 
     fn find(&self, key: u64) -> Option<&KeyedAppend> {
-        let at = self.numbers.get(&key)?.checked_sub(self.first)?;
-        self.appends.get(usize::try_from(at).ok()?)
+        self.appends.get(self.numbers.get(&key)?)
     }
 
     pub(crate) fn append(&mut self, key: u64, placed: Placed) {
-        let number = self.first + self.appends.len() as u64;
+        let number = self.end();
         let reused_after = self.numbers.insert(key, number).map_or(0, |earlier| (number - earlier) as u32);
-        self.appends.push_back(KeyedAppend { key, placed, reused_after });
+        self.appends.insert(number, KeyedAppend { key, placed, reused_after });
     }
 
     /// A copy for a checkpoint. It lacks the map from keys to appends, which is slow to copy.
@@ -117,12 +129,12 @@ impl IdempotencyKeys {
     /// Extends the lifetime of all idempotency keys by `ms`, the length of an outage. `index` and
     /// `now_ms` are the index and timestamp of the entry that records the outage.
     pub(crate) fn exclude(&mut self, index: u64, ms: u64, now_ms: u64) {
-        let Some(newest) = self.appends.back() else { return };
+        let Some(newest) = self.newest() else { return };
 
         // Cap the extension so that no key's timestamp moves past `now_ms`. Otherwise later appends
         // would break the ascending order of the timestamps.
         let ms = ms.min(now_ms.saturating_sub(newest.placed.timestamp_ms));
-        for append in &mut self.appends {
+        for (_, append) in self.appends.iter_mut() {
             append.placed.timestamp_ms += ms;
         }
         self.excluded.push_back((index, ms));
@@ -130,7 +142,8 @@ impl IdempotencyKeys {
 
     /// Number of idempotency keys that have not expired at `now_ms`.
     pub(crate) fn held(&self, now_ms: u64) -> usize {
-        self.appends.len() - self.appends.partition_point(|append| !append.is_valid_at(now_ms))
+        let last_expired = self.appends.last_where(|append| !append.is_valid_at(now_ms));
+        (self.end() - last_expired.map_or(self.first, |(number, _)| number + 1)) as usize
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -144,14 +157,13 @@ impl IdempotencyKeys {
             self.excluded.pop_front();
         }
 
-        let committed = self.appends.partition_point(|append| append.placed.index <= index);
-        let Some(last) = committed.checked_sub(1).and_then(|at| self.appends.get(at)) else { return };
+        let Some((_, last)) = self.appends.last_where(|append| append.placed.index <= index) else { return };
         let now_ms = last.placed.timestamp_ms;
-        while let Some(oldest) = self.appends.front().filter(|oldest| !oldest.is_valid_at(now_ms)) {
+        while let Some(oldest) = self.appends.get(&self.first).filter(|oldest| !oldest.is_valid_at(now_ms)) {
             if self.numbers.get(&oldest.key) == Some(&self.first) {
                 self.numbers.remove(&oldest.key);
             }
-            self.appends.pop_front();
+            self.appends.remove(&self.first);
             self.first += 1;
         }
     }
@@ -160,14 +172,13 @@ impl IdempotencyKeys {
         while self.excluded.back().is_some_and(|(at, _)| *at >= index)
             && let Some((at, ms)) = self.excluded.pop_back()
         {
-            let before = self.appends.partition_point(|append| append.placed.index < at);
-            for append in self.appends.iter_mut().take(before) {
+            for (_, append) in self.appends.iter_mut().take_while(|(_, append)| append.placed.index < at) {
                 append.placed.timestamp_ms -= ms;
             }
         }
 
-        while self.appends.back().is_some_and(|append| append.placed.index >= index)
-            && let Some(KeyedAppend { key, reused_after, .. }) = self.appends.pop_back()
+        while self.newest().is_some_and(|append| append.placed.index >= index)
+            && let Some(KeyedAppend { key, reused_after, .. }) = self.appends.remove(&(self.end() - 1))
         {
             let earlier = self.appends.len().checked_sub(reused_after as usize).filter(|_| reused_after > 0);
             match earlier {
@@ -192,7 +203,7 @@ impl IdempotencyKeys {
         put_varint(&mut out, self.appends.len() as u64);
 
         let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
-        for KeyedAppend { key, placed, .. } in &self.appends {
+        for KeyedAppend { key, placed, .. } in self.appends.values() {
             out.extend(key.to_le_bytes());
             out.extend(placed.sequence.to_le_bytes());
 

@@ -21,7 +21,7 @@ use crate::tables::Tables;
 const ENTRY_BYTES: usize = 256 << 10;
 /// No more requests are added to a log entry once it has this many key changes. After a checkpoint,
 /// each change may have to copy a chunk of the table.
-const ENTRY_CHANGES: usize = 512;
+const ENTRY_CHANGES: usize = 256;
 /// Maximum number of key changes in one request. This is a sixteenth of the number of recent
 /// changes that nodes keep for clients that watch keys.
 const BATCH_MAX: usize = 1024;
@@ -141,7 +141,9 @@ impl Queue for KeyQueue {
 
         let ended = &mut leader.leases.ended_with_keys;
         if !ended.is_empty() && leader.ctx.no_room().is_none() {
-            ended.retain(|lease| keys.leased_to(*lease).next().is_some());
+            while ended.first().is_some_and(|lease| !keys.has_leased(*lease)) {
+                ended.pop_first();
+            }
             entry.delete_orphans(ended.iter().copied());
         }
         self.fill(&mut entry, locks, &leader.ctx.space)

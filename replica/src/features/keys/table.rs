@@ -183,9 +183,10 @@ fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     revision: u64,
-    by_name: SharedMap<String, KeyValue>,
+    /// The names are shared, so that copying a chunk of the map allocates only once.
+    by_name: SharedMap<Arc<str>, KeyValue>,
     /// Keys that are bound to leases, ordered by lease.
-    leased: SharedSet<(u64, String)>,
+    leased: SharedSet<(u64, Arc<str>)>,
     bytes: usize,
     pub(crate) usage: Usage,
     changes: VecDeque<Arc<(u64, KeyChange)>>,
@@ -217,7 +218,7 @@ impl Keys {
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = (&'a str, &'a KeyValue)> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let later = self.by_name.range_from(start);
-        later.map(|(key, value)| (key.as_str(), value)).take_while(move |(key, _)| key.starts_with(prefix))
+        later.map(|(key, value)| (&**key, value)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// The changes after revision `after`, with their revisions.
@@ -235,27 +236,32 @@ impl Keys {
 
     /// The keys that are bound to `lease`.
     pub(crate) fn leased_to(&self, lease: u64) -> impl Iterator<Item = &str> {
-        let later = self.leased.range_from(&(lease, String::new()));
-        later.take_while(move |(of, _)| *of == lease).map(|(_, key)| key.as_str())
+        let later = self.leased.range_from(&(lease, Arc::default()));
+        later.take_while(move |(of, _)| *of == lease).map(|(_, key)| &**key)
+    }
+
+    pub(crate) fn has_leased(&self, lease: u64) -> bool {
+        self.next_lease(lease) == Some(lease)
     }
 
     /// The lowest lease from `lease` on that has a key.
     pub(crate) fn next_lease(&self, lease: u64) -> Option<u64> {
-        self.leased.range_from(&(lease, String::new())).next().map(|(lease, _)| *lease)
+        self.leased.range_from(&(lease, Arc::default())).next().map(|(lease, _)| *lease)
     }
 
     fn change(&mut self, change: &KeyChange) {
         self.revision += 1;
         let revision = self.revision;
         let KeyChange { lease, owner, .. } = *change;
+        let key = Arc::<str>::from(change.key.as_str());
 
         let before = match &change.value {
             Some(value) => {
                 self.bytes += change.len_bytes();
                 self.usage.add(owner, change.len_bytes());
-                self.by_name.insert(change.key.clone(), KeyValue { value: value.clone(), revision, lease, owner })
+                self.by_name.insert(Arc::clone(&key), KeyValue { value: value.clone(), revision, lease, owner })
             }
-            None => self.by_name.remove(&change.key),
+            None => self.by_name.remove(&key),
         };
 
         if let Some(before) = before {
@@ -263,13 +269,13 @@ impl Keys {
             self.bytes -= bytes;
             self.usage.remove(before.owner, bytes);
             if let Some(lease) = before.lease {
-                self.leased.remove(&(lease, change.key.clone()));
+                self.leased.remove(&(lease, Arc::clone(&key)));
             }
         }
         if change.value.is_some()
             && let Some(lease) = lease
         {
-            self.leased.insert((lease, change.key.clone()));
+            self.leased.insert((lease, key));
         }
 
         self.changes_bytes += change.len_bytes();
@@ -358,6 +364,7 @@ impl Table for Keys {
         for _ in 0..from.u32()? {
             let revision = from.u64().filter(|revision| (1..=keys.revision).contains(revision))?;
             let (key, value) = read_key(from)?;
+            let key = Arc::<str>::from(key);
             if keys.by_name.last_key().is_some_and(|last| *last >= key) {
                 return None;
             }
@@ -417,7 +424,7 @@ impl Keys {
         for _ in 0..from.u32().filter(|count| *count > 0 || !from.rest().is_empty())? {
             let lease = from.u64()?;
             let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
-            let key = std::str::from_utf8(from.bytes(len.into())?).ok()?.to_owned();
+            let key = Arc::<str>::from(std::str::from_utf8(from.bytes(len.into())?).ok()?);
             let found = self.by_name.get_mut(&key).filter(|found| found.lease.is_none())?;
             found.lease = Some(lease);
             if self.leased.last().is_some_and(|last| *last >= (lease, key.clone())) {

@@ -206,7 +206,7 @@ impl LockQueue {
                     Answer::LeaseOpened { lease }
                 }
                 LockCommand::End { lease } => {
-                    leader.leases.ended(*lease);
+                    leader.leases.ended(*lease, leader.tables.keys.latest());
                     Answer::LeaseEnded
                 }
                 LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {

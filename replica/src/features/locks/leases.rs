@@ -95,8 +95,10 @@ impl LeaseTimers {
     }
 
     /// Removes the timer of a lease, because the log now has an entry that ends the lease.
-    pub(crate) fn ended(&mut self, lease: u64) {
-        self.ended_with_keys.insert(lease);
+    pub(crate) fn ended(&mut self, lease: u64, keys: &Keys) {
+        if keys.has_leased(lease) {
+            self.ended_with_keys.insert(lease);
+        }
         if let Some(end) = self.ends.remove(&lease) {
             self.by_end.remove(&(end, lease));
         }
