@@ -71,13 +71,18 @@ fn left_over(dir: &Path) -> LeftOver {
         if kept > 0 {
             found.cut_files += 1;
             found.cut_bytes += kept;
-        } else if name.starts_with("quarantine") {
+        } else if name.starts_with("quarantine") && !is_empty_directory(&entry.path()) {
             found.quarantined.push(name);
         }
     }
 
     found.quarantined.sort();
     found
+}
+
+/// The repair of a deleted segment has nothing to keep, and leaves its quarantine empty.
+fn is_empty_directory(path: &Path) -> bool {
+    fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// Returns the paths of the private key files that are accessible to every user of the host.
@@ -160,7 +165,10 @@ mod tests {
             fs::write(dir.path().join(name), b"12345").expect("written");
         }
         fs::write(dir.path().join("cut"), vec![0; 1 << 20]).expect("written");
-        fs::create_dir(dir.path().join("quarantine-1")).expect("made");
+        for name in ["quarantine-1", "quarantine-2"] {
+            fs::create_dir(dir.path().join(name)).expect("made");
+        }
+        fs::write(dir.path().join("quarantine-1/0000000000000002.seg"), b"12345").expect("written");
         assert_eq!(
             left_over(dir.path()),
             LeftOver { cut_files: 2, cut_bytes: 10, quarantined: vec!["quarantine-1".to_owned()] }

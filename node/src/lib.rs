@@ -49,6 +49,7 @@ mod refused;
 #[doc(hidden)]
 pub mod render;
 mod replica_requests;
+mod roll_calls;
 mod scrub_pace;
 mod service;
 pub mod start;

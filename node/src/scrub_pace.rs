@@ -9,8 +9,6 @@ use tokio::time::Instant;
 
 use crate::disk_calls::{DiskReads, READS_MAX};
 
-/// How often the files that a node must have are checked for existence, also without a scrub.
-pub(crate) const ROLL_CALL_EVERY: Duration = Duration::from_secs(10);
 /// Longest wait for readers before one step, so that a pass ends although they never pause.
 const YIELD_MAX: Duration = Duration::from_millis(100);
 const YIELD_LOOK: Duration = Duration::from_millis(5);

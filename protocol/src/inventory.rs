@@ -32,6 +32,9 @@ pub struct Shortfall {
     pub is_lost: bool,
     /// The names of the running members that report that they lack it, learners included.
     pub lacking: Vec<String>,
+    /// Whether the item is the checkpoint that the leader needs for a follower. The copies of other
+    /// members are not counted then.
+    pub is_checkpoint: bool,
 }
 
 /// A membership change that does not wait for items that no running member has.

@@ -157,7 +157,8 @@ impl ConnectionPool {
             }
             None => Some(node.failure.as_ref()?.message.clone()),
             Some(link) if link.tcp().is_some() && node.failure.is_some() => {
-                Some(format!("over UDP, which all but appends need, {}", node.failure.as_ref()?.message))
+                let cause = &node.failure.as_ref()?.message;
+                Some(format!("node {name} answers only over TCP, which carries only appends: {cause}"))
             }
             Some(link) => Some(match &link.view.borrow().leader {
                 None => format!("node {name} at {} answers and knows no leader", link.address),

@@ -16,6 +16,7 @@ use super::execute::{Change, Execute, Target};
 use crate::ask::{ask, look};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
+use crate::roll_calls::DELETION_NOTICED;
 
 /// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
 /// than the clients' request timeout.
@@ -53,7 +54,17 @@ pub(crate) async fn change_members(log: &ReplicatedLog, change: MemberChange) ->
 
 /// Changes the membership and waits for the commit. Fails unless this node is the leader.
 pub(super) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<Answer, Refused> {
+    await_roll_calls(log, &change).await;
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
+}
+
+/// Gives the members time to report the files that were deleted just before a change of voters.
+async fn await_roll_calls(log: &ReplicatedLog, change: &MemberChange) {
+    let changes_voters =
+        matches!(change, MemberChange::Promote { .. } | MemberChange::Remove { .. } | MemberChange::Replace { .. });
+    if changes_voters && look(log, Replica::has_inventory).await.is_ok_and(|has_inventory| has_inventory) {
+        tokio::time::sleep(DELETION_NOTICED).await;
+    }
 }
 
 impl Execute for ChangeAllowingLoss {
@@ -63,6 +74,7 @@ impl Execute for ChangeAllowingLoss {
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
         let ChangeAllowingLoss(change) = self;
+        await_roll_calls(&context.log, &change).await;
         ask(&context.log, move |replica, now, request| replica.change_members_allowing_loss(now, request, &change))
             .await
             .map(drop)

@@ -418,7 +418,8 @@ pub(super) fn unreadable(log: &ReplicatedLog, file: &str, id: u64, cause: &BodyE
     let node = &log.local.config.name;
     if cause.is_missing() {
         // This node has not downloaded the snapshot's file yet, or has just removed it.
-        let message = format!("node {node} does not have the snapshot yet; ask another node");
+        let message =
+            format!("node {node} does not have the snapshot; ask another node, or `graven doctor` which has it");
         return Failure::refused(ErrorCode::Unavailable, message).with("node", node.as_str());
     }
     set_damaged_aside(log, file, id, cause);

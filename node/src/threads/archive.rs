@@ -33,7 +33,8 @@ use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
 use crate::range::now_ms;
-use crate::scrub_pace::{Pass, ROLL_CALL_EVERY};
+use crate::roll_calls::RollCalls;
+use crate::scrub_pace::Pass;
 use crate::transfer::fetch_entries::Fetcher;
 
 /// Pause between two rounds of archive maintenance while nothing changes.
@@ -100,7 +101,14 @@ fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
     let mut thread = ArchiveThread::new(context, &runtime, stopped);
     thread.wait_until_added();
     while let Some(pause) = thread.round() {
-        thread.nodes.wait(tokio::time::timeout(pause, context.archive.demanded.notified()));
+        let has_files = thread.serial > 0;
+        thread.nodes.wait(async {
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = context.archive.demanded.notified() => {}
+                () = thread.roll_calls.due(), if has_files => {}
+            }
+        });
     }
 }
 
@@ -125,7 +133,7 @@ struct ArchiveThread<'a> {
     next_scrub: Instant,
     /// `None` between two passes.
     scrub_pass: Option<Pass>,
-    next_roll_call: Instant,
+    roll_calls: RollCalls,
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
@@ -179,7 +187,7 @@ impl<'a> ArchiveThread<'a> {
             scrub_index: 0,
             next_scrub: now,
             scrub_pass: None,
-            next_roll_call: now,
+            roll_calls: RollCalls::new(&context.local.config.data_dir),
             next_warning: None,
             reach: None,
         }
@@ -372,13 +380,15 @@ impl<'a> ArchiveThread<'a> {
     }
 
     fn maybe_find_deleted(&mut self) {
-        if Instant::now() < self.next_roll_call {
+        if !self.roll_calls.is_due() {
             return;
         }
+
+        self.roll_calls.begin();
         if let Err(cause) = self.archiver.find_deleted() {
             error!("cannot list the files of the archive: {cause}; check the disk");
         }
-        self.next_roll_call = Instant::now() + ROLL_CALL_EVERY;
+        self.roll_calls.finish();
     }
 
     fn maybe_scrub(&mut self, now: Instant) {

@@ -41,7 +41,8 @@ use crate::errors::StartError;
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
-use crate::scrub_pace::{Pass, ROLL_CALL_EVERY, ScrubPace};
+use crate::roll_calls::{ROLL_CALL_EVERY, RollCalls};
+use crate::scrub_pace::{Pass, ScrubPace};
 use crate::transfer::checkpoints;
 use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
 
@@ -188,7 +189,8 @@ impl State {
     async fn run(mut self) {
         let pace = self.scrubber.pace.clone();
         let mut next_step = Instant::now();
-        let mut next_roll_call = Instant::now() + ROLL_CALL_EVERY;
+        let mut next_listing = Instant::now() + ROLL_CALL_EVERY;
+        let mut roll_calls = RollCalls::new(&self.scrubber.log.local.config.data_dir);
         loop {
             let read = async {
                 if !pace.is_on() {
@@ -210,9 +212,14 @@ impl State {
             tokio::select! {
                 Some(index) = self.scrubber.reported.recv() => self.on_report(index),
                 () = due => self.retry().await,
-                () = tokio::time::sleep_until(next_roll_call.into()) => {
-                    self.call_roll().await;
-                    next_roll_call = Instant::now() + ROLL_CALL_EVERY;
+                () = roll_calls.due() => {
+                    roll_calls.begin();
+                    self.find_lost_files().await;
+                    roll_calls.finish();
+                }
+                () = tokio::time::sleep_until(next_listing.into()) => {
+                    self.find_missing_segments();
+                    next_listing = Instant::now() + ROLL_CALL_EVERY;
                 }
                 () = read => {
                     let began = Instant::now();
@@ -222,15 +229,17 @@ impl State {
         }
     }
 
-    /// Checks that every segment exists, and every file that the replica counts on.
-    async fn call_roll(&mut self) {
+    /// Checks that every file exists that the replica counts on.
+    async fn find_lost_files(&self) {
         let dir = &self.scrubber.log.local.config.data_dir;
         for file in self.needed_files().await {
             if matches!(dir.join(file.name()).try_exists(), Ok(false)) {
                 self.report_lost(file).await;
             }
         }
+    }
 
+    fn find_missing_segments(&mut self) {
         match self.scrubber.reader.missing_segments() {
             Ok(missing) => missing.into_iter().for_each(|damage| self.note_damage(damage)),
             Err(cause) => error!("cannot list the segments of the log: {cause}; check the disk"),

@@ -25,7 +25,7 @@ pub enum ChangeRefused {
     /// A new member's id must be higher than all earlier ids, because nodes use the ids to tell
     /// newly added nodes from removed nodes.
     #[error(
-        "id {id} is not above {newest}, the newest id of this cluster; make the node's directory again with `graven init --join`"
+        "id {id} is not above {newest}, the newest id of this cluster; stop the node, remove its directory, and run `graven init --join` again"
     )]
     IdUsed { id: u64, newest: u64 },
     #[error("{name} is a member already, at {address}; `graven member update {name}` gives it another address")]

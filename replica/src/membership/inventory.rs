@@ -124,6 +124,7 @@ impl<'a> Inventory<'a> {
                 voters: voters.len() as u64,
                 is_lost: self.lost_files(ctx, now, item) > 0,
                 lacking,
+                is_checkpoint: false,
             })
         };
         self.items(ctx).into_iter().filter(|item| !matches!(item, Item::Archive { .. })).filter_map(shortfall).collect()
@@ -231,10 +232,33 @@ fn is_running(ctx: &Context, now: Tick, member: &Member) -> bool {
 
 impl Replica {
     /// The named snapshots and machine states that fewer than a majority of the voters has, or that
-    /// a running member lacks; `None` unless this node leads.
+    /// a running member lacks, and the checkpoint for a follower if this node has lost it. `None`
+    /// unless this node leads.
     #[must_use]
     pub fn shortfalls(&self, now: Tick) -> Option<Vec<Shortfall>> {
-        self.leads().then(|| Inventory::new(&self.reports, &self.tables).shortfalls(&self.ctx, now))
+        if !self.leads() {
+            return None;
+        }
+
+        let mut shortfalls = Inventory::new(&self.reports, &self.tables).shortfalls(&self.ctx, now);
+        if self.installs.lacks_checkpoint() {
+            let own = self.ctx.members.newest().and_then(|members| members.by_id(self.ctx.id().0));
+            shortfalls.push(Shortfall {
+                item: "the checkpoint at which its log begins".to_owned(),
+                copies: 0,
+                voters: self.ctx.core.membership().voters.len() as u64,
+                is_lost: false,
+                lacking: Vec::from_iter(own.map(|member| member.name.clone())),
+                is_checkpoint: true,
+            });
+        }
+        Some(shortfalls)
+    }
+
+    /// Whether this node leads, and a change of voters depends on any file beside the log.
+    #[must_use]
+    pub fn has_inventory(&self) -> bool {
+        self.leads() && !Inventory::new(&self.reports, &self.tables).items(&self.ctx).is_empty()
     }
 }
 

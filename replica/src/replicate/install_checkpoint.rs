@@ -97,6 +97,11 @@ impl Installs {
         self.lacking_since = None;
     }
 
+    /// Whether a follower waits for a checkpoint that this leader does not have.
+    pub(crate) fn lacks_checkpoint(&self) -> bool {
+        self.lacking_since.is_some()
+    }
+
     pub(crate) fn offers(&self) -> usize {
         self.offers.len()
     }

@@ -10,6 +10,7 @@
 //! | `diverged`, `vote_in_doubt` | error | a node must not start again |
 //! | `no_copy`, `few_copies` | error, warning | no member, or no majority, has a snapshot |
 //! | `lacks_copy` | warning | a running member lacks a snapshot or a state |
+//! | `no_checkpoint` | warning | the leader has lost the checkpoint that a member needs |
 //! | `no_room` | error | the leader refuses new records |
 //! | `disk_tight` | warning | a node has less room than obligations |
 //! | `compaction_lag` | note | a topic makes the archive run early |

@@ -14,7 +14,14 @@ pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Fou
     }
 }
 
-fn judge_item(Shortfall { item, copies, voters, is_lost, lacking }: &Shortfall, found: &mut Found) {
+fn judge_item(shortfall: &Shortfall, found: &mut Found) {
+    let Shortfall { item, copies, voters, is_lost, lacking, is_checkpoint } = shortfall;
+    if *is_checkpoint {
+        let what = format!("it has lost {item}, and so cannot bring a member up to date");
+        let advice = "it hands the leadership over; if the next leader reports the same, run `graven archive now`";
+        return found.add(Level::Warning, "no_checkpoint", lacking.first().map(String::as_str), what, advice);
+    }
+
     if *is_lost {
         let advice = "start a member that has it; otherwise see \"Lost snapshot\" in docs/operate/operations.md";
         return found.add(Level::Error, "no_copy", None, format!("no running member has {item}"), advice);
@@ -44,9 +51,17 @@ mod tests {
     #[test]
     fn a_learner_without_a_copy_is_a_finding_and_so_is_a_failed_count() {
         let lacking = vec!["n4".to_owned()];
-        let learner = Shortfall { item: "the state".to_owned(), copies: 3, voters: 3, is_lost: false, lacking };
+        let learner = Shortfall {
+            item: "the state".to_owned(),
+            copies: 3,
+            voters: 3,
+            is_lost: false,
+            lacking,
+            is_checkpoint: false,
+        };
 
         assert_eq!(codes(&Ok(vec![learner.clone()])), ["lacks_copy"]);
+        assert_eq!(codes(&Ok(vec![Shortfall { is_checkpoint: true, ..learner.clone() }])), ["no_checkpoint"]);
         assert_eq!(codes(&Ok(vec![Shortfall { copies: 1, ..learner }])), ["few_copies", "lacks_copy"]);
         assert_eq!(codes(&Err("no leader".to_owned())), ["no_health"]);
     }

@@ -1,0 +1,81 @@
+//! The times at which a thread checks that the node's files exist.
+//!
+//! A change of voters relies on the files that the members report. So a deletion must be noticed
+//! quickly, and a roll call follows every change of the data directory.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+/// The longest time between two roll calls.
+pub(crate) const ROLL_CALL_EVERY: Duration = Duration::from_secs(10);
+/// Time in which a member notices a deleted file, and its report reaches a nearby leader.
+pub(crate) const DELETION_NOTICED: Duration = Duration::from_millis(400);
+/// Interval between two reads of the directory's modification time.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// A roll call is followed by a rest of this many times its duration, because a directory may have
+/// very many files.
+const REST_FACTOR: u32 = 10;
+
+/// One thread's schedule of roll calls.
+#[derive(Debug)]
+pub(crate) struct RollCalls {
+    dir: PathBuf,
+    /// The directory's modification time when the last roll call began.
+    modified: Option<SystemTime>,
+    began: Instant,
+    earliest: Instant,
+}
+
+impl RollCalls {
+    pub(crate) fn new(dir: &Path) -> RollCalls {
+        let now = Instant::now();
+        RollCalls { dir: dir.to_owned(), modified: None, began: now, earliest: now }
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        let now = Instant::now();
+        now >= self.began + ROLL_CALL_EVERY || (now >= self.earliest && self.modification_time() != self.modified)
+    }
+
+    /// Resolves when a roll call is due.
+    pub(crate) async fn due(&self) {
+        while !self.is_due() {
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    pub(crate) fn begin(&mut self) {
+        self.modified = self.modification_time();
+        self.began = Instant::now();
+    }
+
+    pub(crate) fn finish(&mut self) {
+        self.earliest = Instant::now() + POLL_EVERY.max(REST_FACTOR * self.began.elapsed());
+    }
+
+    fn modification_time(&self) -> Option<SystemTime> {
+        std::fs::metadata(&self.dir).and_then(|dir| dir.modified()).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use super::*;
+
+    #[test]
+    fn a_deletion_makes_a_roll_call_due() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("snapshot");
+        fs::write(&file, b"state").expect("written");
+        File::open(dir.path()).and_then(|dir| dir.set_modified(SystemTime::UNIX_EPOCH)).expect("set");
+
+        let mut roll_calls = RollCalls::new(dir.path());
+        roll_calls.begin();
+        assert!(!roll_calls.is_due());
+
+        fs::remove_file(&file).expect("removed");
+        assert!(roll_calls.is_due());
+    }
+}
