@@ -30,7 +30,8 @@ def both(*names: str) -> list[str]:
 
 
 def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)):
+    # One call of the program for each round, because all rounds with 1,000 callers exceed a command's time.
+    for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)) * bench.rounds:
         # The rows of the program's table, and the names of their figures.
         names = {"records/s": load, "p99, ms": f"{load} p99"}
         if load == "1000":
@@ -39,7 +40,7 @@ def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
         with figures.attempt(*both(*names.values())), bench.directory() as home:
             (home / "nats-server").symlink_to(peers.nats_server())
             (home / "graven").symlink_to(bench.program("graven"))
-            arguments = [str(bench.rounds), str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
+            arguments = ["1", str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
             bench.settle()
             printed = output([bench.program("beside-nats"), *arguments], home, path=f"{home}:")
             rows = {cells[1]: cells[2:4] for cells in (line.split(" | ") for line in printed.splitlines()[2:])}
