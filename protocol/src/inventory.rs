@@ -8,7 +8,7 @@ use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 
 /// Asks the leader for the snapshots and states that fewer than a majority of the voters has, or
-/// that a running member lacks.
+/// that a running member lacks, and for a lost checkpoint that a follower needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListShortfalls;
 

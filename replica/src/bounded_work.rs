@@ -237,7 +237,7 @@ fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Tes
 }
 
 fn finish_outage(node: &mut TestNode) {
-    // At the limits, an outage has about 200 parts.
+    // With full tables, the leader logs an outage in about 200 entries, one at each tick.
     for _ in 0..1000 {
         node.pass(0);
     }

@@ -394,7 +394,7 @@ impl Cluster {
                         Ok(frames) => frames,
                         // The subscriber gets an error, and connects to another node.
                         Err(RecordReadError::Log(ReadError::Damaged(damage)))
-                            if self.damaged.as_ref().is_some_and(|it| it.is(subscriber.node))
+                            if self.damaged.as_ref().is_some_and(|damaged| damaged.is(subscriber.node))
                                 || process.reader.missing_segments().is_ok_and(|missing| !missing.is_empty()) =>
                         {
                             let node = subscriber.node;

@@ -212,7 +212,8 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
 /// Why the client stopped using an append stream. The reason decides what the client does next.
 enum End {
     /// The client should open a new append stream: another node leads now, the leader can be
-    /// reached directly instead of through a follower, or there is a better connection.
+    /// reached directly instead of through a follower, or a connection over TCP or with renewed
+    /// certificates is ready.
     Superseded,
     Lost,
     NotLeader(LeaderView),

@@ -271,7 +271,7 @@ async fn serve_client<S: Service>(parties: Arc<Parties<S>>, stream: TlsStream<Tc
 /// How long a handshake waits for the client's first message before it joins the queue anyway. It
 /// cannot be evicted until then.
 const CLIENT_HELLO_WAIT: Duration = Duration::from_secs(1);
-/// Room for a `ClientHello` with a post-quantum key share.
+/// Maximum size of a `ClientHello` that is inspected; enough for a post-quantum key share.
 const CLIENT_HELLO_BYTES_MAX: usize = 2048;
 /// If the configured port is 0, up to this many ports are tried to find a port that is free for
 /// both UDP and TCP. If no such port is found, the last port is used for UDP only.

@@ -262,7 +262,11 @@ async fn a_blocked_tcp_port_costs_no_timeout() {
     for block in ["closed", "dropped", "cut", "silent"] {
         expect_handshakes(&[[1, 0, 0]], async |cluster| {
             let (path, socket) = path_to_n1(cluster);
-            let (mut _closed, mut _full, mut _relay) = (None, None, None);
+
+            // One of these blocks the port until the end of the scope.
+            let mut _closed = None;
+            let mut _full = None;
+            let mut _relay = None;
             match block {
                 "closed" => _closed = Some(socket),
                 "dropped" => _full = Some(full_listener(socket).await),
