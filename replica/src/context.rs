@@ -13,10 +13,10 @@ use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
+use crate::features::scheduled::leader::Watermark;
 use crate::histories::ColdCopy;
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
-use crate::scheduled::leader::Watermark;
 use crate::space::account::{Account, Demand};
 use crate::space::reserve::ReserveBudget;
 

@@ -11,9 +11,9 @@ use graven_snapshot::Checkpoint;
 
 pub use crate::alarm::{Alarm, Standing};
 use crate::append::placed::Placed;
+use crate::features::snapshots::table::SnapshotMeta;
+use crate::features::streams::row::StreamRefusal;
 use crate::membership::change::ChangeRefused;
-use crate::snapshots::table::SnapshotMeta;
-use crate::streams::row::StreamRefusal;
 
 /// The time at which an input arrives. The caller passes it in, because the replica reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

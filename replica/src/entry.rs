@@ -5,11 +5,11 @@ use graven_protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
+use crate::features::streams::table::{excluded_ms, stream_of};
+use crate::features::transactions::entry::Stamp;
 use crate::idle_time::parts::OutagePart;
 use crate::membership::{Members, voids_sessions};
-use crate::streams::table::{excluded_ms, stream_of};
 use crate::tables::Tables;
-use crate::transactions::entry::Stamp;
 
 /// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
 /// that an invalid entry is rejected before it is stored.

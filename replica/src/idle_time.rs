@@ -107,7 +107,7 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use crate::effect::{Now, RequestId};
-    use crate::streams::table::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
+    use crate::features::streams::table::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
     use crate::tables::table::LogTable as _;
     use crate::testing::{START, TestNode};
 

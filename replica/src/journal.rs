@@ -12,15 +12,15 @@ use std::sync::Arc;
 
 use graven_raft::Tick;
 
-use crate::cursors::table::Move;
-use crate::groups::table::{GroupBatch, GroupChange, GroupCommand};
+use crate::features::cursors::table::Move;
+use crate::features::groups::table::{GroupBatch, GroupChange, GroupCommand};
+use crate::features::snapshots::table::SnapshotCommand;
+use crate::features::staged::table::IdsEntry;
+use crate::features::streams::table::Dropped;
+use crate::features::tokens::table::TokenCommand;
+use crate::features::work::table::{CursorChange, CursorEntry};
 use crate::membership::history::MemberHistory;
-use crate::snapshots::table::SnapshotCommand;
-use crate::staged::table::IdsEntry;
-use crate::streams::table::Dropped;
 use crate::tables::Tables;
-use crate::tokens::table::TokenCommand;
-use crate::work::table::{CursorChange, CursorEntry};
 
 /// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
 /// so they can be dated to the minute.

@@ -8,8 +8,8 @@
 use graven_frame::{Frame, Kind};
 use graven_wal::ReadError;
 
-use crate::archive::reader::{Archived, RecordReadError, RecordReader};
 use crate::effect::View;
+use crate::features::archive::reader::{Archived, RecordReadError, RecordReader};
 
 /// A reader's position in the log. It yields committed records in order, and reports any that were
 /// trimmed before they could be read.

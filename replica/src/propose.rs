@@ -9,14 +9,14 @@ use crate::append::proposals::Proposal;
 use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
+use crate::features::streams::table::encode_excluded;
+use crate::features::topics::producers::ProducerValidator;
+use crate::features::work::table::encode_outage;
 use crate::idle_time::parts::{OUTAGE_PARTS_LEVEL, OutagePart};
 use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::replica::Replica;
-use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
-use crate::topics::producers::ProducerValidator;
 use crate::trims::retention::{cluster_time, timestamp};
-use crate::work::table::encode_outage;
 
 impl Replica {
     /// Proposes entries for queued requests, if this node leads and its last disk write is

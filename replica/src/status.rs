@@ -8,22 +8,22 @@ use graven_wal::{Disk, LogReader};
 
 use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
-use crate::archive::table::FileList;
-use crate::archive::{ArchiveTask, RecordReader};
 use crate::background::Deferred;
-use crate::bucket::BucketTask;
 use crate::effect::{Alarm, DiskJob, View};
-use crate::keys::table::Keys;
-use crate::locks::table::Locks;
+use crate::features::archive::table::FileList;
+use crate::features::archive::{ArchiveTask, RecordReader};
+use crate::features::bucket::BucketTask;
+use crate::features::keys::table::Keys;
+use crate::features::locks::table::Locks;
+use crate::features::snapshots::table::SnapshotCatalogue;
+use crate::features::streams::table::Streams;
+use crate::features::tokens::table::Tokens;
+use crate::features::topics::producers::KafkaProducer;
 use crate::log_view::Mark;
 use crate::membership::{Member, Members};
 use crate::replica::Replica;
 use crate::replicate::follower_lag::Lag;
-use crate::snapshots::table::SnapshotCatalogue;
-use crate::streams::table::Streams;
 use crate::tables::table::LogTable;
-use crate::tokens::table::Tokens;
-use crate::topics::producers::KafkaProducer;
 
 /// The sizes of all of a replica's collections that can grow. Tests use them to check that memory
 /// use is bounded.
@@ -160,7 +160,7 @@ impl Replica {
 
     /// The audit log, as of the last entry that is committed and durable on this node.
     #[must_use]
-    pub fn audit(&self) -> &crate::audit::table::Audit {
+    pub fn audit(&self) -> &crate::features::audit::table::Audit {
         self.tables.audit.visible()
     }
 
@@ -243,7 +243,7 @@ impl Replica {
 
     /// The cursors of streams, as of the last entry that is committed and durable on this node.
     #[must_use]
-    pub fn stream_cursors(&self) -> &crate::work::table::StreamCursors {
+    pub fn stream_cursors(&self) -> &crate::features::work::table::StreamCursors {
         self.tables.stream_cursors.visible()
     }
 

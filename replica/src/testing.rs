@@ -9,11 +9,11 @@ use graven_wal::sim::SimDisk;
 use graven_wal::{Identity, Options, PrepareState, Wal};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::archive::{RecordReader, SizeSurveyor};
 use crate::config::{ReplicaConfig, Retention};
 use crate::disk::jobs::{self, DiskReport};
 use crate::disk::restore;
 use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
+use crate::features::archive::{RecordReader, SizeSurveyor};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
 use crate::shared_map::VISITED;

@@ -16,12 +16,12 @@ use super::sessions::{Opening, Placed, Sessions, Verdict};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
-use crate::locks::table::Locks;
+use crate::features::locks::table::Locks;
+use crate::features::staged::{self, table::TransactionalIds};
+use crate::features::streams::table::{StreamAppend, Streams, stream_of};
+use crate::features::topics::producers::{Batch, ProducerValidator};
 use crate::space::Demand;
 use crate::space::tombstones::deletes_keys;
-use crate::staged::{self, table::TransactionalIds};
-use crate::streams::table::{StreamAppend, Streams, stream_of};
-use crate::topics::producers::{Batch, ProducerValidator};
 
 /// A log entry under construction, with the answers to its requests.
 pub(crate) struct Draft {

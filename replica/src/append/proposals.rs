@@ -15,8 +15,8 @@ use super::pipeline::{Pipeline, WINDOW_BYTES_MAX};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
-use crate::staged;
-use crate::transactions::validate::Queued;
+use crate::features::staged;
+use crate::features::transactions::validate::Queued;
 
 /// Size limit of an entry that batches several appends. It is the size of one message to a
 /// follower, which can sync one entry while the next ones arrive.

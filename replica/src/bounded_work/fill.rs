@@ -12,19 +12,21 @@ use graven_wal::sim::SimDisk;
 
 use crate::append::idempotency_keys::KEYS_MAX;
 use crate::append::sessions::{RESULTS_MAX, SHARED_SESSIONS_MAX};
-use crate::archive::table::{ArchiveCommand, ArchiveFile, Change, FILES_MAX, FileClass, FileId, FileList, Packed};
-use crate::groups::table::{Committed, GroupChange, GroupCommand};
-use crate::keys::commands::KeyRequest;
-use crate::keys::table::KeyChange;
-use crate::locks::table::LockCommand;
-use crate::scheduled::hidden_name;
-use crate::scheduled::leader::Scheduling;
+use crate::features::archive::table::{
+    ArchiveCommand, ArchiveFile, Change, FILES_MAX, FileClass, FileId, FileList, Packed,
+};
+use crate::features::groups::table::{Committed, GroupChange, GroupCommand};
+use crate::features::keys::commands::KeyRequest;
+use crate::features::keys::table::KeyChange;
+use crate::features::locks::table::LockCommand;
+use crate::features::scheduled::hidden_name;
+use crate::features::scheduled::leader::Scheduling;
+use crate::features::streams::table::{NewStream, STREAMS_MAX, StreamCommand};
+use crate::features::transactions::{Step, Transaction};
+use crate::features::work::table::{CursorChange, CursorCommand};
 use crate::shares::Submitter;
-use crate::streams::table::{NewStream, STREAMS_MAX, StreamCommand};
 use crate::tables::table::Table;
 use crate::testing::{START, TestNode};
-use crate::transactions::{Step, Transaction};
-use crate::work::table::{CursorChange, CursorCommand};
 use crate::{Answer, Command, Now, Replica, RequestId};
 
 pub(super) const HOUR_MS: u64 = 3_600_000;

@@ -11,20 +11,21 @@ pub(crate) mod queue;
 use std::any::Any;
 
 use self::queue::{Command, Queue};
-use crate::audit::commands::AuditQueue;
-use crate::cursors::commands::CursorQueue;
 use crate::effect::RequestId;
-use crate::groups::commands::GroupQueue;
-use crate::keys::commands::KeyQueue;
-use crate::locks::commands::LockQueue;
-use crate::streams::commands::StreamQueue;
-use crate::work::commands::StreamCursorQueue;
+use crate::features::audit::commands::AuditQueue;
+use crate::features::cursors::commands::CursorQueue;
+use crate::features::groups::commands::GroupQueue;
+use crate::features::keys::commands::KeyQueue;
+use crate::features::locks::commands::LockQueue;
+use crate::features::streams::commands::StreamQueue;
+use crate::features::work::commands::StreamCursorQueue;
 // Re-exports that keep older import paths working.
 #[doc(hidden)]
 pub use crate::{
-    audit::commands as audit, cursors::commands as cursors, groups::commands as consumer_groups,
-    keys::commands as keys, locks::commands as locks, streams::commands as streams, topics::commands as topics,
-    work::commands as stream_cursors,
+    features::audit::commands as audit, features::cursors::commands as cursors,
+    features::groups::commands as consumer_groups, features::keys::commands as keys,
+    features::locks::commands as locks, features::streams::commands as streams, features::topics::commands as topics,
+    features::work::commands as stream_cursors,
 };
 
 /// The leader's command queues, one per replicated table. The leader proposes their log entries in

@@ -9,7 +9,7 @@ use graven_protocol::ErrorCode;
 use crate::append::pending_replies::Ready;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::locks::leases::LeaseTimers;
+use crate::features::locks::leases::LeaseTimers;
 use crate::shares::Submitter;
 use crate::space::Demand;
 use crate::tables::Tables;

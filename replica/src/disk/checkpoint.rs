@@ -19,13 +19,13 @@ use graven_snapshot::Checkpoint;
 
 use crate::append::sessions::Sessions;
 use crate::background::Outcome;
-use crate::bucket::LogHold;
 use crate::codec::Fields;
 use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
-use crate::keys::table::KEY_HISTORY_LEVEL;
+use crate::features::bucket::LogHold;
+use crate::features::keys::table::KEY_HISTORY_LEVEL;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
@@ -500,10 +500,10 @@ mod tests {
 
     use super::*;
     use crate::append::sessions::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, Sessions, Verdict};
-    use crate::cursors::table::CURSORS_MAX;
     use crate::effect::RequestId;
+    use crate::features::cursors::table::CURSORS_MAX;
+    use crate::features::snapshots::table::NAME_BYTES_MAX;
     use crate::membership::{Members, NEWEST_LEVEL};
-    use crate::snapshots::table::NAME_BYTES_MAX;
     use crate::tables::Tables;
     use crate::testing::{START, TestNode};
 

@@ -11,17 +11,17 @@ use graven_wal::LogBase;
 pub use undone::Undone;
 
 use crate::append::sessions::Sessions;
-use crate::archive::table::{ArchiveCommand, FileList};
-use crate::bucket::Findings;
 use crate::disk::checkpoint::{State, StateError, encode_state};
 use crate::entry::{apply_to_sessions, members_of};
-use crate::groups::table::{ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::features::archive::table::{ArchiveCommand, FileList};
+use crate::features::bucket::Findings;
+use crate::features::groups::table::{ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta};
+use crate::features::streams::table::encode_excluded;
+use crate::features::work::table::encode_outage;
 use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::membership::Members;
-use crate::snapshots::table::{SnapshotCommand, SnapshotMeta};
-use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
-use crate::work::table::encode_outage;
 
 /// The replicated state that results from replaying the log up to some entry. All replayed entries
 /// are treated as committed.
@@ -99,7 +99,7 @@ impl ReplayedState {
 
     /// The table of streams.
     #[must_use]
-    pub fn streams(&self) -> &crate::streams::table::Streams {
+    pub fn streams(&self) -> &crate::features::streams::table::Streams {
         &self.tables.streams
     }
 
@@ -163,7 +163,7 @@ impl ReplayedState {
 
     /// The audit log.
     #[must_use]
-    pub fn audit(&self) -> &crate::audit::table::Audit {
+    pub fn audit(&self) -> &crate::features::audit::table::Audit {
         self.tables.audit.visible()
     }
 

@@ -11,8 +11,8 @@ use crate::Replica;
 use crate::context::ControlEntry;
 use crate::disk::replay::group_dismissals;
 use crate::effect::Now;
+use crate::features::tokens::table::TokenCommand;
 use crate::tables::Tables;
-use crate::tokens::table::TokenCommand;
 use crate::trims::retention::{cluster_time, timestamp};
 
 /// The base of the numbers that stand for marks in a follower's report. Any large number would do.

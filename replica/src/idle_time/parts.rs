@@ -16,9 +16,9 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
+use crate::features::work::table::CursorKey;
 use crate::tables::Tables;
 use crate::tables::table::Table;
-use crate::work::table::CursorKey;
 
 /// The lowest feature level at which all nodes understand outages in parts.
 pub(crate) const OUTAGE_PARTS_LEVEL: u32 = 14;

@@ -16,10 +16,10 @@ use graven_raft::{NodeId, Tick};
 use super::change::ChangeRefused;
 use super::{Member, MemberRole, Members};
 use crate::Replica;
-use crate::archive::holders::missing_files;
 use crate::context::Context;
+use crate::features::archive::holders::missing_files;
+use crate::features::snapshots::files::NAMES_LEVEL;
 use crate::replicate::follower_report::{FollowerReports, MachineState};
-use crate::snapshots::files::NAMES_LEVEL;
 use crate::tables::Tables;
 
 /// What a change of voters does about items that no running member has.

@@ -19,9 +19,11 @@ use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::Now;
 use crate::entry::{apply_to_sessions, members_of};
+use crate::features::locks::leases::LeaseTimers;
+use crate::features::snapshots::files::SnapshotFiles;
+use crate::features::staged::deadlines::Deadlines;
 use crate::idle_time::IdleTime;
 use crate::journal::Journal;
-use crate::locks::leases::LeaseTimers;
 use crate::log_view::LogView;
 use crate::membership::change_members::MembershipChange;
 use crate::membership::feature_level::FeatureLevels;
@@ -34,10 +36,8 @@ use crate::replicate::full_followers::FullFollowers;
 use crate::replicate::install_checkpoint::Installs;
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::EntrySender;
-use crate::snapshots::files::SnapshotFiles;
 use crate::space::account::Account;
 use crate::space::reserve::ReserveBudget;
-use crate::staged::deadlines::Deadlines;
 use crate::trims::retention::RetentionMarks;
 
 impl Replica {

@@ -20,21 +20,21 @@ use graven_protocol::topics::split_partition;
 use graven_raft::NodeId;
 
 use super::reasons::{Overlap, Reason, unlisted};
-use crate::archive::RecordReader;
-use crate::archive::footprint::{self, Dead, Piece, Place};
-use crate::archive::live::{Keeper, LiveRecords};
-use crate::archive::table::{ArchiveFile, FileList};
 use crate::background::Deferred;
 use crate::effect::Rejection;
+use crate::features::archive::RecordReader;
+use crate::features::archive::footprint::{self, Dead, Piece, Place};
+use crate::features::archive::live::{Keeper, LiveRecords};
+use crate::features::archive::table::{ArchiveFile, FileList};
+use crate::features::scheduled::target_of;
+use crate::features::snapshots::files::needed_by_snapshot;
+use crate::features::streams::table::Stream;
+use crate::features::work::slowest::Slowest;
+use crate::features::work::table::StreamCursors;
 use crate::id_map::IdMap;
 use crate::replica::Replica;
-use crate::scheduled::target_of;
-use crate::snapshots::files::needed_by_snapshot;
-use crate::streams::table::Stream;
 use crate::tables::Tables;
 use crate::trims::stop::{RetentionStop, next_stop};
-use crate::work::slowest::Slowest;
-use crate::work::table::StreamCursors;
 
 const HOLDS_MAX: usize = 20;
 /// The number of a stream's slowest consumers that count as holds.

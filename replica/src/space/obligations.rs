@@ -5,8 +5,8 @@
 use graven_frame::RECORD_HEADER_BYTES;
 use graven_wal::{AppendError, Disk, Quota, Wal};
 
-use crate::archive::table::FILE_BYTES_MAX;
-use crate::staged::copy::PART_BYTES;
+use crate::features::archive::table::FILE_BYTES_MAX;
+use crate::features::staged::copy::PART_BYTES;
 use crate::tables::Tables;
 
 /// A node's disk usage, as measured by the thread that writes the log.

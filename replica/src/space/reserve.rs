@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use graven_protocol::{ErrorCode, Failure};
 
+use crate::features::streams::table::{Stream, Streams};
+use crate::features::streams::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::shares::{Capacity, Submitter};
-use crate::streams::table::{Stream, Streams};
-use crate::streams::trim::{PlannedTrim, STREAMS_AT_ONCE};
 
 /// Each purpose gets one command for every this many bytes in a log segment.
 const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;

@@ -4,7 +4,7 @@ use graven_frame::{Group, RecordRef};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHeadRef;
 
-use crate::streams::table::{Streams, stream_of};
+use crate::features::streams::table::{Streams, stream_of};
 
 /// Whether `group` goes to a compacted stream, and has only tombstones.
 pub(crate) fn deletes_keys(streams: &Streams, group: &Group) -> bool {

@@ -16,32 +16,33 @@ use graven_frame::{Frame, FrameError, Kind};
 
 use self::table::{LogTable, Replicated};
 use crate::append::idempotency_keys::IdempotencyKeys;
-use crate::archive::table::Archive;
-use crate::audit::table::Audit;
 use crate::background::Background;
 use crate::codec::Fields;
 use crate::context::{Context, ControlEntry};
-use crate::cursors::table::Cursors;
+use crate::features::archive::table::Archive;
+use crate::features::audit::table::Audit;
+use crate::features::cursors::table::Cursors;
+use crate::features::keys::table::Keys;
+use crate::features::locks::table::Locks;
+use crate::features::snapshots::table::SnapshotCatalogue;
+use crate::features::staged::table::TransactionalIds;
+use crate::features::streams::table::Streams;
+use crate::features::tokens::table::Tokens;
+use crate::features::topics::producers::Producers;
+use crate::features::transactions::entry::table_commands;
+use crate::features::work::table::StreamCursors;
 use crate::histories::Histories;
 use crate::idle_time::parts::Outages;
-use crate::keys::table::Keys;
-use crate::locks::table::Locks;
-use crate::snapshots::table::SnapshotCatalogue;
-use crate::staged::table::TransactionalIds;
-use crate::streams::table::Streams;
-use crate::tokens::table::Tokens;
-use crate::topics::producers::Producers;
-use crate::transactions::entry::table_commands;
 use crate::trims::expiry::Expiry;
 use crate::trims::table::Trims;
-use crate::work::table::StreamCursors;
 // Re-exports that keep older import paths working.
 #[doc(hidden)]
 pub use crate::{
-    archive::table as archive, audit::table as audit, cursors::table as cursors, groups::table as consumer_groups,
-    keys::table as keys, locks::table as locks, snapshots::files as snapshot_files,
-    snapshots::table as snapshot_catalogue, streams::table as streams, tokens::table as tokens, topics::producers,
-    trims::retention, work::queue as work_queue, work::table as stream_cursors,
+    features::archive::table as archive, features::audit::table as audit, features::cursors::table as cursors,
+    features::groups::table as consumer_groups, features::keys::table as keys, features::locks::table as locks,
+    features::snapshots::files as snapshot_files, features::snapshots::table as snapshot_catalogue,
+    features::streams::table as streams, features::tokens::table as tokens, features::topics::producers,
+    features::work::queue as work_queue, features::work::table as stream_cursors, trims::retention,
 };
 
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ impl Tables {
     /// would otherwise count towards the timeout of a topic, consumer group, replay, transaction or
     /// worker lease. See [`crate::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
-        crate::topics::commands::expiring_partitions(&self.streams).next().is_some()
+        crate::features::topics::commands::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
             || self.stream_cursors.latest().has_timeouts()
             || !self.transactional_ids.latest().is_empty()
@@ -291,20 +292,20 @@ mod tests {
 
     use super::*;
     use crate::append::{idempotency_keys, sessions};
-    use crate::archive::table::ARCHIVE_BYTES_MAX;
-    use crate::audit::table::AUDIT_BYTES_MAX;
-    use crate::cursors::table::CURSORS_MAX;
+    use crate::features::archive::table::ARCHIVE_BYTES_MAX;
+    use crate::features::audit::table::AUDIT_BYTES_MAX;
+    use crate::features::cursors::table::CURSORS_MAX;
+    use crate::features::keys::table::{CHANGES_BYTES_MAX, TOTAL_BYTES_MAX};
+    use crate::features::locks::table::LOCKS_BYTES_MAX;
+    use crate::features::snapshots::table::NAMES_MAX;
+    use crate::features::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
+    use crate::features::streams::front::SAMPLES_MAX;
+    use crate::features::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
+    use crate::features::tokens::table::TOKENS_MAX;
+    use crate::features::topics::producers::PRODUCERS_BYTES_MAX;
+    use crate::features::work::table::STREAM_CURSORS_BYTES_MAX;
     use crate::histories::HISTORIES_MAX;
     use crate::idle_time::parts::OUTAGES_BYTES_MAX;
-    use crate::keys::table::{CHANGES_BYTES_MAX, TOTAL_BYTES_MAX};
-    use crate::locks::table::LOCKS_BYTES_MAX;
-    use crate::snapshots::table::NAMES_MAX;
-    use crate::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
-    use crate::streams::front::SAMPLES_MAX;
-    use crate::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
-    use crate::tokens::table::TOKENS_MAX;
-    use crate::topics::producers::PRODUCERS_BYTES_MAX;
-    use crate::work::table::STREAM_CURSORS_BYTES_MAX;
 
     /// A node cannot continue if its state does not fit into a checkpoint.
     #[test]

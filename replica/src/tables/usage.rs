@@ -5,16 +5,16 @@ use graven_protocol::tables::{SHARED_SESSIONS_LEVEL, TableUsage};
 
 use crate::append::idempotency_keys::KEYS_MAX;
 use crate::append::sessions::{SESSIONS_MAX, SHARED_SESSIONS_MAX};
-use crate::cursors::table::CURSORS_MAX;
-use crate::keys::table::TOTAL_BYTES_MAX;
-use crate::locks::table::LOCKS_BYTES_MAX;
+use crate::features::cursors::table::CURSORS_MAX;
+use crate::features::keys::table::TOTAL_BYTES_MAX;
+use crate::features::locks::table::LOCKS_BYTES_MAX;
+use crate::features::snapshots::table::NAMES_MAX;
+use crate::features::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
+use crate::features::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
+use crate::features::tokens::table::TOKENS_MAX;
+use crate::features::topics::producers::KAFKA_PRODUCERS_MAX;
+use crate::features::work::table::STREAM_CURSORS_BYTES_MAX;
 use crate::replica::Replica;
-use crate::snapshots::table::NAMES_MAX;
-use crate::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
-use crate::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
-use crate::tokens::table::TOKENS_MAX;
-use crate::topics::producers::KAFKA_PRODUCERS_MAX;
-use crate::work::table::STREAM_CURSORS_BYTES_MAX;
 
 impl Replica {
     /// The usage of each shared table, including uncommitted changes. Idempotency keys that have

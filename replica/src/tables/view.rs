@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Tables;
-use crate::archive::table::FileList;
 use crate::effect::View;
-use crate::locks::table::Locks;
+use crate::features::archive::table::FileList;
+use crate::features::locks::table::Locks;
+use crate::features::staged::table::TransactionalIds;
+use crate::features::streams::table::Streams;
+use crate::features::topics::producers::KafkaProducer;
+use crate::features::work::table::StreamCursors;
 use crate::replica::Replica;
-use crate::staged::table::TransactionalIds;
-use crate::streams::table::Streams;
-use crate::topics::producers::KafkaProducer;
-use crate::work::table::StreamCursors;
 
 /// The replicated tables at one moment. The accessors are those of [`Replica`].
 ///

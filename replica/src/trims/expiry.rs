@@ -17,8 +17,8 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::stream_retention::StreamRetention;
 
 use crate::codec::Fields;
+use crate::features::streams::table::Stream;
 use crate::replica::Replica;
-use crate::streams::table::Stream;
 use crate::tables::table::Table;
 
 /// The offset before which the log has expired.

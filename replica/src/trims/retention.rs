@@ -37,16 +37,16 @@ use graven_wal::{FreeSpace, Waypoint};
 use super::expiry::encode_expiry;
 use super::stop::{RetentionStop, reach};
 use super::table::encode_trim;
-use crate::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
-use crate::archive::{Excess, SizeSurvey};
 use crate::background::Deferred;
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
+use crate::features::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
+use crate::features::archive::{Excess, SizeSurvey};
+use crate::features::snapshots::files::NAMES_LEVEL;
 use crate::log_view::{LogView, Mark};
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;
-use crate::snapshots::files::NAMES_LEVEL;
 use crate::tables::Tables;
 
 /// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
@@ -488,7 +488,7 @@ mod tests {
     use super::*;
     use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
     use crate::append::sessions::Placed;
-    use crate::archive::table::FileId;
+    use crate::features::archive::table::FileId;
     use crate::testing::TestNode;
 
     const NO_ARCHIVE: FileList =

@@ -2,10 +2,10 @@
 //!
 //! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
 
-use crate::snapshots::files::needed_by_snapshot;
-use crate::streams::table::Stream;
+use crate::features::snapshots::files::needed_by_snapshot;
+use crate::features::streams::table::Stream;
+use crate::features::work::slowest::topic_of;
 use crate::tables::Tables;
-use crate::work::slowest::topic_of;
 
 /// Something that keeps the log's retention from deleting records that exceed its limits.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use graven_frame::{Frame, Kind};
 
 use super::expiry::is_expiry;
 use crate::codec::Fields;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::entry::changes_streams;
+use crate::features::staged::entry::changes_transactional_ids;
+use crate::features::streams::entry::changes_streams;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;

@@ -2,7 +2,7 @@
 
 use super::ReplayedState;
 use crate::append::sessions::{FENCE_LEVEL, encode_fence};
-use crate::tokens::table::TokenCommand;
+use crate::features::tokens::table::TokenCommand;
 
 /// The changes that restoring the log to an earlier state would undo, although they were meant to
 /// be permanent: revoked access tokens, a raised fencing token, trims and dropped streams.

@@ -23,7 +23,7 @@ use super::reader::{RecordReadError, RecordReader};
 use super::remote::{ObjectFault, has_intact_index};
 use super::steps::{Demand, Steps, Timing, log_bytes_max};
 use super::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileClass, FileId, PackedStep, Step};
-use crate::streams::trim::PlannedTrims;
+use crate::features::streams::trim::PlannedTrims;
 
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
 /// file. There are three, because segments are deleted only up to a checkpoint: it may take three
@@ -664,7 +664,7 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use super::*;
-    use crate::archive::table::{ArchiveCommand, Change, FileList};
+    use crate::features::archive::table::{ArchiveCommand, Change, FileList};
     use crate::tables::table::Table as _;
     use crate::testing::{START, TestNode};
 

@@ -10,8 +10,8 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
-use crate::bucket::Findings;
-use crate::bucket::table::{BucketCommand, Claims};
+use crate::features::bucket::Findings;
+use crate::features::bucket::table::{BucketCommand, Claims};
 
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;

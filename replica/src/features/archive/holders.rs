@@ -16,12 +16,12 @@ use super::steps::Timing;
 use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, STREAM_FILES_LEVEL, Step};
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
+use crate::features::snapshots::files::needed_by_snapshot;
+use crate::features::streams::removals::Removals;
+use crate::features::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::id_map::IdMap;
 use crate::replicate::follower_report::FollowerReports;
-use crate::snapshots::files::needed_by_snapshot;
 use crate::space::account::Pressure;
-use crate::streams::removals::Removals;
-use crate::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::tables::Tables;
 
 /// The input of [`Archiver::round`](super::Archiver::round): committed state of a

@@ -8,8 +8,8 @@ use graven_frame::{Frame, Group};
 use graven_protocol::streams::StreamHead;
 
 use super::packed::{PLAIN, Row};
-use crate::streams::entry::commands_of;
-use crate::streams::table::{Stream, StreamCommand, stream_of};
+use crate::features::streams::entry::commands_of;
+use crate::features::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
 use crate::trims::expiry::Expiry;
 use crate::trims::table::Trims;
@@ -239,7 +239,7 @@ mod tests {
     use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
 
     use super::*;
-    use crate::streams::front::Mark;
+    use crate::features::streams::front::Mark;
 
     /// Builds an entry at log offset 0, with one record for each (stream id, stream offset) pair.
     fn entry(appends: &[(u64, u64)]) -> Frame {

@@ -9,8 +9,8 @@ use graven_protocol::streams::StreamStart;
 use super::holders::PlanInput;
 use super::reader::RecordReader;
 use super::table::{ArchiveFile, FileClass};
-use crate::streams::reader::StreamCursor;
-use crate::streams::table::Stream;
+use crate::features::streams::reader::StreamCursor;
+use crate::features::streams::table::Stream;
 
 /// Returns a stream that may still have live records in `file`, if there is one.
 pub(super) fn stream_in<'a>(records: &RecordReader, input: &'a PlanInput, file: &ArchiveFile) -> Option<&'a Stream> {

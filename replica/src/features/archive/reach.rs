@@ -11,8 +11,8 @@ use graven_wal::{LogReader, ReadError};
 use super::live::removes_records;
 use super::plan::BATCH_BYTES;
 use super::table::FileList;
-use crate::streams::entry::commands_of;
-use crate::streams::table::StreamCommand;
+use crate::features::streams::entry::commands_of;
+use crate::features::streams::table::StreamCommand;
 
 /// The time from which a backup of `log` with the archive `list` can be restored. Blocks on the
 /// disk. If the search would read too much, the result is later than necessary.

@@ -13,7 +13,7 @@ use super::packed::window::{self, Room, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
 use super::remote::{ObjectFault, Objects, Remote, take_fault};
 use super::table::{ArchiveFile, FileClass, FileId, FileList};
-use crate::streams::directory::Directories;
+use crate::features::streams::directory::Directories;
 
 /// Maximum number of open files. Each takes a file descriptor, or up to 200 KB for its index.
 const OPEN_MAX: usize = 64;

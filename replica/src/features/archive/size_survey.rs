@@ -20,7 +20,7 @@ use super::live::LiveRecords;
 use super::plan::positions;
 use super::reader::RecordReader;
 use super::table::{ArchiveFile, FileId};
-use crate::streams::table::Stream;
+use crate::features::streams::table::Stream;
 
 /// The number of samples in the newest `bytes` of the log. The distance between samples doubles
 /// after this many, so that their number is logarithmic in the size of the log.

@@ -11,11 +11,11 @@ use graven_frame::{Frame, Kind};
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
-use crate::bucket::Findings;
-use crate::bucket::table::{BucketCommand, Claims};
 use crate::codec::Fields;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::table::changes_streams;
+use crate::features::bucket::Findings;
+use crate::features::bucket::table::{BucketCommand, Claims};
+use crate::features::staged::entry::changes_transactional_ids;
+use crate::features::streams::table::changes_streams;
 use crate::tables::table::Table;
 use crate::trims::expiry::is_expiry;
 use crate::trims::table::{ARCHIVE_VERSION, Trims};

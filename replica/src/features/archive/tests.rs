@@ -22,13 +22,13 @@ use super::table::{FileClass, FileId};
 use super::{Archiver, Demand, Peers, RecordReadError, RecordReader, Timing};
 use crate::commands::queue::Command;
 use crate::effect::RequestId;
-use crate::streams::directory::Entries;
-use crate::streams::reader::{StreamCursor, StreamStep};
-use crate::streams::set::{Joined, LastRecords, Misses, SetCursor};
-use crate::streams::table::{NewStream, Stream, StreamCommand};
+use crate::features::streams::directory::Entries;
+use crate::features::streams::reader::{StreamCursor, StreamStep};
+use crate::features::streams::set::{Joined, LastRecords, Misses, SetCursor};
+use crate::features::streams::table::{NewStream, Stream, StreamCommand};
+use crate::features::topics::commands::TopicCommand;
+use crate::features::work::table::{CursorChange, CursorCommand};
 use crate::testing::{START, TestNode};
-use crate::topics::commands::TopicCommand;
-use crate::work::table::{CursorChange, CursorCommand};
 
 struct Alone;
 
@@ -269,7 +269,8 @@ fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
         fixture.node.replica.due_streams(fixture.node.now, RequestId(3), 1);
         fixture.node.settle();
         let due = fixture.node.answers.pop().expect("an answer").expect("leads");
-        let (trims, _) = due.typed::<crate::streams::trim::DueStreams>().expect("typed").plan(&fixture.reader);
+        let (trims, _) =
+            due.typed::<crate::features::streams::trim::DueStreams>().expect("typed").plan(&fixture.reader);
         assert!(fixture.submit(trims));
         assert_eq!(fixture.row("a").first_offset(), first, "the gap before the first record stays");
     }

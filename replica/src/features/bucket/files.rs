@@ -18,10 +18,10 @@ use super::sweep::Sweeps;
 use super::table::BucketCommand;
 use super::task::BucketTask;
 use super::uploader::{BucketUploader, Inventory, Settings, Time};
-use crate::archive::file::assemble;
-use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::features::archive::file::assemble;
+use crate::features::archive::table::{ArchiveFile, FileId, FileList};
+use crate::features::snapshots::table::SnapshotMeta;
 use crate::log_view::Mark;
-use crate::snapshots::table::SnapshotMeta;
 
 /// Maximum size of one object of a snapshot.
 const PART_BYTES: u64 = 64 << 20;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::listing::Listing;
 use super::objects::Base;
-use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 
 /// The files that bases place in other clusters' folders. Each sweep collects them anew.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::names::{BaseName, LogName, Name, folder};
 use super::objects::Base;
 use super::store::{BucketError, Store};
-use crate::archive::table::{ArchiveFile, FileList};
-use crate::snapshots::table::SnapshotMeta;
+use crate::features::archive::table::{ArchiveFile, FileList};
+use crate::features::snapshots::table::SnapshotMeta;
 
 /// The objects of one cluster, with their sizes. Keys that do not parse as a [`Name`] are left out,
 /// and so are never deleted.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::archive::remote::rows_in;
-use crate::archive::table::ArchiveFile;
 use crate::disk::replay::ReplayedState;
+use crate::features::archive::remote::rows_in;
+use crate::features::archive::table::ArchiveFile;
 
 /// Consecutive records of a stream that a restore lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]

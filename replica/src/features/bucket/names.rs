@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::archive::table::FileId;
+use crate::features::archive::table::FileId;
 
 /// The name of an object in a cluster's folder. Part of the log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

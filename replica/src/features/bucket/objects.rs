@@ -10,10 +10,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::names::{BaseName, LogName, Name};
 use super::store::{BucketError, Store};
-use crate::archive::encoding::{decode_command, encode_command};
-use crate::archive::packed::numbers::{Extent, put_numbers, read_numbers};
-use crate::archive::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileList};
 use crate::codec::Fields;
+use crate::features::archive::encoding::{decode_command, encode_command};
+use crate::features::archive::packed::numbers::{Extent, put_numbers, read_numbers};
+use crate::features::archive::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileList};
 
 const BASE_HEAD: &[u8] = b"GRVNBASE\x01\0\0\0";
 const LOG_HEAD: &[u8] = b"GRVNLOGS\x01\0\0\0";

@@ -22,8 +22,8 @@ use super::restore::read_snapshot;
 use super::store::{BucketError, Store};
 use super::task::{BucketTask, RepairTask};
 use super::uploader::{BucketUploader, Time};
-use crate::archive::file::assemble;
-use crate::archive::table::FileId;
+use crate::features::archive::file::assemble;
+use crate::features::archive::table::FileId;
 
 /// The scrub looks for due objects this many times in a period.
 const SCRUB_STEPS: u64 = 1024;

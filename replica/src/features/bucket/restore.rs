@@ -12,9 +12,9 @@ use super::listing::Listing;
 use super::names::{BaseName, LogName, Name, log_keys};
 use super::objects::{Base, log_in, read_file};
 use super::store::{BucketError, Store};
-use crate::archive::table::FileList;
 use crate::disk::replay::ReplayedState;
-use crate::snapshots::table::SnapshotMeta;
+use crate::features::archive::table::FileList;
+use crate::features::snapshots::table::SnapshotMeta;
 
 /// Maximum number of log objects that are fetched at once.
 const AHEAD_MAX: usize = 16;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::findings::Findings;
 use super::names::BaseName;
-use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 
 /// Number of bases that the table remembers. The newest suffice to detect a copy of the cluster.
 const CLAIMS_MAX: usize = 16;

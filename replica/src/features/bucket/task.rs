@@ -12,11 +12,11 @@ use graven_protocol::bucket::BUCKET_LEVEL;
 use super::findings::{FINDINGS_LEVEL, Findings};
 use super::table::BucketCommand;
 use crate::Replica;
-use crate::archive::table::{Archive, ArchiveCommand};
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
+use crate::features::archive::table::{Archive, ArchiveCommand};
+use crate::features::snapshots::table::SnapshotMeta;
 use crate::log_view::Mark;
-use crate::snapshots::table::SnapshotMeta;
 use crate::tables::Tables;
 
 /// The input of the [`BucketUploader`](super::BucketUploader)'s rounds: a leader's committed state.

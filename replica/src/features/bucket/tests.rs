@@ -14,11 +14,11 @@ use graven_wal::sim::SimDisk;
 
 use super::restore::verify;
 use super::*;
-use crate::archive::file::assemble;
-use crate::archive::table::{FileId, FileList};
-use crate::archive::{Archiver, Demand, Peers};
 use crate::effect::RequestId;
-use crate::snapshots::table::SnapshotMeta;
+use crate::features::archive::file::assemble;
+use crate::features::archive::table::{FileId, FileList};
+use crate::features::archive::{Archiver, Demand, Peers};
+use crate::features::snapshots::table::SnapshotMeta;
 use crate::testing::{START, TestNode};
 
 const SETTINGS: Settings = Settings {

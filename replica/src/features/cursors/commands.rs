@@ -8,9 +8,9 @@ use graven_protocol::ErrorCode;
 use super::table::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_owners};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::snapshots::files::NAMES_LEVEL;
+use crate::features::snapshots::table::is_name;
 use crate::shares::{Capacity, Submitter};
-use crate::snapshots::files::NAMES_LEVEL;
-use crate::snapshots::table::is_name;
 
 const CAPACITY: Capacity = Capacity { limit: CURSORS_MAX, of: "cursors of the log" };
 

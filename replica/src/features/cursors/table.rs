@@ -20,17 +20,17 @@ use std::ops::Bound;
 
 use graven_frame::{Frame, Kind};
 
-use crate::audit::table::changes_audit;
 use crate::codec::Fields;
+use crate::features::audit::table::changes_audit;
+use crate::features::keys::table::changes_keys;
+use crate::features::locks::table::changes_locks;
+use crate::features::snapshots::table::is_name;
+use crate::features::staged::entry::changes_transactional_ids;
+use crate::features::streams::table::changes_streams;
+use crate::features::work::table::changes_stream_cursors;
 use crate::idle_time::parts::is_outage_part;
-use crate::keys::table::changes_keys;
-use crate::locks::table::changes_locks;
 use crate::shares::Owner;
-use crate::snapshots::table::is_name;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::table::changes_streams;
 use crate::tables::table::Table;
-use crate::work::table::changes_stream_cursors;
 
 const ENTRY_VERSION: u32 = 1;
 /// Maximum number of cursors. Every checkpoint contains all cursors, which take 75 KiB if all have

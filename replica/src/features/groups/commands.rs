@@ -11,13 +11,13 @@ use super::table::{
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::work::commands::Room;
+use crate::features::work::slowest::check_consumer;
+use crate::features::work::table::CURSOR_BYTES;
 use crate::idle_time::OUTAGE_LEVEL;
 use crate::shares::{Owner, Submitter};
 use crate::space::Demand;
 use crate::tables::Tables;
-use crate::work::commands::Room;
-use crate::work::slowest::check_consumer;
-use crate::work::table::CURSOR_BYTES;
 
 /// No further commands are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
+use crate::features::work::table::CursorKey;
 use crate::idle_time::parts::{OutagePart, Position};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
-use crate::work::table::CursorKey;
 
 pub(crate) const ENTRY_VERSION: u32 = 6;
 /// The lowest feature level at which a commit beyond a stream's end does not move the cursor.

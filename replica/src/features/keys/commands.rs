@@ -11,8 +11,8 @@ use super::table::{
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::locks::commands::foreign_lease;
-use crate::locks::table::Locks;
+use crate::features::locks::commands::foreign_lease;
+use crate::features::locks::table::Locks;
 use crate::shares::{Capacity, Submitter, Usage};
 use crate::space::account::{Account, Demand};
 use crate::tables::Tables;
@@ -318,8 +318,8 @@ fn size_after(change: &KeyChange) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::table::KeyCommand;
-    use crate::keys::table::tests::{delete, keys, put};
+    use crate::features::keys::table::KeyCommand;
+    use crate::features::keys::table::tests::{delete, keys, put};
     use crate::tables::table::Table as _;
 
     /// Builds the log entry for `commands`, as if all leases had ended. Also returns the keys after

@@ -17,7 +17,7 @@ use graven_raft::Tick;
 use super::table::Locks;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::keys::table::Keys;
+use crate::features::keys::table::Keys;
 
 /// Expiry times of all leases, kept by the leader.
 #[derive(Debug, Default)]

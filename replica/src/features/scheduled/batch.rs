@@ -17,7 +17,7 @@ use graven_protocol::transactions::PackedRecords;
 
 use super::Key;
 use crate::codec::Fields;
-use crate::streams::table::Stream;
+use crate::features::streams::table::Stream;
 
 const VERSION: u8 = 1;
 /// Size of a batch's header: the version, the placement, the key and `bytes_before`.

@@ -15,13 +15,13 @@ use super::{Key, Schedule, hidden_name, target_of};
 use crate::commands::queue::{Command, Leader};
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::features::streams::commands::StreamQueue;
+use crate::features::streams::front::Mark;
+use crate::features::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal, Streams, encode_commands};
+use crate::features::topics::commands::others;
+use crate::features::transactions::{Extension, Step, Transaction};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
-use crate::streams::commands::StreamQueue;
-use crate::streams::front::Mark;
-use crate::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal, Streams, encode_commands};
-use crate::topics::commands::others;
-use crate::transactions::{Extension, Step, Transaction};
 use crate::trims::retention::cluster_time;
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };

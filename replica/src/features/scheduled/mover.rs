@@ -15,11 +15,11 @@ use graven_protocol::streams::StreamStart;
 use super::batch::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
 use super::leader::{DeliveryInput, Move, Task};
 use super::{Key, Schedule};
-use crate::archive::{RecordReadError, RecordReader};
-use crate::streams::directory::Entries;
-use crate::streams::front::Mark;
-use crate::streams::reader::StreamCursor;
-use crate::streams::table::Stream;
+use crate::features::archive::{RecordReadError, RecordReader};
+use crate::features::streams::directory::Entries;
+use crate::features::streams::front::Mark;
+use crate::features::streams::reader::StreamCursor;
+use crate::features::streams::table::Stream;
 
 /// Size limit of one delivery of scheduled records, so that other appends can interleave. The last
 /// batch of records in a delivery may exceed the limit.

@@ -17,13 +17,13 @@ use super::validate::{flow_id, row_to_end};
 use super::{Claim, ProducerEpoch, Refusal};
 use crate::commands::queue::Leader;
 use crate::effect::{Now, Rejection, RequestId};
-use crate::groups::commands::commit_unchecked;
-use crate::groups::table::GroupBatch;
+use crate::features::groups::commands::commit_unchecked;
+use crate::features::groups::table::GroupBatch;
+use crate::features::streams::table::stream_of;
+use crate::features::transactions::{Extension, Step, Transaction};
 use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
-use crate::streams::table::stream_of;
-use crate::transactions::{Extension, Step, Transaction};
 
 /// A transaction up to this size is copied in one entry.
 const WHOLE_BYTES: u64 = 4 << 20;

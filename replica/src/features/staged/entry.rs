@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::row::Creator;
 use super::{ID_BYTES_MAX, ProducerEpoch};
 use crate::codec::Fields;
-use crate::groups::table::Committed;
+use crate::features::groups::table::Committed;
 
 /// The version field at the start of a `Staged` entry's body.
 const BODY_VERSION: u32 = 1;

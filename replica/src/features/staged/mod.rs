@@ -36,7 +36,7 @@ use graven_protocol::{ErrorCode, Failure};
 use serde::{Deserialize, Serialize};
 
 use crate::effect::Rejection;
-use crate::groups::table::Committed;
+use crate::features::groups::table::Committed;
 use crate::shares::Submitter;
 
 /// Maximum length of a transactional id.

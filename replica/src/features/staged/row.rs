@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Claim, ProducerEpoch, Refusal};
-use crate::groups::table::{Committed, ConsumerGroup};
+use crate::features::groups::table::{Committed, ConsumerGroup};
+use crate::features::topics::producers;
+use crate::features::work::table::CURSOR_BYTES;
 use crate::shares::Owner;
-use crate::topics::producers;
-use crate::work::table::CURSOR_BYTES;
 
 /// The epoch at which a producer id is used up, as in Kafka. This epoch is never assigned; the
 /// producer gets a new producer id instead.

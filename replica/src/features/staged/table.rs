@@ -12,15 +12,15 @@ use graven_protocol::wire;
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
-use crate::groups::table::{Committed, GroupBatch, GroupChange};
+use crate::features::groups::table::{Committed, GroupBatch, GroupChange};
+use crate::features::streams::entry::{changes_streams, dropped_by};
+use crate::features::topics::producers::Batch;
+use crate::features::work::table::outage_ms;
 use crate::idle_time::parts::{OutagePart, is_outage_part};
 use crate::membership::voids_sessions;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Submitter, Usage};
-use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
-use crate::topics::producers::Batch;
-use crate::work::table::outage_ms;
 
 /// Maximum size of the table in a checkpoint. Above this size, transactional ids without an open
 /// transaction are evicted, starting with the oldest ids of the client that uses the most space.

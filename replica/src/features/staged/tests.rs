@@ -13,13 +13,13 @@ use super::table::{IDS_BYTES_MAX, IdsEntry, TransactionalIds};
 use super::*;
 use crate::codec::Fields;
 use crate::effect::{Answer, Now, RequestId};
-use crate::groups::table::{GroupChange, GroupCommand};
+use crate::features::groups::table::{GroupChange, GroupCommand};
+use crate::features::streams::table::{NewStream, StreamCommand};
+use crate::features::topics::commands::TopicCommand;
 use crate::membership::Members;
 use crate::shares::Owner;
-use crate::streams::table::{NewStream, StreamCommand};
 use crate::tables::table::Table;
 use crate::testing::{SEGMENT_BYTES, START, TestNode};
-use crate::topics::commands::TopicCommand;
 
 const TIMEOUT_MS: u32 = 60_000;
 const REQUEST: RequestId = RequestId(1);
@@ -335,7 +335,7 @@ fn the_log_and_the_archive_stay_before_an_unfinished_transaction() {
     let mut shop = shop.restart(0);
     shop.append_and_trim();
     assert!((2..=first).contains(&shop.node.wal.reader().first_index()));
-    assert_eq!(crate::archive::holders::front_max(&shop.node.replica.tables), offset);
+    assert_eq!(crate::features::archive::holders::front_max(&shop.node.replica.tables), offset);
     assert_eq!((shop.commit(), shop.ends()), (Ok(()), [1, 180]));
     assert!(shop.node.wal.reader().first_index() > first);
 }

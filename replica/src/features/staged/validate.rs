@@ -16,16 +16,16 @@ use super::{Action, Claim, ID_BYTES_MAX, ProducerEpoch, Refusal, STAGE_BYTES_MAX
 use crate::append::proposals::Proposal;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::groups::commands::{check_commit, is_group_name};
-use crate::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
+use crate::features::groups::commands::{check_commit, is_group_name};
+use crate::features::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
+use crate::features::streams::table::{Stream, StreamAppend, StreamRefusal};
+use crate::features::topics::producers::{self, Batch, validate_sequence};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
 use crate::space::tombstones::deletes_keys;
-use crate::streams::table::{Stream, StreamAppend, StreamRefusal};
 use crate::tables::Tables;
-use crate::topics::producers::{self, Batch, validate_sequence};
 use crate::trims::retention::{cluster_time, timestamp};
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };

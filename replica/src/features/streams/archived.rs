@@ -11,9 +11,9 @@ use graven_frame::{Body, Group};
 use super::directory::Entries;
 use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
 use super::table::Limit;
-use crate::archive::RecordReadError;
-use crate::archive::packed::{ArchivedBatch, PackedFile, Row};
-use crate::archive::table::FileId;
+use crate::features::archive::RecordReadError;
+use crate::features::archive::packed::{ArchivedBatch, PackedFile, Row};
+use crate::features::archive::table::FileId;
 
 /// An index row of the archive. If a fork inherits the row from its source stream, the row is cut
 /// off where the fork branched off.

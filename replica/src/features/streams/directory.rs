@@ -21,8 +21,8 @@ use graven_wal::ReadError;
 use super::archived::RowPart;
 use super::part::{Part, Reach};
 use super::table::{Limit, stream_of};
-use crate::archive::reader::InArchive;
-use crate::archive::{RecordReadError, RecordReader};
+use crate::features::archive::reader::InArchive;
+use crate::features::archive::{RecordReadError, RecordReader};
 
 /// Maximum size of the cached directories: about 230,000 appends.
 const CACHE_BYTES: usize = 16 << 20;

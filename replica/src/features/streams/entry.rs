@@ -38,7 +38,7 @@ use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 use super::front::{Mark, put_retention, read_retention};
 use super::removals::Removals;
 use crate::codec::Fields;
-use crate::scheduled::{Schedule, target_of};
+use crate::features::scheduled::{Schedule, target_of};
 use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;

@@ -12,11 +12,11 @@ use crate::append::draft::used_by_transaction;
 use crate::append::idempotency_keys::KEY_BIT;
 use crate::append::sessions::Verdict;
 use crate::effect::{Now, Rejection, RequestId};
+use crate::features::scheduled::leader as scheduled;
+use crate::features::transactions::entry::Attempt;
 use crate::replica::Replica;
-use crate::scheduled::leader as scheduled;
 use crate::shares::Submitter;
 use crate::space::Demand;
-use crate::transactions::entry::Attempt;
 use crate::trims::retention::timestamp;
 
 /// The request of [`Replica::create_for_append`].

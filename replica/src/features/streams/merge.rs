@@ -7,7 +7,7 @@ use super::directory::Entries;
 use super::part::Append;
 use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
-use crate::archive::RecordReadError;
+use crate::features::archive::RecordReadError;
 
 /// The state of a merged read of several streams. The caller owns the cursors and identifies them
 /// by number.

@@ -13,7 +13,7 @@ use graven_protocol::streams::StreamHeadRef;
 use super::archived::{RowPart, Run};
 use super::directory::{Directory, Entries, Listed, group_of};
 use super::table::Limit;
-use crate::archive::RecordReadError;
+use crate::features::archive::RecordReadError;
 
 /// Describes one stream's appends within one log entry or one index row of the archive. It does not
 /// hold the records themselves.

@@ -18,7 +18,7 @@ use super::archived::OpenRow;
 use super::directory::Entries;
 use super::part::{Append, Found, Part, Reach, Records, Start, frame_of};
 use super::table::{Limit, Stream};
-use crate::archive::{RecordReadError, RecordReader};
+use crate::features::archive::{RecordReadError, RecordReader};
 
 /// A reader's position in a stream. It finds the stream's records in the log by following the links
 /// between its appends.
@@ -558,7 +558,7 @@ mod tests {
 
     use super::*;
     use crate::effect::RequestId;
-    use crate::streams::table::{NewStream, StreamCommand};
+    use crate::features::streams::table::{NewStream, StreamCommand};
     use crate::testing::{START, TestNode};
 
     fn create(node: &mut TestNode, name: &str, source: Option<StreamSource>) {

@@ -17,7 +17,7 @@ use graven_protocol::topics::Settings;
 use super::entry::Topic;
 use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
-use crate::scheduled::Schedule;
+use crate::features::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. Further producers are refused; existing producers are

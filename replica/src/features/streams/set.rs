@@ -27,7 +27,7 @@ use super::merge::{Merge, Merged};
 use super::part::Append;
 use super::reader::StreamCursor;
 use super::table::Stream;
-use crate::archive::RecordReadError;
+use crate::features::archive::RecordReadError;
 
 /// Minimum number of bytes that one read covers for each stream with unread records. Every read
 /// visits all those streams, so a smaller read would not be worth the overhead.

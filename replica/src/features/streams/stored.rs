@@ -6,7 +6,7 @@ use super::directory::Entries;
 use super::part::Records;
 use super::reader::{Peeked, StreamCursor};
 use super::table::{Limit, Stream};
-use crate::archive::RecordReadError;
+use crate::features::archive::RecordReadError;
 
 /// A verified append, with its stream header.
 pub(crate) struct Stored {

@@ -35,14 +35,14 @@ pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
 use crate::background::Background;
 use crate::codec::Fields;
 use crate::effect::Rejection;
+use crate::features::keys::table::lifted_revision;
+use crate::features::work::slowest::Slowest;
+use crate::features::work::table::outage_ms;
 use crate::idle_time::parts::OutagePart;
-use crate::keys::table::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
-use crate::work::slowest::Slowest;
-use crate::work::table::outage_ms;
 
 const SECTION: u32 = 7;
 /// Maximum number of streams, including dropped streams that still have forks.

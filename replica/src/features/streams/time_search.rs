@@ -16,7 +16,7 @@ use super::directory::Entries;
 use super::part::{Append, Reach};
 use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
-use crate::archive::RecordReadError;
+use crate::features::archive::RecordReadError;
 
 /// A search by timestamp in a snapshot of a stream. It runs in steps, because a scan may be long.
 #[derive(Debug)]
@@ -271,9 +271,9 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use super::*;
-    use crate::archive::RecordReader;
     use crate::effect::{Now, RequestId};
-    use crate::streams::table::{NewStream, StreamCommand};
+    use crate::features::archive::RecordReader;
+    use crate::features::streams::table::{NewStream, StreamCommand};
     use crate::testing::{START, TestNode};
 
     /// A record's log offset, and its timestamps by the producer's clock and by that of the append.

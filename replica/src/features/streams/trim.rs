@@ -16,8 +16,8 @@ use super::front::{Mark, Reading, age_ms};
 use super::part::Start;
 use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
-use crate::archive::remote::ObjectFault;
-use crate::archive::{RecordReadError, RecordReader};
+use crate::features::archive::remote::ObjectFault;
+use crate::features::archive::{RecordReadError, RecordReader};
 use crate::trims::expiry::has_expired;
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200

@@ -11,9 +11,9 @@ use graven_protocol::streams::StreamStart;
 use super::directory::Entries;
 use super::reader::{StreamCursor, StreamStep};
 use super::table::{Stream, Streams};
-use crate::archive::RecordReader;
-use crate::archive::footprint::{self, Piece};
-use crate::archive::live::{Keeper, LiveRecords};
+use crate::features::archive::RecordReader;
+use crate::features::archive::footprint::{self, Piece};
+use crate::features::archive::live::{Keeper, LiveRecords};
 
 /// The disk space that some streams use: their records with headers, and for a fork also the
 /// inherited records that the source has trimmed or dropped.
@@ -218,8 +218,8 @@ mod tests {
     use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
 
     use super::*;
+    use crate::features::streams::table::{NewStream, StreamCommand, encode_commands};
     use crate::shares::Owner;
-    use crate::streams::table::{NewStream, StreamCommand, encode_commands};
     use crate::tables::table::LogTable as _;
 
     fn run(streams: &mut Streams, index: u64, commands: &[StreamCommand]) {

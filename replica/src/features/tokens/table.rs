@@ -18,7 +18,7 @@ use graven_protocol::access::{Role, Scope};
 
 use crate::append::sessions::{SessionEntry, decode_session};
 use crate::codec::Fields;
-use crate::snapshots::table::is_name;
+use crate::features::snapshots::table::is_name;
 use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support access tokens.

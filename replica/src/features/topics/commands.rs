@@ -14,8 +14,8 @@ use graven_protocol::topics::{
 };
 
 use crate::effect::Rejection;
-use crate::scheduled::leader::has_waiting;
-use crate::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
+use crate::features::scheduled::leader::has_waiting;
+use crate::features::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
 
 /// A request about a topic; see [`Replica::submit`](crate::Replica::submit).
 #[derive(Debug, Clone)]

@@ -9,8 +9,8 @@ use graven_protocol::archive::{CLEANUP_POLICY, asks_for_compaction, cleanup_poli
 use graven_protocol::topics::{ChangeTopic, partition_name};
 
 use crate::effect::Rejection;
-use crate::streams::table::{Stream, StreamCommand, Streams};
-use crate::work::table::StreamCursors;
+use crate::features::streams::table::{Stream, StreamCommand, Streams};
+use crate::features::work::table::StreamCursors;
 
 /// The topic change that enables or disables compaction by setting `cleanup.policy`. `first` is the
 /// topic's partition 0.

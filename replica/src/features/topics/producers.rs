@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::Replica;
 use crate::codec::Fields;
+use crate::features::staged::ProducerEpoch;
+use crate::features::streams::entry::{changes_streams, dropped_by};
+use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::SharedMap;
-use crate::staged::ProducerEpoch;
-use crate::streams::entry::{changes_streams, dropped_by};
-use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::tables::table::Table;
 
 /// Maximum number of (producer, stream) pairs in the table. Beyond that, the least recently used

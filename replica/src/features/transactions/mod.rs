@@ -26,12 +26,12 @@ use graven_protocol::Failure;
 use self::entry::Attempt;
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
-use crate::keys::commands::KeyRequest;
-use crate::scheduled::leader::Scheduling;
+use crate::features::keys::commands::KeyRequest;
+use crate::features::scheduled::leader::Scheduling;
+use crate::features::streams::table::Streams;
+use crate::features::work::table::CursorKey;
 use crate::space::Demand;
 use crate::space::tombstones::deletes_keys;
-use crate::streams::table::Streams;
-use crate::work::table::CursorKey;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
 /// [`Transacted`].

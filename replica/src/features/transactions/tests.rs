@@ -8,10 +8,10 @@ use graven_protocol::{Detail, ErrorCode};
 use graven_wal::sim::SimDisk;
 
 use super::*;
-use crate::keys::table::KeyChange;
-use crate::streams::table::{NewStream, StreamCommand, StreamRefusal};
+use crate::features::keys::table::KeyChange;
+use crate::features::streams::table::{NewStream, StreamCommand, StreamRefusal};
+use crate::features::work::table::{Applied, CursorChange, CursorCommand};
 use crate::testing::{START, TestNode};
-use crate::work::table::{Applied, CursorChange, CursorCommand};
 use crate::{Answer, Command, RequestId};
 
 /// Names of the streams that the tests use. Their ids are 1 and 2.

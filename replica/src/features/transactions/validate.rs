@@ -18,14 +18,14 @@ use crate::append::proposals::Proposal;
 use crate::append::sessions::Verdict;
 use crate::commands::queue::Leader;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::keys::commands as keys;
+use crate::features::keys::commands as keys;
+use crate::features::scheduled::leader as scheduled;
+use crate::features::streams::table::{StreamAppend, stream_of};
+use crate::features::work::transaction::{self as cursors, CursorSteps};
 use crate::replica::Replica;
-use crate::scheduled::leader as scheduled;
 use crate::shares::Submitter;
-use crate::streams::table::{StreamAppend, stream_of};
 use crate::tables::Tables;
 use crate::trims::retention::timestamp;
-use crate::work::transaction::{self as cursors, CursorSteps};
 
 /// A transaction in the leader's queue.
 #[derive(Debug)]
@@ -235,11 +235,11 @@ fn check_well_formed(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             Step::Key(request) if !named_keys.insert(&request.change.key) => twice("key", &request.change.key),
             Step::Key(request) => keys::check(&request.change),
             Step::Revision { key, .. } if !named_keys.insert(key) => twice("key", key),
-            Step::Revision { key, .. } => keys::check(&crate::keys::table::KeyChange::new(key.clone(), None)),
+            Step::Revision { key, .. } => keys::check(&crate::features::keys::table::KeyChange::new(key.clone(), None)),
             Step::Advance { cursor, .. } | Step::Ack { cursor, .. } if !named_cursors.insert(cursor) => {
                 twice("cursor", &cursor.1)
             }
-            Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
+            Step::Advance { cursor, .. } => crate::features::cursors::commands::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
             Step::Schedule(_) if std::mem::replace(&mut schedules, true) => Err(Rejection::refused(
                 ErrorCode::Usage,

@@ -19,9 +19,9 @@ use super::table::{
 };
 use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
-use crate::cursors::commands::check_name;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::groups::commands::is_group_name;
+use crate::features::cursors::commands::check_name;
+use crate::features::groups::commands::is_group_name;
 use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 

@@ -16,8 +16,8 @@ use graven_protocol::topics::{partition_name, split_partition};
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::effect::Rejection;
+use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
-use crate::streams::table::{Stream, Streams};
 use crate::tables::Tables;
 
 /// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.

@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use super::order::Order;
 use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
 use crate::codec::Fields;
-use crate::groups::table as consumer_groups;
-use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::features::groups::table as consumer_groups;
+use crate::features::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
-use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 5;
@@ -602,7 +602,7 @@ impl Section {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::table::Committed;
+    use crate::features::groups::table::Committed;
 
     #[test]
     fn a_group_is_in_use_while_its_cursor_is_moved_over_another_protocol() {

@@ -14,11 +14,11 @@ use graven_protocol::work::Terms;
 use graven_wal::sim::SimDisk;
 
 use super::table::{Applied, CursorChange, CursorCommand};
-use crate::groups::table::{Committed, GroupChange, GroupCommand};
-use crate::streams::table::{NewStream, StreamCommand};
-use crate::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
+use crate::features::groups::table::{Committed, GroupChange, GroupCommand};
+use crate::features::streams::table::{NewStream, StreamCommand};
+use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
+use crate::features::topics::commands::TopicCommand;
 use crate::testing::{START, TestNode};
-use crate::topics::commands::TopicCommand;
 use crate::{Answer, Command, Now, Rejection, RequestId};
 
 const DAY_MS: u64 = 86_400_000;

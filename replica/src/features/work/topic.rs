@@ -24,8 +24,8 @@ use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
 use super::table::{Applied, CursorChange, CursorCommand, CursorKey, StreamCursors};
 use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
-use crate::streams::table::{Stream, Streams};
 
 /// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;

@@ -11,8 +11,8 @@ use super::commands::{Trial, missing};
 use super::queue::State;
 use super::table::{CursorChange, CursorCommand, CursorKey};
 use crate::commands::queue::Leader;
-use crate::cursors::commands::check_name;
 use crate::effect::Rejection;
+use crate::features::cursors::commands::check_name;
 use crate::shares::Submitter;
 
 /// The cursor changes of one transaction. A transaction may change each cursor at most once.

@@ -13,12 +13,12 @@ use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
 use super::{Archiver, FETCHES_MAX, Round, is_full};
-use crate::archive::file::assemble;
-use crate::archive::holders::ArchiveTask;
-use crate::archive::remote::{ObjectFault, Objects};
-use crate::archive::steps::Timing;
-use crate::archive::table::{Archive, ArchiveFile, FileId, FileList};
-use crate::bucket::Name;
+use crate::features::archive::file::assemble;
+use crate::features::archive::holders::ArchiveTask;
+use crate::features::archive::remote::{ObjectFault, Objects};
+use crate::features::archive::steps::Timing;
+use crate::features::archive::table::{Archive, ArchiveFile, FileId, FileList};
+use crate::features::bucket::Name;
 
 /// The settings of a node with a bucket.
 #[derive(Debug, Clone, Copy)]

@@ -36,9 +36,9 @@ use super::plan::{Built, DAY_MS, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::steps::{Demand, Timing};
 use super::table::{ArchiveFile, FileClass, FileId, FileList};
+use crate::features::streams::removals::Removals;
+use crate::features::streams::trim::PlannedTrims;
 use crate::id_map::IdMap;
-use crate::streams::removals::Removals;
-use crate::streams::trim::PlannedTrims;
 
 /// Limit on the bytes of indexes and blocks that one round of compaction reads.
 const ROUND_BYTES: u64 = 32 << 20;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use graven_protocol::topics::{HAS_GROWN, split_partition};
 
-use crate::archive::holders::PlanInput;
-use crate::archive::plan::DAY_MS;
+use crate::features::archive::holders::PlanInput;
+use crate::features::archive::plan::DAY_MS;
+use crate::features::streams::table::Stream;
 use crate::id_map::IdMap;
-use crate::streams::table::Stream;
 
 /// The compaction settings of one stream.
 #[derive(Debug)]

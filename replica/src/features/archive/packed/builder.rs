@@ -9,8 +9,8 @@ use super::batch::{ArchivedBatch, PLAIN};
 use super::numbers::{Extent, put_numbers};
 use super::row::Row;
 use super::{Entry, EntryBlock, HEAD, Page, Root};
-use crate::archive::table::{ArchiveFile, FileClass, FileId, Packed};
 use crate::codec::put_varint;
+use crate::features::archive::table::{ArchiveFile, FileClass, FileId, Packed};
 
 /// Target size of a block before compression. Blocks four times as large would compress only 5 %
 /// better.

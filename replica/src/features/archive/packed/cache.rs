@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::archive::table::FileId;
+use crate::features::archive::table::FileId;
 
 /// Maximum size of the cache. The cache speeds up seeks, and lets readers at nearby positions share
 /// decoded blocks. A reader keeps its current block in memory even after the block is evicted.

@@ -7,10 +7,10 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::archive::table::Packed;
-use crate::archive::tests::golden::{CLUSTER, Golden, at_once};
-use crate::bucket::restore::LogWalk;
-use crate::bucket::{Base, BaseName, Listing, Name};
+use crate::features::archive::table::Packed;
+use crate::features::archive::tests::golden::{CLUSTER, Golden, at_once};
+use crate::features::bucket::restore::LogWalk;
+use crate::features::bucket::{Base, BaseName, Listing, Name};
 
 /// Up to five changed bytes in one of several parts, which may also be truncated.
 #[derive(Debug)]

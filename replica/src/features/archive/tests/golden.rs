@@ -13,12 +13,12 @@ use bytes::Bytes;
 use graven_wal::sim::SimDisk;
 
 use super::*;
-use crate::archive::packed::{PackedFile, window};
-use crate::archive::remote::{ObjectFault, Objects, Remote, has_intact_index, store_index};
-use crate::archive::table::ArchiveFile;
-use crate::bucket::restore::{LogWalk, verify};
-use crate::bucket::{Base, Listing, Name, Pending, Store, folder};
 use crate::disk::replay::ReplayedState;
+use crate::features::archive::packed::{PackedFile, window};
+use crate::features::archive::remote::{ObjectFault, Objects, Remote, has_intact_index, store_index};
+use crate::features::archive::table::ArchiveFile;
+use crate::features::bucket::restore::{LogWalk, verify};
+use crate::features::bucket::{Base, Listing, Name, Pending, Store, folder};
 
 pub(crate) const CLUSTER: u128 = 0x68eb_5f87_91be_fe28_ca53_9cd3_298e_ae49;
 

@@ -4,8 +4,8 @@ use graven_protocol::FEATURE_LEVEL;
 use graven_protocol::stream_retention::Keep;
 
 use super::*;
+use crate::features::streams::usage::Tally;
 use crate::space::StopCause;
-use crate::streams::usage::Tally;
 
 const RECORD_BYTES: u64 = 4096;
 

@@ -8,10 +8,10 @@ use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_wal::Disk as _;
 
 use super::*;
-use crate::archive::Placement;
-use crate::archive::remote::{ObjectFault, Objects};
-use crate::archive::table::{ArchiveCommand, ArchiveFile, Change};
-use crate::bucket::{BucketCommand, Findings, Name, Problem};
+use crate::features::archive::Placement;
+use crate::features::archive::remote::{ObjectFault, Objects};
+use crate::features::archive::table::{ArchiveCommand, ArchiveFile, Change};
+use crate::features::bucket::{BucketCommand, Findings, Name, Problem};
 use crate::tables::table::Table as _;
 
 const CLUSTER: u128 = 1;

@@ -4,9 +4,9 @@ use graven_wal::Disk as _;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
-use crate::archive::table::{Archive, ArchiveCommand, Change};
-use crate::bucket::restore::LogWalk;
 use crate::codec::Fields;
+use crate::features::archive::table::{Archive, ArchiveCommand, Change};
+use crate::features::bucket::restore::LogWalk;
 use crate::tables::table::Table as _;
 
 const SCRUBBED: Settings = Settings { scrub_ms: 500, ..LASTING };

@@ -15,11 +15,11 @@
 use std::sync::Arc;
 
 use super::{Joined, Loss, Misses};
-use crate::archive::RecordReadError;
-use crate::streams::directory::Entries;
-use crate::streams::part::{Before, Found, Start};
-use crate::streams::reader::StreamCursor;
-use crate::streams::table::Stream;
+use crate::features::archive::RecordReadError;
+use crate::features::streams::directory::Entries;
+use crate::features::streams::part::{Before, Found, Start};
+use crate::features::streams::reader::StreamCursor;
+use crate::features::streams::table::Stream;
 
 /// A reader's log offset.
 pub(super) struct Position {

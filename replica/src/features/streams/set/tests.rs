@@ -2,9 +2,9 @@ use graven_protocol::streams::{StreamHeadRef, StreamSource, StreamStart};
 use graven_wal::sim::SimDisk;
 
 use super::*;
-use crate::archive::RecordReader;
 use crate::effect::RequestId;
-use crate::streams::table::{NewStream, StreamCommand};
+use crate::features::archive::RecordReader;
+use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::testing::{START, TestNode};
 
 /// A record's log offset, stream and stream offset. Its payload is the log offset.

@@ -10,10 +10,10 @@ use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef,
 
 use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
 use crate::effect::Rejection;
-use crate::locks::table::Locks;
-use crate::scheduled::leader::check_close;
-use crate::streams::row::AppendSize;
-use crate::topics::commands as topics;
+use crate::features::locks::table::Locks;
+use crate::features::scheduled::leader::check_close;
+use crate::features::streams::row::AppendSize;
+use crate::features::topics::commands as topics;
 
 /// A decoded append to a stream, without its records.
 #[derive(Debug, Clone, Copy)]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use graven_protocol::topics::split_partition;
 
 use super::{Stream, Streams};
+use crate::features::topics::commands::expiring_partitions;
 use crate::idle_time::parts::{OutagePart, Position};
-use crate::topics::commands::expiring_partitions;
 
 impl Streams {
     /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.

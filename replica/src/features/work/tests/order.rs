@@ -7,13 +7,13 @@ use graven_wal::sim::SimDisk;
 use super::Cluster;
 use super::topics::{leased, take};
 use crate::codec::Fields;
-use crate::streams::table::StreamCommand;
+use crate::features::streams::table::StreamCommand;
+use crate::features::transactions::{Step, Transaction};
+use crate::features::work::order::OrderedTake;
+use crate::features::work::table::{Applied, CursorChange, CursorCommand, StreamCursors};
+use crate::features::work::topic::TopicChange;
 use crate::tables::table::Table as _;
 use crate::testing::{START, TestNode};
-use crate::transactions::{Step, Transaction};
-use crate::work::order::OrderedTake;
-use crate::work::table::{Applied, CursorChange, CursorCommand, StreamCursors};
-use crate::work::topic::TopicChange;
 use crate::{Command, Rejection, RequestId};
 
 fn terms(max: u32) -> Terms {

@@ -4,9 +4,9 @@ use graven_protocol::stream_retention::Keep;
 use graven_protocol::work::{Report, Terms};
 
 use super::Cluster;
-use crate::work::queue::State;
-use crate::work::table::CursorChange;
-use crate::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
+use crate::features::work::queue::State;
+use crate::features::work::table::CursorChange;
+use crate::features::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
 use crate::{Answer, RequestId};
 
 fn command(change: TopicChange) -> TopicCursorCommand {
