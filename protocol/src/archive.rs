@@ -6,11 +6,9 @@ use super::operation::{Operation, Semantics};
 use super::stream_retention::{Keep, StreamRetention};
 use super::topics::{CreateTopic, Settings};
 use crate::access::Role;
+pub use crate::levels::{COMPACTED_LEVEL, PACKED_LEVEL};
 use crate::{ErrorCode, Failure};
 
-/// The lowest feature level at which the archive's files are compressed, live records are archived
-/// regularly, and streams are compacted.
-pub const PACKED_LEVEL: u32 = 11;
 /// The name of the topic setting that turns on compaction.
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 
@@ -139,9 +137,6 @@ impl Operation for ListUncompacted {
     const SEMANTICS: Semantics = Semantics::Read;
     type Reply = (u64, Vec<String>);
 }
-
-/// The lowest feature level at which streams record how far they are compacted.
-pub const COMPACTED_LEVEL: u32 = 13;
 
 /// Reports how far a stream, a topic or the streams with a prefix are compacted. The reply is
 /// `None` if none of them has ever asked for compaction.

@@ -4,10 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
-
-/// The lowest feature level at which a cluster has an audit log and issues signed receipts for
-/// appends.
-pub const AUDIT_LEVEL: u32 = 8;
+pub use crate::levels::AUDIT_LEVEL;
 
 /// One entry of the audit log. Its encoding is part of the log and checkpoint formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
-
-/// The lowest feature level at which the leader writes to a bucket.
-pub const BUCKET_LEVEL: u32 = 12;
+pub use crate::levels::BUCKET_LEVEL;
 
 /// Asks the leader to read every object that its cluster needs from the bucket. `None` starts a
 /// run; repeat the request with the number in the reply until that run has a result.

@@ -6,13 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, LeaderView};
+pub use crate::levels::CALLS_LEVEL;
 
 /// Maximum size of a request to the application that embeds graven's nodes as a library, and of
 /// that application's answer.
 pub const CALL_BYTES_MAX: usize = 1 << 20;
-/// The lowest cluster feature level at which clients can call the application that embeds the
-/// nodes.
-pub const CALLS_LEVEL: u32 = 6;
 
 /// A node's reply to an operation, or to a call to the program that embeds the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,9 +11,7 @@ use super::scheduled::Due;
 use super::stream_retention::{CreateStream, StreamRetention};
 use super::streams::StreamAttributes;
 use super::{Failure, Role};
-
-/// The lowest feature level at which every leader knows [`CreateForAppend`].
-pub const FIRST_APPEND_LEVEL: u32 = 14;
+pub use crate::levels::FIRST_APPEND_LEVEL;
 
 /// Like [`CreateStream`], but fails with the refusal of `append` instead of creating a stream for
 /// an append that is refused. If the stream exists, `append` is not checked.

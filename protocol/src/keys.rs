@@ -11,12 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use super::{Failure, LeaderView, MAX_REQUEST_BYTES};
 use crate::access::Role;
+pub use crate::levels::KEYS_LEVEL;
 use crate::wire;
 
 /// Maximum size of a value in the key-value store.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// The lowest cluster feature level at which nodes serve the key-value store.
-pub const KEYS_LEVEL: u32 = 5;
 
 /// The only message that a client sends on a QUIC stream for the key-value store. For a put, the
 /// value follows the message.

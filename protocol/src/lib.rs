@@ -27,6 +27,7 @@ mod health;
 pub mod incarnation;
 pub mod inventory;
 pub mod keys;
+pub mod levels;
 pub mod locks;
 mod members;
 pub mod operation;
@@ -58,6 +59,7 @@ pub mod zones;
 
 pub use failure::{Detail, ErrorCode, Failure, Outcome};
 pub use health::{NodeHealth, PeerHealth, SocketHealth, StorageHealth, SyncHealth, Usage};
+pub use levels::FEATURE_LEVEL;
 pub use members::{MemberChange, MemberEntry, MemberList, MemberRole, NewMember};
 pub use snapshots::{SnapshotEntry, SnapshotInfo, SnapshotState};
 pub use stages::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
@@ -77,26 +79,6 @@ pub const ALPN: &[u8] = b"graven-client/1";
 pub const VERSION: u16 = 4;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
-/// The highest cluster feature level that this software supports.
-///
-/// | level | adds |
-/// |---|---|
-/// | 2 | cursors, named snapshots, retention, follower reports |
-/// | 3 | compact sessions in checkpoints (a tenth of the size), holders of each snapshot |
-/// | 4 | entries that set the fence |
-/// | 5 | idempotency keys, access tokens, keys with values |
-/// | 6 | locks, streams, calls of embedded programs |
-/// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
-/// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
-/// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
-/// | | metadata above 64 KiB |
-/// | 10 | [transactions]; ordered queues |
-/// | 11 | a compressed [archive], compaction |
-/// | 12 | the [bucket] |
-/// | 13 | findings about the bucket's objects; a larger session table; HTTP append sessions |
-/// | 14 | sizes of trimmed appends; session ids that differ between histories |
-/// | | chains of outside authorities |
-pub const FEATURE_LEVEL: u32 = 14;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

@@ -11,11 +11,10 @@ use serde::de::DeserializeOwned;
 
 use super::{ErrorCode, Failure};
 use crate::access::Role;
+pub use crate::levels::OPERATIONS_LEVEL;
 use crate::wire;
 use crate::wire::WireError;
 
-/// The lowest feature level at which nodes accept operations.
-pub const OPERATIONS_LEVEL: u32 = 7;
 /// Maximum size of an encoded operation, and of its reply: twice the largest value of a key.
 pub const OPERATION_BYTES_MAX: usize = 2 << 20;
 /// Size limit for bincode's decoder. It is larger than the limit on encoded bytes, because the

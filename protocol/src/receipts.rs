@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::audit::AuditEvent;
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
+pub use crate::levels::OUTSIDE_AUTHORITY_LEVEL;
 
 /// Maximum number of records that one receipt covers. A receipt has a digest of each record.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;
@@ -139,9 +140,6 @@ impl Operation for StoreAuthorities {
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = ();
 }
-
-/// The lowest feature level at which all nodes accept an outside authority, and store [`Chain`]s.
-pub const OUTSIDE_AUTHORITY_LEVEL: u32 = 14;
 
 /// How the nodes of a cluster are, or were, connected with an outside authority. Such an authority
 /// may sign for other clusters too, so a receipt needs a chain with the id of its cluster.

@@ -2,10 +2,9 @@
 
 use graven_frame::MAX_META_BYTES;
 
+pub use crate::levels::LARGE_META_LEVEL;
 use crate::{ErrorCode, Failure};
 
-/// The lowest feature level at which a record's metadata may exceed [`MAX_META_BYTES`].
-pub const LARGE_META_LEVEL: u32 = 9;
 /// The lowest client protocol version that can read records with more metadata than
 /// [`MAX_META_BYTES`].
 pub const LARGE_META_VERSION: u16 = 2;

@@ -1,10 +1,8 @@
 //! The timestamps of records, as Kafka's consumers see them.
 
+pub use crate::levels::RECORD_TIME_LEVEL;
 use crate::record_meta::RecordMeta;
 
-/// The lowest feature level at which an append to a stream stores the stream's highest timestamp;
-/// see [`StreamHead::highest_timestamp`](crate::streams::StreamHead::highest_timestamp).
-pub const RECORD_TIME_LEVEL: u32 = 9;
 /// Kafka's marker for a missing timestamp.
 pub const NO_TIMESTAMP: i64 = -1;
 

@@ -8,10 +8,9 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
+pub use crate::levels::SCHEDULED_LEVEL;
 use crate::operation::{Operation, Semantics};
 
-/// The lowest feature level at which a cluster has scheduled records.
-pub const SCHEDULED_LEVEL: u32 = 10;
 /// Maximum number of pending scheduled records in a cluster. Each costs a node up to 24 bytes of
 /// memory.
 pub const SCHEDULED_MAX: usize = 2_000_000;

@@ -3,11 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
+pub use crate::levels::SPACE_LEVEL;
 use crate::operation::{Operation, Semantics};
-
-/// The lowest feature level at which followers report their free space, and at which the leader
-/// refuses new data before a disk is full.
-pub const SPACE_LEVEL: u32 = 13;
 
 /// The status field with the size of a node's file system.
 pub const SIZE_BYTES: &str = "disk_size_bytes";

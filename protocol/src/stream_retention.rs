@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use super::streams::{StreamAttributes, StreamInfo, StreamSource};
 use crate::access::Role;
-
-/// The lowest feature level at which a stream can have its own retention and first offset.
-pub const STREAM_RETENTION_LEVEL: u32 = 7;
+pub use crate::levels::STREAM_RETENTION_LEVEL;
 
 /// How long a stream keeps its records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,9 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::topics::split_partition;
-
-/// The lowest feature level at which a node serves subscriptions to sets of streams.
-pub const STREAM_SETS_LEVEL: u32 = 9;
+pub use crate::levels::STREAM_SETS_LEVEL;
 
 /// The set of streams that a subscription reads. Matching streams that are created later are added
 /// to the set.

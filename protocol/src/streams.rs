@@ -10,12 +10,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::group_header::Fence;
+pub use crate::levels::{STREAMS_LEVEL, TRIMMED_END_LEVEL};
 
-/// The lowest feature level at which nodes support streams.
-pub const STREAMS_LEVEL: u32 = 6;
-/// The lowest feature level at which a stream knows where in the log its trimmed records ended; see
-/// [`StreamHead::previous_count`].
-pub const TRIMMED_END_LEVEL: u32 = 14;
 /// Flag in an append's `fence` field. If it is set, the append belongs to a named stream, and the
 /// lower bits are the stream's id.
 pub const STREAM_BIT: u64 = 1 << 62;

@@ -3,11 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
+pub use crate::levels::SHARED_SESSIONS_LEVEL;
 use crate::operation::{Operation, Semantics};
-
-/// The lowest feature level at which the session table has shares by caller, and at which HTTP
-/// offers append sessions.
-pub const SHARED_SESSIONS_LEVEL: u32 = 13;
 
 /// Reports how full each table is, from the state of the answering node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

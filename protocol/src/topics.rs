@@ -8,9 +8,8 @@ use super::operation::{Operation, Semantics};
 use super::stream_retention::{CreateStream, StreamChanges};
 use super::streams::{Producer, ProducerRef};
 use crate::access::Role;
+pub use crate::levels::KAFKA_LEVEL;
 
-/// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
-pub const KAFKA_LEVEL: u32 = 8;
 /// The setting with which the leader marks a topic that got more partitions while it had records.
 /// Callers neither see nor change it.
 pub const HAS_GROWN: &str = "graven.grown";

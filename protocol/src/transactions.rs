@@ -8,14 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 use crate::keys::Change;
+pub use crate::levels::TRANSACTIONS_LEVEL;
 use crate::operation::{OPERATION_BYTES_MAX, Operation, Semantics};
 use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
-/// The lowest feature level at which all nodes can read the log entries of transactions, which have
-/// a command section.
-pub const TRANSACTIONS_LEVEL: u32 = 10;
 /// The lowest client protocol version whose backups may contain the log entries of transactions.
 pub const TRANSACTIONS_VERSION: u16 = 3;
 /// The lowest client protocol version whose backups may contain the log entries of Kafka

@@ -6,11 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 use crate::access::Role;
+pub use crate::levels::{ORDERED_LEVEL, WORK_LEVEL};
 
-/// The lowest feature level at which streams have cursors.
-pub const WORK_LEVEL: u32 = 7;
-/// The lowest feature level at which queues can be [ordered](super::topic_work::TakeOrdered).
-pub const ORDERED_LEVEL: u32 = 10;
 /// Maximum number of records that a worker can take with one request, and of offsets in one
 /// request.
 pub const TAKE_MAX: usize = 1000;

@@ -8,6 +8,7 @@
 mod cold_copy;
 
 use graven_frame::{Frame, Kind};
+pub use graven_protocol::levels::HISTORIES_LEVEL;
 
 pub use self::cold_copy::ColdCopy;
 use crate::Replica;
@@ -15,8 +16,6 @@ use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
 use crate::tables::table::Table;
 
-/// The lowest feature level at which a restore or a recovery begins a history.
-pub const HISTORIES_LEVEL: u32 = 13;
 /// Maximum number of remembered histories. Beyond that, the oldest are forgotten, except for the
 /// history of the first restore.
 pub(crate) const HISTORIES_MAX: usize = 64;

@@ -25,12 +25,6 @@ pub(crate) mod parts;
 use self::parts::Outage;
 use crate::tables::Tables;
 
-/// The lowest feature level at which all nodes understand the log entries that postpone the expiry
-/// of streams and idempotency keys by the length of an outage.
-pub const IDLE_TIME_LEVEL: u32 = 7;
-/// The lowest feature level at which all nodes understand the log entries that postpone the expiry
-/// of consumer groups, replays and workers' leases by the length of an outage.
-pub const OUTAGE_LEVEL: u32 = 9;
 /// An idle leader writes a log entry with only a timestamp when 1/`TIME_PARTS` of the time until
 /// the next stream expiry has passed. For a stream with a time to live of a week, that makes about
 /// forty such entries.
@@ -46,7 +40,7 @@ pub(crate) struct IdleTime {
     /// election. `None` once expiry times have been postponed by the outage.
     uncounted_since: Option<u64>,
     /// Like `uncounted_since`, but for the expiry of consumer groups, replays and workers' leases;
-    /// see [`OUTAGE_LEVEL`].
+    /// see [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
     pub(crate) outage_since: Option<u64>,
 }
 

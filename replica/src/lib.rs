@@ -65,7 +65,7 @@ pub use features::{
     archive, audit, bucket, cursors, groups, keys, locks, scheduled, snapshots, staged, streams, tokens, topics,
     transactions, work,
 };
-pub use idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;

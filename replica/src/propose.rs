@@ -1,6 +1,7 @@
 //! Turns the leader's queued appends and commands into log entries.
 
 use graven_frame::Kind;
+use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL, OUTAGE_PARTS_LEVEL};
 use graven_raft::ProposeError;
 
 use crate::append::draft::AppendTables;
@@ -12,8 +13,7 @@ use crate::effect::{Now, Rejection, RequestId};
 use crate::features::streams::table::encode_excluded;
 use crate::features::topics::producers::ProducerValidator;
 use crate::features::work::table::encode_outage;
-use crate::idle_time::parts::{OUTAGE_PARTS_LEVEL, OutagePart};
-use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+use crate::idle_time::parts::OutagePart;
 use crate::replica::Replica;
 use crate::tables::Tables;
 use crate::trims::retention::{cluster_time, timestamp};

@@ -6,13 +6,14 @@
 
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::levels::{FENCE_LEVEL, IDEMPOTENCY_KEYS_LEVEL, OUTAGE_LEVEL, SCOPES_LEVEL, SHARES_LEVEL};
 use graven_protocol::record_meta::check_large_meta;
 use graven_protocol::topics::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
-use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
+use crate::append::idempotency_keys::has_key;
 use crate::append::proposals::Proposal;
-use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
+use crate::append::sessions::{Verdict, encode_fence};
 use crate::background::Outcome;
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
@@ -23,16 +24,15 @@ use crate::features::scheduled::leader::trim_refusal;
 use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::features::streams::trim::DueStreams;
-use crate::features::tokens::table::{SCOPES_LEVEL, TOKENS_MAX, Token, TokenCommand};
+use crate::features::tokens::table::{TOKENS_MAX, Token, TokenCommand};
 use crate::features::topics::producers::Batch;
 use crate::features::work::slowest::Slowest;
-use crate::idle_time::OUTAGE_LEVEL;
 use crate::idle_time::parts::Outages;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::membership::inventory::OnLoss;
 use crate::replica::Replica;
-use crate::shares::{Owner, SHARES_LEVEL, Submitter};
+use crate::shares::{Owner, Submitter};
 use crate::space::reserve::largest_expired;
 use crate::trims::expiry::has_expired;
 use crate::trims::retention::trim_time;
@@ -59,8 +59,8 @@ impl Replica {
         if header.count == 0 || header.session.is_some() != header.sequence.is_some() {
             return self.ctx.answer(request, Err(Rejection::Malformed));
         }
-        if has_key(header) && self.ctx.feature_level() < KEYS_LEVEL {
-            return self.ctx.answer(request, Err(Rejection::Level { needed: KEYS_LEVEL }));
+        if has_key(header) && self.ctx.feature_level() < IDEMPOTENCY_KEYS_LEVEL {
+            return self.ctx.answer(request, Err(Rejection::Level { needed: IDEMPOTENCY_KEYS_LEVEL }));
         }
         if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of_record(header, &group.first_record()).is_some() {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));

@@ -12,9 +12,6 @@ use graven_protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 
-/// The lowest cluster feature level at which table rows store their owner, for per-client quotas.
-pub(crate) const SHARES_LEVEL: u32 = 7;
-
 /// Identifies the client that is charged for a row of a replicated table, by a hash of the client's
 /// name. Clients with the same hash share one quota. The default value means that no client is
 /// charged.

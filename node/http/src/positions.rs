@@ -8,15 +8,12 @@
 //! history in each position, and refuses another history's position beyond the restored records.
 
 use graven_node::handle::{Admitted, IssuedPosition, NodeHandle};
+use graven_protocol::levels::STREAM_POSITIONS_LEVEL;
 use graven_protocol::streams::StreamInfo;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 
 use super::errors::HttpError;
-
-/// The lowest feature level at which positions include the stream's id. Nodes with older software
-/// refuse such a position, and a client may resume at any node.
-const STREAM_POSITIONS_LEVEL: u32 = 9;
 
 /// The offset of a reader's next record, and the stream that the offset belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 
+use graven_protocol::levels::TEAMS_LEVEL;
 use graven_replica::groups::stored::Protocol;
 
 use super::commits::{CommittedPartitions, partitions_of};
 use super::errors::Code;
 use super::session::Session;
-use super::teams::{TEAMS_LEVEL, is_visible};
+use super::teams::is_visible;
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::{Answer, Claim, Joined, JoinedMember, Member, Room, subscription};
 

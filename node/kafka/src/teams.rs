@@ -15,9 +15,6 @@ use graven_replica::groups::stored::{self, GroupOwner};
 use super::errors::Code;
 use crate::groups::{Detail, Group};
 
-/// The lowest feature level at which several teams can have members under the same group name.
-pub(crate) const TEAMS_LEVEL: u32 = 9;
-
 /// The teams that share one group name. Only [`Teams::remove_idle`] changes the teams' positions in
 /// the list.
 #[derive(Debug, Default)]
@@ -158,6 +155,7 @@ impl Rivals<'_> {
 
 #[cfg(test)]
 mod tests {
+    use graven_protocol::levels::TEAMS_LEVEL;
     use std::collections::HashMap;
 
     use graven_replica::groups::stored::Protocol;

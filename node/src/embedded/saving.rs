@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure};
+use graven_protocol::levels::STORES_LEVEL;
 use graven_replica::StatesKept;
 use graven_wal::RealDisk;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -21,8 +22,6 @@ use crate::config::SnapshotSection;
 use crate::input::Input;
 use crate::machine_files::{self, LogSpan};
 
-/// The feature level from which a store replaces snapshots. An older node could not ask for one.
-const STORES_LEVEL: u32 = 14;
 /// How often a changed store is synced, at the least.
 const TICK: Duration = Duration::from_secs(1);
 /// How often the files of snapshots are listed, to notice one that was deleted or set aside.

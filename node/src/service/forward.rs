@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
+use graven_protocol::levels::FORWARD_LEVEL;
 use graven_protocol::record_meta::check_large_meta;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc};
@@ -21,8 +22,6 @@ use tokio::sync::{Notify, mpsc};
 use crate::append_unit::UnitReply;
 use crate::context::NodeContext;
 
-/// The lowest cluster feature level at which every node accepts appends forwarded by another node.
-const FORWARD_LEVEL: u32 = 5;
 /// Maximum number of batches of appends per caller that wait to be forwarded to the leader. The
 /// memory limit of the HTTP or Kafka port bounds their total size.
 const QUEUE_MAX: usize = 1024;

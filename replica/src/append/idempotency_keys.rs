@@ -18,8 +18,6 @@ pub use graven_protocol::group_header::KEY_BIT;
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
 
-/// The lowest feature level at which all nodes support idempotency keys.
-pub(crate) const KEYS_LEVEL: u32 = 5;
 /// How long an idempotency key stays valid. This is longer than any client's timeout.
 pub const KEY_MS: u64 = 5 * 60 * 1000;
 /// Maximum number of unexpired idempotency keys, which allows about 400 new ones a second. A key

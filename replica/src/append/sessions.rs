@@ -56,10 +56,6 @@ fn plain_fence(group: &GroupHeader) -> Option<u64> {
     if let Fence::Token(token) = Fence::decode(group.fence) { Some(token) } else { None }
 }
 
-/// The lowest feature level at which a client may explicitly set the minimum fencing token for
-/// appends.
-pub(crate) const FENCE_LEVEL: u32 = 4;
-
 const FENCE_VERSION: u32 = 1;
 
 /// Encodes the body of an entry that sets the minimum fencing token. It has 16 bytes,

@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use graven_protocol::levels::{DELTAS_LEVEL, KEY_HISTORY_LEVEL};
 use graven_raft::Tick;
 use graven_snapshot::Checkpoint;
 
@@ -25,7 +26,6 @@ use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
 use crate::features::bucket::LogHold;
-use crate::features::keys::table::KEY_HISTORY_LEVEL;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
@@ -38,8 +38,6 @@ const STATE_WITH_TABLES: u32 = 2;
 /// The current checkpoint format, with delta-encoded sessions. The older formats needed 97 KiB for
 /// just four busy sessions.
 const STATE_VERSION: u32 = 3;
-/// The lowest feature level at which all members can read [`STATE_VERSION`].
-const DELTAS_LEVEL: u32 = 3;
 /// Maximum number of checkpoint saves in flight; each holds a copy of the state in memory. Several
 /// are allowed because under load the next checkpoint is due before the previous checkpoint is
 /// durable.

@@ -6,9 +6,9 @@ mod undone;
 use std::collections::BTreeSet;
 
 use graven_frame::{Frame, FrameError};
+use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
-pub use undone::Undone;
 
 use crate::append::sessions::Sessions;
 use crate::disk::checkpoint::{State, StateError, encode_state};
@@ -19,9 +19,9 @@ use crate::features::groups::table::{ConsumerGroups, GroupBatch, GroupChange, Gr
 use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta};
 use crate::features::streams::table::encode_excluded;
 use crate::features::work::table::encode_outage;
-use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::membership::Members;
 use crate::tables::Tables;
+pub use undone::Undone;
 
 /// The replicated state that results from replaying the log up to some entry. All replayed entries
 /// are treated as committed.

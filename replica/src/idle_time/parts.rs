@@ -20,8 +20,6 @@ use crate::features::work::table::CursorKey;
 use crate::tables::Tables;
 use crate::tables::table::Table;
 
-/// The lowest feature level at which all nodes understand outages in parts.
-pub(crate) const OUTAGE_PARTS_LEVEL: u32 = 14;
 const ENTRY_VERSION: u32 = 12;
 /// The number of rows in one part. A large row counts several times.
 const PART_ROWS: usize = 1024;

@@ -11,6 +11,7 @@
 use std::fmt;
 
 use graven_protocol::inventory::Shortfall;
+use graven_protocol::levels::NAMES_LEVEL;
 use graven_raft::{NodeId, Tick};
 
 use super::change::ChangeRefused;
@@ -18,7 +19,6 @@ use super::{Member, MemberRole, Members};
 use crate::Replica;
 use crate::context::Context;
 use crate::features::archive::holders::missing_files;
-use crate::features::snapshots::files::NAMES_LEVEL;
 use crate::replicate::follower_report::{FollowerReports, MachineState};
 use crate::tables::Tables;
 

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::levels::REPORTS_LEVEL;
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Message, NodeId, Report, Tick};
 
@@ -20,8 +21,6 @@ const REPORT_EVERY_US: u64 = 1_000_000;
 /// Shorter interval between a follower's status reports to the leader, used while the reported
 /// state keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
-/// The lowest feature level at which every node can decode a follower's status report.
-pub(super) const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
 /// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;

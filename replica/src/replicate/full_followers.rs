@@ -11,9 +11,9 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::levels::REPORTS_LEVEL;
 use graven_raft::{Index, Message, NodeId, Report, Tick};
 
-use super::follower_report::REPORTS_LEVEL;
 use crate::context::Context;
 use crate::disk::checkpoint::Checkpoints;
 use crate::effect::{Effect, Now};

@@ -30,6 +30,7 @@
 use std::collections::VecDeque;
 
 use graven_frame::{Frame, Kind};
+use graven_protocol::levels::{ARCHIVE_LEVEL, NAMES_LEVEL};
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Membership, NodeId, Tick, quorum};
 use graven_wal::{FreeSpace, Waypoint};
@@ -41,9 +42,8 @@ use crate::background::Deferred;
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
-use crate::features::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
+use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
 use crate::features::archive::{Excess, SizeSurvey};
-use crate::features::snapshots::files::NAMES_LEVEL;
 use crate::log_view::{LogView, Mark};
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use graven_protocol::levels::NAMES_LEVEL;
 use graven_protocol::snapshots::{BLOCK_BYTES, BlockHead};
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
@@ -22,7 +23,7 @@ pub(super) async fn open(
     kind: StreamKind,
     message: &[u8],
 ) -> Result<(quinn::SendStream, Incoming), String> {
-    if link.feature_level < SNAPSHOTS_LEVEL {
+    if link.feature_level < NAMES_LEVEL {
         return Err(format!("node {} does not support snapshots; upgrade it first", link.name));
     }
     let lost = |cause: &dyn fmt::Display| link.lost(&cause.to_string());
@@ -66,6 +67,3 @@ pub(super) fn encode(message: &impl Serialize) -> Result<Vec<u8>, Failure> {
 pub(super) fn unavailable(sentence: impl Into<String>) -> Failure {
     Failure::refused(ErrorCode::Unavailable, sentence)
 }
-
-/// The lowest feature level at which nodes support snapshots.
-const SNAPSHOTS_LEVEL: u32 = 2;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use graven_protocol::levels::HOLDERS_LEVEL;
 use graven_protocol::snapshots::{PutRequest, SnapshotEntry, SnapshotInfo};
 use graven_protocol::{Request, Response};
 use tokio::io::AsyncRead;
@@ -178,5 +179,3 @@ impl Client {
 /// How long `Client::snapshots` waits for the leader to report which nodes store each snapshot. The
 /// timeout is short, because that information is optional.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The lowest feature level at which a leader reports which nodes store each snapshot.
-const HOLDERS_LEVEL: u32 = 3;

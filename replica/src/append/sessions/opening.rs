@@ -6,13 +6,11 @@
 //! [`RANDOM_IDS_LEVEL`] on, the entry carries a random lower part.
 
 use graven_protocol::SESSION_TAG_SHIFT;
+use graven_protocol::levels::RANDOM_IDS_LEVEL;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 
 use super::{Eviction, Sessions};
 use crate::codec::Fields;
-
-/// The lowest feature level at which session ids are random.
-const RANDOM_IDS_LEVEL: u32 = 14;
 
 const TAG_VERSION: u32 = 3;
 const SHARED_VERSION: u32 = 4;

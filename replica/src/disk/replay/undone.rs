@@ -1,7 +1,9 @@
 //! Security-relevant changes that a restore to an earlier state would undo.
 
+use graven_protocol::levels::FENCE_LEVEL;
+
 use super::ReplayedState;
-use crate::append::sessions::{FENCE_LEVEL, encode_fence};
+use crate::append::sessions::encode_fence;
 use crate::features::tokens::table::TokenCommand;
 
 /// The changes that restoring the log to an earlier state would undo, although they were meant to

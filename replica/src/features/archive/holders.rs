@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use graven_frame::Kind;
 use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
+use graven_protocol::levels::{ARCHIVE_LEVEL, STREAM_FILES_LEVEL};
 use graven_raft::quorum;
 
 use super::steps::Timing;
-use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, STREAM_FILES_LEVEL, Step};
+use super::table::{Archive, ArchiveCommand, Step};
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
 use crate::features::snapshots::files::needed_by_snapshot;

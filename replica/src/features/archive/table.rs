@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
+pub use graven_protocol::levels::ARCHIVE_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
@@ -20,11 +21,6 @@ use crate::tables::table::Table;
 use crate::trims::expiry::is_expiry;
 use crate::trims::table::{ARCHIVE_VERSION, Trims};
 
-/// The lowest feature level at which the log may be archived.
-pub const ARCHIVE_LEVEL: u32 = 8;
-/// The lowest feature level at which the archive table records which files contain only stream
-/// records.
-pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
 /// This many packed files count as one format 1 file towards [`FILES_MAX`]. A packed file takes

@@ -3,9 +3,10 @@
 
 use graven_protocol::ErrorCode;
 use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::levels::FAIR_EVENTS_LEVEL;
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 
-use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, CHAIN_BYTES_MAX, EVENT_BYTES_MAX, FAIR_EVENTS_LEVEL};
+use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, CHAIN_BYTES_MAX, EVENT_BYTES_MAX};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;

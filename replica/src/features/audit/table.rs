@@ -16,8 +16,6 @@ use crate::codec::Fields;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 7;
-/// The lowest feature level at which all nodes understand [`AuditCommand::FairEvent`].
-pub(crate) const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
 /// Maximum number of CA certificates in the audit table. Adding one more evicts the oldest

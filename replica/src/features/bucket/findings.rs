@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::names::{Name, folder};
 use super::store::{BucketError, Store};
 
-/// The lowest feature level at which findings are replicated.
-pub(super) const FINDINGS_LEVEL: u32 = 13;
 /// Maximum number of replicated findings. Further findings are replicated as earlier ones are
 /// repaired.
 const FINDINGS_MAX: usize = 256;

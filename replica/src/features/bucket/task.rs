@@ -8,8 +8,9 @@
 
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
+use graven_protocol::levels::FINDINGS_LEVEL;
 
-use super::findings::{FINDINGS_LEVEL, Findings};
+use super::findings::Findings;
 use super::table::BucketCommand;
 use crate::Replica;
 use crate::context::{Context, ControlEntry};

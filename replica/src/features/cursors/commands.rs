@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use graven_protocol::ErrorCode;
+use graven_protocol::levels::NAMES_LEVEL;
 
 use super::table::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_owners};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::features::snapshots::files::NAMES_LEVEL;
 use crate::features::snapshots::table::is_name;
 use crate::shares::{Capacity, Submitter};
 

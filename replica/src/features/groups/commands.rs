@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use graven_protocol::ErrorCode;
+use graven_protocol::levels::OUTAGE_LEVEL;
 use graven_protocol::topics::KAFKA_LEVEL;
 
 use super::table::{
@@ -14,7 +15,6 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::work::commands::Room;
 use crate::features::work::slowest::check_consumer;
 use crate::features::work::table::CURSOR_BYTES;
-use crate::idle_time::OUTAGE_LEVEL;
 use crate::shares::{Owner, Submitter};
 use crate::space::Demand;
 use crate::tables::Tables;

@@ -5,6 +5,7 @@
 //! name. Each restricted client is a team, and all other clients form one team. The order of the
 //! fields is part of the format; see `snapshot/FORMAT.md`, tag 8.
 
+pub use graven_protocol::levels::LAST_GENERATION_LEVEL;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +13,6 @@ use super::table::MEMBERS_BYTES_MAX;
 
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 pub const CONSUMER: &str = "consumer";
-/// The lowest feature level at which a group without members keeps its last generation.
-pub const LAST_GENERATION_LEVEL: u32 = 14;
 /// The first byte of a stored last generation. No integer in bincode begins with it.
 const NO_MEMBERS: u8 = 0xFF;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use graven_protocol::levels::STALE_COMMITS_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
@@ -18,8 +19,6 @@ use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 
 pub(crate) const ENTRY_VERSION: u32 = 6;
-/// The lowest feature level at which a commit beyond a stream's end does not move the cursor.
-const STALE_COMMITS_LEVEL: u32 = 13;
 /// Maximum length of a group's name.
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use graven_protocol::levels::KEYS_LEVEL;
 use graven_protocol::locks::LOCKS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 
 use super::table::{
-    KEY_BYTES_MAX, KEY_COST_BYTES, KEYS_LEVEL, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes,
-    is_key,
+    KEY_BYTES_MAX, KEY_COST_BYTES, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes, is_key,
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};

@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Kind};
+use graven_protocol::levels::KEYS_LEVEL;
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
@@ -36,10 +37,6 @@ use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
-/// The lowest feature level at which all nodes support the key-value table.
-pub(crate) const KEYS_LEVEL: u32 = 5;
-/// The lowest feature level at which checkpoints contain the recent changes.
-pub(crate) const KEY_HISTORY_LEVEL: u32 = 14;
 const ENTRY_VERSION: u32 = 2;
 const HAS_OWNER: u8 = 128;
 /// Maximum length of a key, in bytes of UTF-8.

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::Kind;
+use graven_protocol::levels::{NAMES_LEVEL, WITHDRAWAL_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{NodeId, Tick, quorum};
 
@@ -26,10 +27,6 @@ use crate::tables::Tables;
 use crate::tables::table::LogTable;
 use crate::trims::table::encode_trim;
 
-/// The lowest feature level at which the log may contain named snapshots and cursors.
-pub(crate) const NAMES_LEVEL: u32 = 2;
-/// The lowest feature level at which an upload can be withdrawn.
-const WITHDRAWAL_LEVEL: u32 = 14;
 /// Time for which the leader's downloads of an uploaded file must fail before it withdraws the
 /// upload. It covers a restart of the node that has the file.
 const WITHDRAW_AFTER_US: u64 = 10_000_000;

@@ -15,20 +15,13 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::access::{Role, Scope};
+use graven_protocol::levels::{SCOPES_LEVEL, TOKENS_LEVEL, WILDCARDS_LEVEL};
 
 use crate::append::sessions::{SessionEntry, decode_session};
 use crate::codec::Fields;
 use crate::features::snapshots::table::is_name;
 use crate::tables::table::Table;
 
-/// The lowest feature level at which all nodes support access tokens.
-pub(crate) const TOKENS_LEVEL: u32 = 5;
-/// The lowest feature level at which all nodes enforce scopes, which restrict an access token or a
-/// session to certain streams, keys and locks.
-pub(crate) const SCOPES_LEVEL: u32 = 7;
-/// The lowest feature level at which all nodes can decode an access token's scope that ends with
-/// the wildcard `*`.
-pub(crate) const WILDCARDS_LEVEL: u32 = 9;
 /// Maximum number of access tokens. It is limited because the list of all tokens must fit into one
 /// message.
 pub const TOKENS_MAX: usize = 512;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
+use graven_protocol::levels::RESTORED_PRODUCERS_LEVEL;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::{ErrorCode, Failure, wire};
@@ -40,9 +41,6 @@ const SEQUENCES: u32 = 1 << 31;
 /// flight. If the stream has no state for the producer, a batch with this flag is accepted as the
 /// producer's first. Only the leader's validation reads this bit.
 pub const OLDEST_BIT: u64 = SEQUENCES as u64;
-
-/// The lowest feature level at which a producer may skip the batches that a restore has lost.
-const RESTORED_PRODUCERS_LEVEL: u32 = 13;
 
 /// Identifies a producer's state in one stream. Checkpoints depend on the order of the fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -7,15 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use graven_protocol::ErrorCode;
+use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
-use super::slowest::check_consumer;
-use super::slowest::inherited_cursors;
+use super::slowest::{check_consumer, inherited_cursors};
 use super::table::{
-    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
-    StreamCursors,
+    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, STREAM_CURSORS_BYTES_MAX, StreamCursors,
 };
 use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};

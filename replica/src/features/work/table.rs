@@ -27,9 +27,6 @@ use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 5;
-/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`],
-/// [`CursorChange::Claim`] and [`CursorChange::EndLeases`].
-pub(crate) const ISOLATION_LEVEL: u32 = 9;
 /// Upper bound of the size of an entry from [`encode_outage`].
 const OUTAGE_BYTES_MAX: usize = 32;
 /// Maximum size of all cursors in a checkpoint.
