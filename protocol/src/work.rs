@@ -14,11 +14,13 @@ pub const TAKE_MAX: usize = 1000;
 /// Error messages and worker names are truncated to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
+const DEAD_LETTER_SUFFIX: &str = "/failed";
+
 /// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
 /// long, the end of `STREAM` is replaced by `~` and a hash.
 #[must_use]
 pub fn dead_letter_stream(stream: &str) -> String {
-    let name = format!("{stream}/failed");
+    let name = format!("{stream}{DEAD_LETTER_SUFFIX}");
     if name.len() <= STREAM_NAME_BYTES_MAX {
         return name;
     }
@@ -26,9 +28,22 @@ pub fn dead_letter_stream(stream: &str) -> String {
     let hash = stream
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
-    let end = format!("~{hash:016x}/failed");
+    let end = format!("~{hash:016x}{DEAD_LETTER_SUFFIX}");
     let kept = (0..=STREAM_NAME_BYTES_MAX - end.len()).rfind(|at| stream.is_char_boundary(*at)).unwrap_or(0);
     format!("{}{end}", &stream[..kept])
+}
+
+/// Whether `name` has the form that [`dead_letter_stream`] gives.
+#[inline]
+#[must_use]
+pub fn is_dead_letter_stream(name: &str) -> bool {
+    dead_letter_source(name).is_some()
+}
+
+/// The stream whose dead letters the stream `name` would hold, unless that name was shortened.
+#[inline]
+pub(crate) fn dead_letter_source(name: &str) -> Option<&str> {
+    name.strip_suffix(DEAD_LETTER_SUFFIX)
 }
 
 /// Identifies a cursor by its stream's name and its own name.

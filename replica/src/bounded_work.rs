@@ -77,7 +77,7 @@ fn an_outage_still_counts_for_rows_that_a_later_one_has_reached_first() {
 
     // A restore or a recovery logs its outage in one piece.
     node.now.wall_ms += 5 * HOUR_MS;
-    let entry = ControlEntry::new(Kind::Cursor, encode_excluded(5 * HOUR_MS));
+    let entry = ControlEntry::new(Kind::COMMAND, encode_excluded(5 * HOUR_MS));
     node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
     finish_outage(&mut node);
 
@@ -190,7 +190,7 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
     let replaces = file.first_offset..file.next_offset;
     let step = Step { serial: 2, replaces, as_of: 1, file: Some(file), packed: Some(PackedStep::default()) };
     for command in [ArchiveCommand::Offer(step), ArchiveCommand::Complete(2)] {
-        let entry = ControlEntry::new(Kind::Trim, command.encode());
+        let entry = ControlEntry::new(Kind::RESERVE_COMMAND, command.encode());
         node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
         node.settle();
     }

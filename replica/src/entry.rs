@@ -65,7 +65,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
             SessionEntry::Fence(fence) => sessions.set_fence(header.index, fence),
             SessionEntry::Tokens => {}
         },
-        Kind::Cursor => {
+        Kind::COMMAND => {
             if let Some(ms) = excluded_ms(&frame.body().concat()).or_else(|| OutagePart::of(frame)?.first_ms()) {
                 sessions.exclude_time(header.index, ms, header.timestamp_ms);
             }

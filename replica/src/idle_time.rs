@@ -108,7 +108,7 @@ mod tests {
     fn entry(index: u64, timestamp_ms: u64, body: Vec<u8>) -> Frame {
         let body = Body::from_chunks(vec![body.into()]);
         let crc = body.crc();
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms };
         Frame::seal(spec, Chain::START, body, crc)
     }
 

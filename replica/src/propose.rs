@@ -158,7 +158,7 @@ impl Replica {
     /// body; `None` if there is no body, or the Raft core refused it.
     fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<u64> {
         let Draft { body, sequel, uses_reserve, replies, deferred, unlogged } = draft;
-        let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
+        let kind = if uses_reserve { Kind::RESERVE_COMMAND } else { Kind::COMMAND };
 
         let mut body_index = None;
         if let Some(body) = body {
@@ -203,7 +203,7 @@ impl Replica {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let body = part.encode();
         let bytes = body.len();
-        let Ok(index) = self.propose(now, ControlEntry::new(Kind::Cursor, body)) else { return 0 };
+        let Ok(index) = self.propose(now, ControlEntry::new(Kind::COMMAND, body)) else { return 0 };
 
         if let Some(ms) = part.first_ms() {
             self.sessions.exclude_time(index, ms, timestamp_ms);
@@ -233,7 +233,7 @@ impl Replica {
         self.sessions.exclude_time(index, excluded, timestamp_ms);
         let body = encode_excluded(excluded);
         let bytes = body.len();
-        if self.propose(now, ControlEntry::new(Kind::Cursor, body)).is_err() {
+        if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
             self.sessions.truncate(index);
             return 0;
         }
@@ -266,7 +266,7 @@ impl Replica {
         if time_ms > since && self.tables.needs_outage(since) {
             let body = encode_outage(time_ms - since, time_ms);
             bytes = body.len();
-            if self.propose(now, ControlEntry::new(Kind::Cursor, body)).is_err() {
+            if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
                 return 0;
             }
         }

@@ -42,7 +42,7 @@ use crate::replicate::full_followers::{self, FullFollowers};
 use crate::replicate::install_checkpoint::{Installing, Installs, base_of};
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
-use crate::replicate::validate_entries::{Refused, check_append};
+use crate::replicate::validate_entries::{BadEntries, check_append};
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
 
@@ -164,8 +164,8 @@ impl Replica {
         self.recovery.on_append(&head);
         let mut entries = match check_append(&self.ctx.log, &head, &frames) {
             Ok(entries) => entries,
-            Err(Refused::Diverged(index)) => return self.divergence.begin(&mut self.ctx, now.tick, index, from),
-            Err(Refused::Malformed(reason)) => return self.ctx.alarm(Alarm::BadAppend { peer: from, reason }),
+            Err(BadEntries::Diverged(index)) => return self.divergence.begin(&mut self.ctx, now.tick, index, from),
+            Err(BadEntries::Malformed(reason)) => return self.ctx.alarm(Alarm::BadAppend { peer: from, reason }),
         };
 
         entries.truncate(self.ctx.disk.frames_with_room(&self.ctx.log, &frames));

@@ -25,7 +25,7 @@ use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::features::streams::trim::DueStreams;
 use crate::features::tokens::table::{TOKENS_MAX, Token, TokenCommand};
-use crate::features::topics::producers::Batch;
+use crate::features::topics::producers::ProducerBatch;
 use crate::features::work::slowest::Slowest;
 use crate::idle_time::parts::Outages;
 use crate::membership::Members;
@@ -62,7 +62,7 @@ impl Replica {
         if has_key(header) && self.ctx.feature_level() < IDEMPOTENCY_KEYS_LEVEL {
             return self.ctx.answer(request, Err(Rejection::Level { needed: IDEMPOTENCY_KEYS_LEVEL }));
         }
-        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of_record(header, &group.first_record()).is_some() {
+        if self.ctx.feature_level() < KAFKA_LEVEL && ProducerBatch::of_record(header, &group.first_record()).is_some() {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
         }
         if group.has_large_meta()
@@ -296,7 +296,7 @@ impl Replica {
         } else if let Some(rejection) = trim_refusal(&self.tables.streams, before) {
             self.ctx.hold_one(now, request, Err(rejection));
         } else {
-            let entry = ControlEntry::new(Kind::Trim, encode_trim(before));
+            let entry = ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before));
             self.propose_for(now, request, entry, Answer::Trimmed { first_offset: before });
         }
         self.settle(now);

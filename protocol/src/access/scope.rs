@@ -4,6 +4,8 @@ use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
 
+use crate::work::dead_letter_source;
+
 /// The names of the streams, keys, locks and elections that a restricted caller may use.
 ///
 /// A prefix that ends with `/` covers all names that begin with it, and a final `*` is a wildcard
@@ -69,7 +71,7 @@ impl Scope {
     /// `S/2`, ..) and their dead-letter streams, such as `S/failed`.
     #[must_use]
     pub fn allows_stream(&self, name: &str, access: Access) -> bool {
-        let source = name.strip_suffix("/failed").unwrap_or(name);
+        let source = dead_letter_source(name).unwrap_or(name);
         let is_partition = |last: &str| !last.starts_with('0') && last.bytes().all(|byte| byte.is_ascii_digit());
         let topic = source.rsplit_once('/').filter(|(_, last)| is_partition(last)).map_or(source, |(topic, _)| topic);
         [name, source, topic].into_iter().any(|name| self.allows(name, access))

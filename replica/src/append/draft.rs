@@ -8,6 +8,7 @@ use graven_frame::{
 };
 use graven_protocol::ErrorCode;
 use graven_protocol::group_header::Fence;
+use graven_protocol::work::is_dead_letter_stream;
 
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
@@ -17,14 +18,15 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::features::locks::table::Locks;
-use crate::features::staged::{self, table::TransactionalIds};
+use crate::features::staged;
+use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::{StreamAppend, Streams, stream_of};
-use crate::features::topics::producers::{Batch, ProducerValidator};
+use crate::features::topics::producers::{ProducerBatch, ProducerValidator};
 use crate::space::Demand;
 use crate::space::tombstones::deletes_keys;
 
 /// A log entry under construction, with the answers to its requests.
-pub(crate) struct Draft {
+pub(crate) struct EntryDraft {
     pub(crate) spec: HeaderSpec,
     feature_level: u32,
     chunks: Vec<bytes::Bytes>,
@@ -39,11 +41,11 @@ pub(crate) struct Draft {
     pub(crate) unlogged: Vec<Ready>,
 }
 
-impl Draft {
+impl EntryDraft {
     /// An empty entry that follows the log's last entry.
-    pub(super) fn new(ctx: &Context, timestamp_ms: u64) -> Draft {
+    pub(super) fn new(ctx: &Context, timestamp_ms: u64) -> EntryDraft {
         let last = ctx.log.last();
-        Draft {
+        EntryDraft {
             spec: HeaderSpec {
                 kind: Kind::Records,
                 term: ctx.core.term().0,
@@ -134,7 +136,7 @@ impl Draft {
 
         let is_misnamed = append.is_none_or(|append| append.head.name != stream.info.name);
         let has_producers = !is_misnamed && !stream.info.is_dropped;
-        let batch = append.as_ref().filter(|_| has_producers).and_then(Batch::of);
+        let batch = append.as_ref().filter(|_| has_producers).and_then(ProducerBatch::of);
         Target { append, offset: stream.info.next_offset, batch, is_misnamed, is_hidden: stream.is_hidden() }
     }
 
@@ -254,7 +256,7 @@ pub(crate) struct AppendTables<'a> {
     pub(crate) transactional_ids: &'a TransactionalIds,
 }
 
-/// The result of [`Draft::add`].
+/// The result of [`EntryDraft::add`].
 pub(super) enum Added {
     New(Placed),
     /// An earlier attempt of the append is in the log or in this entry.
@@ -269,7 +271,7 @@ struct Target<'a> {
     /// stream, both for its expected offset and in the answer to the client.
     offset: u64,
     /// The append's sequence numbers, if it comes from a Kafka producer.
-    batch: Option<Batch>,
+    batch: Option<ProducerBatch>,
     /// Whether the append's stream name does not match its stream id. The answer must then reveal
     /// nothing about that stream's length or producers.
     is_misnamed: bool,
@@ -296,7 +298,7 @@ fn check_space(
     frame_len: usize,
 ) -> Result<(), Rejection> {
     let is_dead_letter =
-        |append: &StreamAppend<'_>| append.head.producer.is_some() && append.head.name.ends_with("/failed");
+        |append: &StreamAppend<'_>| append.head.producer.is_some() && is_dead_letter_stream(append.head.name);
     match ctx.admit(Demand::Data(frame_len), frame_len) {
         // A work queue cannot move past a failed record until the dead letter is stored.
         Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),

@@ -8,7 +8,7 @@
 use graven_frame::Group;
 use graven_raft::Tick;
 
-use super::draft::{Added, AppendTables, Draft};
+use super::draft::{Added, AppendTables, EntryDraft};
 use super::fair_queue::FairQueue;
 use super::key_shares::KeyShares;
 use super::pipeline::{Pipeline, WINDOW_BYTES_MAX};
@@ -16,7 +16,7 @@ use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
 use crate::features::staged;
-use crate::features::transactions::validate::Queued;
+use crate::features::transactions::validate::QueuedTransaction;
 
 /// Size limit of an entry that batches several appends. It is the size of one message to a
 /// follower, which can sync one entry while the next ones arrive.
@@ -33,8 +33,8 @@ pub(crate) enum Proposal {
     /// A request to open a session. The number is the client's tag, which becomes part of the
     /// session id.
     Session(RequestId, u32),
-    Transaction(RequestId, Box<Queued>),
-    Staged(RequestId, Box<staged::validate::Queued>),
+    Transaction(RequestId, Box<QueuedTransaction>),
+    Staged(RequestId, Box<staged::validate::QueuedAction>),
 }
 
 impl Proposal {
@@ -132,8 +132,8 @@ impl ProposalQueue {
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
     /// appends against the sessions, streams and locks, including uncommitted changes, and updates
     /// the sessions and streams.
-    pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> Draft {
-        let mut draft = Draft::new(ctx, timestamp_ms);
+    pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> EntryDraft {
+        let mut draft = EntryDraft::new(ctx, timestamp_ms);
 
         if let Some(&Proposal::Session(request, tag)) = self.queue.front() {
             self.queue.pop();
@@ -146,7 +146,7 @@ impl ProposalQueue {
 
     /// Moves queued appends into `draft`, in order, until the next one would exceed
     /// [`FRAME_BYTES`].
-    fn gather(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, draft: &mut Draft) {
+    fn gather(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, draft: &mut EntryDraft) {
         while let Some(Proposal::Append(_, group)) = self.queue.front()
             && draft.has_room_for(group, FRAME_BYTES)
         {

@@ -87,14 +87,12 @@ pub(crate) struct Leader<'a> {
 /// The log entry that a command queue wants to append next, with the answers to its requests.
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
-    /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
-    /// to log.
+    /// The encoded commands, to be logged as one entry; `None` if there is nothing to log.
     pub(crate) body: Option<Vec<u8>>,
     /// The commands that `body` implies for another table. They are logged in the next entry, and
     /// the answers wait for that entry's commit too.
     pub(crate) sequel: Option<Vec<u8>>,
-    /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
-    /// space of a full disk.
+    /// Whether the entry may use the reserved space of a full disk.
     pub(crate) uses_reserve: bool,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,

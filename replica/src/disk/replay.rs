@@ -248,7 +248,7 @@ mod tests {
 
     fn push(state: &mut ReplayedState, body: Vec<u8>) {
         let index = state.at.index + 1;
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
         let body = Body::from_chunks(vec![bytes::Bytes::from(body)]);
         let crc = body.crc();
         state.push(&Frame::seal(spec, state.at.chain, body, crc)).expect("it follows");

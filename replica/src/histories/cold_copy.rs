@@ -98,7 +98,7 @@ impl Replica {
         // These entries may not use the log's reserve, so on a full disk they would block the log.
         if self.ctx.no_room().is_none() {
             let bodies = group_dismissals(self.tables.stream_cursors.latest().groups(), time_ms);
-            entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::Cursor, body)));
+            entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::COMMAND, body)));
         }
         entries
     }

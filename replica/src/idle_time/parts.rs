@@ -175,12 +175,12 @@ impl Outages {
 
 impl Table for Outages {
     type Command = OutagePart;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(16);
 
     #[inline]
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Cursor && is_outage_part(&frame.body().slice(0..frame.body().len().min(4)))
+        frame.header().kind == Kind::COMMAND && is_outage_part(&frame.body().slice(0..frame.body().len().min(4)))
     }
 
     fn command(frame: &Frame) -> Option<OutagePart> {

@@ -6,17 +6,17 @@ use graven_raft::{AppendHead, Entry};
 use crate::entry::entry_of;
 use crate::log_view::{LogView, Mark};
 
-pub(crate) enum Refused {
+pub(crate) enum BadEntries {
     Diverged(u64),
     Malformed(&'static str),
 }
 
 /// Checks that frames are contiguous and match this node's log; returns their entries.
-pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -> Result<Vec<Entry>, Refused> {
+pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -> Result<Vec<Entry>, BadEntries> {
     let mut entries = Vec::with_capacity(frames.len());
     let mut before = log.mark(head.prev.index.0).filter(|mark| mark.term == head.prev.term.0);
     if before.is_some_and(|mark| head.prev_chain != 0 && mark.chain.0 != head.prev_chain) {
-        return Err(Refused::Diverged(head.prev.index.0));
+        return Err(BadEntries::Diverged(head.prev.index.0));
     }
 
     let mut index = head.prev.index.0;
@@ -24,16 +24,16 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
         let header = frame.header();
         index += 1;
         if header.index != index || header.term > head.term.0 {
-            return Err(Refused::Malformed("indexes or terms are out of order"));
+            return Err(BadEntries::Malformed("indexes or terms are out of order"));
         }
 
         if let Some(before) = &before {
             let follows = header.chain_after(before.chain) == header.chain && header.base_offset == before.next_offset;
             if !follows && before.index == head.prev.index.0 {
-                return Err(Refused::Diverged(before.index));
+                return Err(BadEntries::Diverged(before.index));
             }
             if !follows {
-                return Err(Refused::Malformed("frames are not contiguous"));
+                return Err(BadEntries::Malformed("frames are not contiguous"));
             }
         }
 
@@ -43,11 +43,11 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
         if let Some(mine) = log.mark(index).filter(|mine| mine.term == mark.term)
             && mine.chain != mark.chain
         {
-            return Err(Refused::Diverged(index));
+            return Err(BadEntries::Diverged(index));
         }
 
         before = Some(mark);
-        entries.push(entry_of(frame).map_err(|_| Refused::Malformed("an entry's body cannot be decoded"))?);
+        entries.push(entry_of(frame).map_err(|_| BadEntries::Malformed("an entry's body cannot be decoded"))?);
     }
     Ok(entries)
 }

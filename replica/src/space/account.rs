@@ -79,7 +79,7 @@ pub(crate) struct Pressure {
 
 /// The limits that the leader has derived from the last reports.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ClusterLimits {
     /// The highest limit that this node and a majority reach.
     pub(super) majority: i64,
     /// The lowest limit of a running node.
@@ -90,9 +90,9 @@ pub(super) struct Limits {
     pub(super) expected: i64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { majority: UNLIMITED, least: UNLIMITED, elsewhere: -UNLIMITED, expected: -UNLIMITED }
+impl Default for ClusterLimits {
+    fn default() -> ClusterLimits {
+        ClusterLimits { majority: UNLIMITED, least: UNLIMITED, elsewhere: -UNLIMITED, expected: -UNLIMITED }
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) struct Account {
     pub(super) own_limit: Option<i64>,
     /// The value of `own_limit` in this node's last report to a leader.
     pub(super) reported_limit: Option<i64>,
-    pub(super) limits: Limits,
+    pub(super) limits: ClusterLimits,
     /// Whether the feature level allows refusing new data before a disk is full.
     pub(super) is_enforced: bool,
     /// The largest request that was refused recently.

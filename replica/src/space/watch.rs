@@ -4,7 +4,7 @@
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{NodeId, Tick, quorum};
 
-use super::account::{Balance, HandOverAttempts, Limits, RefusedRequest, unsigned};
+use super::account::{Balance, ClusterLimits, HandOverAttempts, RefusedRequest, unsigned};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed};
 use crate::effect::{Now, Rejection};
 use crate::membership::Members;
@@ -132,7 +132,7 @@ impl Replica {
         Some(limit - (written.total() - written.at(follower.matched.0)))
     }
 
-    fn limits(&self, own_limit: i64, now: Tick) -> Limits {
+    fn limits(&self, own_limit: i64, now: Tick) -> ClusterLimits {
         let account = &self.ctx.space;
         let reached = |own: i64, floor: i64| {
             let limit = |node| {
@@ -164,12 +164,12 @@ impl Replica {
         } else {
             elsewhere
         };
-        Limits { majority, least, elsewhere, expected }
+        ClusterLimits { majority, least, elsewhere, expected }
     }
 
     fn maybe_hand_over(&mut self, now: Tick) {
         let account = &self.ctx.space;
-        let Limits { elsewhere, .. } = account.limits;
+        let ClusterLimits { elsewhere, .. } = account.limits;
         if !self.ctx.leads() || account.tight_since.is_none() || elsewhere - account.spent() < account.wanted() {
             self.ctx.space.handing_over = None;
             return;

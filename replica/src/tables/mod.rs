@@ -218,7 +218,7 @@ impl Tables {
         let list = self.archive.latest().list();
         let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
         (is_lost && ctx.not_serving().is_none() && ctx.knows_its_term())
-            .then(|| ControlEntry::new(Kind::Trim, crate::trims::table::encode_trim(log_begins)))
+            .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, crate::trims::table::encode_trim(log_begins)))
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as

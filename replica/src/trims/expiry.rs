@@ -29,12 +29,12 @@ pub(crate) struct Expiry {
 
 impl Table for Expiry {
     type Command = u64;
-    const KIND: Kind = Kind::Trim;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = Some(14);
 
     #[inline]
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Trim && is_expiry(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && is_expiry(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<u64> {

@@ -327,7 +327,7 @@ impl RetentionMarks {
         if aged.is_some_and(|trim| trim.is_capped) {
             self.paused_until = Some(now.tick.after(self.pause_us()));
         }
-        Some(ControlEntry::new(Kind::Trim, body))
+        Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
     }
 
     /// The last survey's result, unless it is from an earlier term. A survey depends on uncommitted

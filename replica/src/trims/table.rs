@@ -30,7 +30,7 @@ pub(crate) struct Trims {
 impl Table for Trims {
     /// The offset before which all records are trimmed.
     type Command = u64;
-    const KIND: Kind = Kind::Trim;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
@@ -40,7 +40,7 @@ impl Table for Trims {
                 || changes_transactional_ids(body)
                 || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
         };
-        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && !is_other(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<u64> {
@@ -76,7 +76,8 @@ mod tests {
     use crate::tables::table::{LogTable, Replicated};
 
     fn trim(index: u64, body: Vec<u8>) -> Frame {
-        let spec = HeaderSpec { kind: Kind::Trim, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
+        let spec =
+            HeaderSpec { kind: Kind::RESERVE_COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
         let body = Body::from_chunks(vec![body.into()]);
         let crc = body.crc();
         Frame::seal(spec, Chain::START, body, crc)

@@ -90,6 +90,13 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// A command that may not use the reserve of a full disk. [`Kind::Cursor`] is named after the
+    /// first such command.
+    pub const COMMAND: Kind = Kind::Cursor;
+    /// A command that may use the reserve of a full disk. [`Kind::Trim`] is named after the first
+    /// such command.
+    pub const RESERVE_COMMAND: Kind = Kind::Trim;
+
     /// All kinds of entries, in the order of their encoded numbers.
     pub const ALL: [Kind; 8] = [
         Kind::Records,

@@ -180,7 +180,7 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
     let commands = Vec::from_iter(news);
 
     let is_needed = !commands.is_empty() && ctx.feature_level() >= COMPACTED_LEVEL;
-    is_needed.then(|| ControlEntry::new(Kind::Trim, encode_commands(&commands)))
+    is_needed.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_commands(&commands)))
 }
 
 /// The log entry that announces the archive step in `report`; `None` if this node may no longer
@@ -197,7 +197,7 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
     } else {
         ArchiveCommand::Offer(step).encode()
     };
-    Some(ControlEntry::new(Kind::Trim, body))
+    Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
 }
 
 /// The log entry that completes the pending archive step; `None` until a majority of the voters has
@@ -207,7 +207,7 @@ pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: 
     let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;
     let complete = ArchiveCommand::Complete(archive.list().serial);
     quorum::agreed(ctx.core.membership(), |node| reports.archive_of(ctx, node).contains(&fingerprint))
-        .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
+        .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, complete.encode()))
 }
 
 /// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers

@@ -205,8 +205,8 @@ impl LiveRecords {
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
 
-        // Only appends are measured, so a transaction's commands count as dead in the same
-        // proportion as its records.
+        // The share is computed from the appends alone, and applied to the whole entry. So if half
+        // of a transaction's records are dead, half of its commands count as dead too.
         let all: usize = frame.groups().map_while(Result::ok).map(|group| group.body().len()).sum();
         1.0 - live as f64 / all.max(1) as f64
     }

@@ -9,7 +9,7 @@ use graven_frame::{Frame, Header};
 use graven_wal::{Disk, LogReader, ReadError};
 
 use super::file::MappedFile;
-use super::packed::window::{self, Room, Window, Windows};
+use super::packed::window::{self, Reservation, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
 use super::remote::{ObjectFault, Objects, Remote, take_fault};
 use super::table::{ArchiveFile, FileClass, FileId, FileList};
@@ -105,7 +105,7 @@ pub(crate) struct Archived {
     pub(crate) frames: Arc<[Frame]>,
     pub(crate) end: u64,
     /// The frames' reservation in the memory budget that all readers share; released on drop.
-    _room: Option<Arc<Room>>,
+    _room: Option<Arc<Reservation>>,
 }
 
 impl std::fmt::Debug for RecordReader {

@@ -412,7 +412,7 @@ pub(crate) enum Change {
 
 impl Change {
     fn of_archive(frame: &Frame) -> Option<Change> {
-        let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
+        let body = (frame.header().kind == Kind::RESERVE_COMMAND).then(|| frame.body().concat())?;
         let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
         let change = match decode_command(bytes)? {
             (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
@@ -538,12 +538,12 @@ impl Archive {
 
 impl Table for Archive {
     type Command = Change;
-    const KIND: Kind = Kind::Trim;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = Some(11);
 
     fn concerns(frame: &Frame) -> bool {
         let is_other = |body: &[u8]| is_expiry(body) || changes_streams(body) || changes_transactional_ids(body);
-        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && !is_other(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<Change> {

@@ -123,11 +123,11 @@ impl Audit {
 
 impl Table for Audit {
     type Command = AuditCommand;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(10);
 
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Cursor && changes_audit(&frame.body().concat())
+        frame.header().kind == Kind::COMMAND && changes_audit(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<AuditCommand> {

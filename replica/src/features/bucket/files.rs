@@ -17,7 +17,7 @@ use super::store::{BucketError, Store};
 use super::sweep::Sweeps;
 use super::table::BucketCommand;
 use super::task::BucketTask;
-use super::uploader::{BucketUploader, Inventory, Settings, Time};
+use super::uploader::{BucketUploader, KnownObjects, Settings, Time};
 use crate::features::archive::file::assemble;
 use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 use crate::features::snapshots::table::SnapshotMeta;
@@ -286,7 +286,7 @@ impl<D: Disk> BucketUploader<D> {
     fn next_work<'a>(
         &self,
         uploads: &mut FileUploads,
-        inventory: &Inventory,
+        inventory: &KnownObjects,
         task: &'a BucketTask,
         time: Time,
     ) -> Work<'a> {
@@ -402,11 +402,11 @@ impl<D: Disk> BucketUploader<D> {
     }
 
     /// Whether the next base is the first, and can restore every point in time since entry 1.
-    fn is_first_base(&self, inventory: &Inventory) -> bool {
+    fn is_first_base(&self, inventory: &KnownObjects) -> bool {
         self.log.base().index == 0 && inventory.objects.bases().is_empty()
     }
 
-    fn is_base_due(&self, sweeps: &Sweeps, inventory: &Inventory, task: &BucketTask, time: Time) -> bool {
+    fn is_base_due(&self, sweeps: &Sweeps, inventory: &KnownObjects, task: &BucketTask, time: Time) -> bool {
         let Some(base) = inventory.continued(&self.log).filter(|_| !inventory.needs_new_base) else {
             return task.checkpoint.is_some() || self.log.base().index == 0;
         };
@@ -511,7 +511,7 @@ impl<D: Disk> BucketUploader<D> {
     ) -> Result<bool, BucketError> {
         let Some(PlannedBase { base, bytes }) = &uploads.planned else { return Ok(false) };
         // Log uploads continue from the anchor, so a gap before the anchor would never be filled.
-        let is_viable = |inventory: &Inventory| {
+        let is_viable = |inventory: &KnownObjects| {
             inventory.runs.end(base.name.checkpoint) >= inventory.anchor(&self.log, task)
                 && !inventory.lacks_avoidably(base, task)
         };

@@ -15,7 +15,7 @@ use super::names::{LogName, Name};
 use super::objects::{LOG_OBJECT_BYTES, build_log};
 use super::store::{BucketError, Store};
 use super::task::BucketTask;
-use super::uploader::{BucketUploader, Inventory, Shared, Time};
+use super::uploader::{BucketUploader, KnownObjects, Shared, Time};
 
 impl<D: Disk> BucketUploader<D> {
     /// Uploads one log object, if one is due. Returns whether it did.
@@ -158,7 +158,7 @@ struct UploadedObject {
 
 /// The start of the restorable period. A moment within a gap of the uploaded log cannot be
 /// restored, so the period begins at the first base after the last gap.
-fn earliest_restorable_ms(inventory: &Inventory) -> Option<u64> {
+fn earliest_restorable_ms(inventory: &KnownObjects) -> Option<u64> {
     let newest_index = inventory.newest.as_ref().map_or(0, |base| base.name.index);
     let mut bases = inventory.objects.bases().into_iter();
     let earliest = bases.find(|base| inventory.runs.end(base.checkpoint) >= newest_index.max(base.index))?;
@@ -167,7 +167,7 @@ fn earliest_restorable_ms(inventory: &Inventory) -> Option<u64> {
 
 /// The recovery point while log objects cannot advance it: the later of `previous_ms` and the time
 /// of the newest base. `None` unless that base can be restored.
-fn stalled_recovery_point_ms(inventory: &Inventory, previous_ms: Option<u64>) -> Option<u64> {
+fn stalled_recovery_point_ms(inventory: &KnownObjects, previous_ms: Option<u64>) -> Option<u64> {
     let base = inventory.newest.as_ref()?;
     if inventory.is_spoiled || !inventory.runs.reach(&base.name) {
         return None;
@@ -177,7 +177,7 @@ fn stalled_recovery_point_ms(inventory: &Inventory, previous_ms: Option<u64>) ->
 
 /// Moves the recovery point `point_ms` back before every named snapshot that is not uploaded,
 /// because a restore would drop that snapshot's name.
-fn before_missing_snapshots(inventory: &Inventory, task: &BucketTask, point_ms: u64) -> u64 {
+fn before_missing_snapshots(inventory: &KnownObjects, task: &BucketTask, point_ms: u64) -> u64 {
     task.snapshots
         .iter()
         .filter(|meta| !inventory.found_snapshots.contains(&meta.id) && inventory.objects.parts_of(meta).is_none())

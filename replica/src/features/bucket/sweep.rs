@@ -27,7 +27,7 @@ use super::names::{BaseName, LogName, Name};
 use super::objects::{Base, read_log};
 use super::store::{BucketError, Store};
 use super::task::BucketTask;
-use super::uploader::{BucketUploader, Inventory, Settings, Time};
+use super::uploader::{BucketUploader, KnownObjects, Settings, Time};
 
 /// Maximum number of objects that one round deletes.
 const DELETES_MAX: usize = 16;
@@ -318,7 +318,7 @@ impl<D: Disk> BucketUploader<D> {
         }
         if let Some(mut inventory) = self.inventory(task) {
             // Objects of other leaders are not added, because they may never have been read back.
-            let Inventory { objects, runs, fresh, findings, .. } = &mut *inventory;
+            let KnownObjects { objects, runs, fresh, findings, .. } = &mut *inventory;
             let problem = |name: &Name| if listing.0.contains_key(name) { Problem::Damaged } else { Problem::Missing };
             objects.0.retain(|name, bytes| {
                 let is_there = listing.0.get(name) == Some(bytes) || fresh.contains(name);
@@ -507,7 +507,11 @@ async fn read_bases(
 
 /// The inventory of a new leader. The last objects of earlier leaders may not have been read back,
 /// so each log object without a successor is verified here.
-async fn first_inventory(mut objects: Listing, store: &dyn Store, task: &BucketTask) -> Result<Inventory, BucketError> {
+async fn first_inventory(
+    mut objects: Listing,
+    store: &dyn Store,
+    task: &BucketTask,
+) -> Result<KnownObjects, BucketError> {
     let mut findings: BTreeMap<Name, Problem> = task.archive.findings.of(task.cluster).collect();
     objects.0.retain(|name, _| !findings.contains_key(name));
 
@@ -549,5 +553,5 @@ async fn first_inventory(mut objects: Listing, store: &dyn Store, task: &BucketT
             }
         }
     }
-    Ok(Inventory { objects, runs, newest, findings, found_snapshots, ..Inventory::default() })
+    Ok(KnownObjects { objects, runs, newest, findings, found_snapshots, ..KnownObjects::default() })
 }

@@ -84,8 +84,8 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
     by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
-/// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): the
-/// committed state of any node.
+/// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): a copy of
+/// this node's committed state. Followers repair too, so every node has one.
 #[derive(Debug)]
 pub struct RepairTask {
     pub(super) cluster: u128,
@@ -127,8 +127,7 @@ impl BucketCommand {
             return None;
         }
 
-        // Entries of the kind `Trim` also carry the commands of the archive and the bucket.
-        Some(ControlEntry::new(Kind::Trim, ArchiveCommand::Bucket(self).encode()))
+        Some(ControlEntry::new(Kind::RESERVE_COMMAND, ArchiveCommand::Bucket(self).encode()))
     }
 }
 

@@ -95,7 +95,7 @@ pub(super) struct Shared {
     cluster: u128,
     /// `None` until a listing of the bucket has proved consistent with the log. Nothing is written
     /// before that.
-    pub(super) inventory: Option<Inventory>,
+    pub(super) inventory: Option<KnownObjects>,
     pub(super) progress: Progress,
     /// The log object that is being uploaded. A retry sends the same object, and so overwrites any
     /// bad copy.
@@ -109,7 +109,7 @@ pub(super) struct Shared {
 
 /// The objects that this leader relies on.
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub(super) struct KnownObjects {
     pub(super) objects: Listing,
     pub(super) runs: Runs,
     /// The objects that were added since the last listing began.
@@ -132,7 +132,7 @@ pub(super) struct Inventory {
     pub(super) found_snapshots: BTreeSet<u64>,
 }
 
-impl Inventory {
+impl KnownObjects {
     pub(super) fn add(&mut self, name: Name, bytes: u64) {
         self.objects.0.insert(name, bytes);
         self.fresh.insert(name);
@@ -142,7 +142,7 @@ impl Inventory {
         }
     }
 
-    /// Records a finding. [`Inventory::review`] must follow.
+    /// Records a finding. [`KnownObjects::review`] must follow.
     pub(super) fn report(&mut self, name: Name, problem: Problem) {
         self.fresh.remove(&name);
         self.findings.entry(name).or_insert(problem);
@@ -245,7 +245,7 @@ impl<D: Disk> BucketUploader<D> {
         Some(shared).filter(|shared| shared.term == task.term())
     }
 
-    pub(super) fn inventory(&self, task: &BucketTask) -> Option<RefMut<'_, Inventory>> {
+    pub(super) fn inventory(&self, task: &BucketTask) -> Option<RefMut<'_, KnownObjects>> {
         RefMut::filter_map(self.shared(task)?, |shared| shared.inventory.as_mut()).ok()
     }
 

@@ -184,7 +184,7 @@ impl Cursors {
 
 impl Table for Cursors {
     type Command = Moves;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(1);
 
     fn command(frame: &Frame) -> Option<Moves> {
@@ -262,7 +262,7 @@ mod tests {
 
     fn frame(index: u64, next_offset: u64, body: Vec<u8>) -> Frame {
         let spec =
-            HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: next_offset, count: 0, timestamp_ms: 0 };
+            HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: next_offset, count: 0, timestamp_ms: 0 };
         let body = Body::from_chunks(vec![body.into()]);
         let crc = body.crc();
         Frame::seal(spec, Chain::START, body, crc)

@@ -282,12 +282,12 @@ impl Keys {
 
 impl Table for Keys {
     type Command = KeyCommand;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(5);
 
     fn concerns(frame: &Frame) -> bool {
         let kind = frame.header().kind;
-        kind == Kind::Cursor || kind == Kind::Membership && voids_sessions(&frame.body().concat())
+        kind == Kind::COMMAND || kind == Kind::Membership && voids_sessions(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<KeyCommand> {

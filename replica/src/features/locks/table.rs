@@ -447,12 +447,12 @@ impl Locks {
 
 impl Table for Locks {
     type Command = LockEntry;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(6);
 
     fn concerns(frame: &Frame) -> bool {
         let kind = frame.header().kind;
-        kind == Kind::Cursor || kind == Kind::Membership && voids_sessions(&frame.body().concat())
+        kind == Kind::COMMAND || kind == Kind::Membership && voids_sessions(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<LockEntry> {

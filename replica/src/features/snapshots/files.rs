@@ -342,5 +342,5 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
     if let Some((_, needed)) = needed_by_snapshot(tables) {
         before = before.min(needed);
     }
-    (before > tables.trims.latest().first_offset).then(|| ControlEntry::new(Kind::Trim, encode_trim(before)))
+    (before > tables.trims.latest().first_offset).then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before)))
 }

@@ -64,9 +64,9 @@ impl Replica {
 
         let time_ms = cluster_time(ctx, reports, now)?;
         let (kind, due_ms) = match (ctx.no_room(), idle_time.outage_since) {
-            (None, None) => (Kind::Cursor, time_ms),
+            (None, None) => (Kind::COMMAND, time_ms),
             (Some(Rejection::DiskFull), Some(since_ms)) => {
-                (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
+                (Kind::RESERVE_COMMAND, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
             // Abort no transaction yet: either the deadlines have not been extended for the last
             // outage, or leadership is about to change.
@@ -74,11 +74,11 @@ impl Replica {
         };
 
         let due = tables.transactional_ids.latest().due(due_ms);
-        let due = due.filter(|(_, change)| kind == Kind::Cursor || matches!(change, Change::TimeOut));
+        let due = due.filter(|(_, change)| kind == Kind::COMMAND || matches!(change, Change::TimeOut));
         let mut changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
 
         let ids = tables.transactional_ids.latest();
-        if kind == Kind::Trim {
+        if kind == Kind::RESERVE_COMMAND {
             // Records cannot be copied on a full disk. But a transaction whose streams are all
             // dropped has nothing left to copy, so its commit can finish.
             let emptied = ids.unfinished().filter(|(_, row, open)| row.is_copying() && open.counts.is_empty());

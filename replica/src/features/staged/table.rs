@@ -14,7 +14,7 @@ use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
 use crate::features::groups::table::{Committed, GroupBatch, GroupChange};
 use crate::features::streams::entry::{changes_streams, dropped_by};
-use crate::features::topics::producers::Batch;
+use crate::features::topics::producers::ProducerBatch;
 use crate::features::work::table::outage_ms;
 use crate::idle_time::parts::{OutagePart, is_outage_part};
 use crate::membership::voids_sessions;
@@ -301,7 +301,7 @@ impl TransactionalIds {
         self.insert(id, row);
     }
 
-    fn stage(&mut self, id: &str, at: EntryPosition, bytes: u64, batches: &[Batch]) {
+    fn stage(&mut self, id: &str, at: EntryPosition, bytes: u64, batches: &[ProducerBatch]) {
         let Some((id, mut row)) = self.remove(id) else { return };
         if let State::Open(open) = &mut row.state {
             open.first.get_or_insert(at);
@@ -419,7 +419,7 @@ pub(crate) enum IdsEntry {
     /// Changes of transactional ids, with the index of their log entry.
     Changes(u64, Changes),
     /// A `Staged` entry.
-    Staged { id: String, at: EntryPosition, bytes: u64, batches: Vec<Batch> },
+    Staged { id: String, at: EntryPosition, bytes: u64, batches: Vec<ProducerBatch> },
     /// The length of a cluster outage, in milliseconds.
     Outage(u64),
     /// The ids of dropped streams.
@@ -445,7 +445,7 @@ impl Table for TransactionalIds {
     fn concerns(frame: &Frame) -> bool {
         match frame.header().kind {
             Kind::Staged => true,
-            Kind::Cursor | Kind::Trim => {
+            Kind::COMMAND | Kind::RESERVE_COMMAND => {
                 let version = frame.body().slice(0..frame.body().len().min(4));
                 let is_outage = outage_ms(frame).is_some() || is_outage_part(&version);
                 changes_transactional_ids(&version) || changes_streams(&version) || is_outage
@@ -462,7 +462,7 @@ impl Table for TransactionalIds {
             Kind::Membership => Some(IdsEntry::Void),
             Kind::Staged => {
                 let Staged { id, batches, .. } = Staged::decode(body)?;
-                let batches = batches.iter().map(|(offset, group)| Some(Batch::of_group(group)?.at(*offset)));
+                let batches = batches.iter().map(|(offset, group)| Some(ProducerBatch::of_group(group)?.at(*offset)));
                 let at = EntryPosition { index: header.index, offset: header.base_offset };
                 let bytes = body.len() as u64;
                 Some(IdsEntry::Staged { id, at, bytes, batches: batches.collect::<Option<_>>()? })

@@ -19,7 +19,7 @@ use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::groups::commands::{check_commit, is_group_name};
 use crate::features::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
 use crate::features::streams::table::{Stream, StreamAppend, StreamRefusal};
-use crate::features::topics::producers::{self, Batch, validate_sequence};
+use crate::features::topics::producers::{self, ProducerBatch, validate_sequence};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
@@ -35,7 +35,7 @@ const OFFSETS_BYTES_MAX: usize = 2 << 20;
 
 /// A request in the leader's queue.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedAction {
     claim: Claim,
     action: Action,
     /// For a request that stages offsets: the [`members_crc`] of the group when the request
@@ -50,7 +50,7 @@ enum Logged {
     Staged(Staged),
 }
 
-impl Queued {
+impl QueuedAction {
     /// The approximate size of the request's log entry.
     pub(crate) fn len_bytes(&self) -> usize {
         match &self.action {
@@ -76,7 +76,7 @@ impl Replica {
     /// the offsets.
     pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
-        let queued = Queued { claim, action, members };
+        let queued = QueuedAction { claim, action, members };
 
         let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| check_well_formed(&queued).err());
         let demand = if matches!(queued.action, Action::Stage(_)) {
@@ -96,7 +96,7 @@ impl Replica {
 
     /// Handles a request on a full disk. An abort may use the reserved space, because an open
     /// transaction prevents the deletion of old log segments.
-    fn stage_without_room(&mut self, now: Now, request: RequestId, queued: Queued) {
+    fn stage_without_room(&mut self, now: Now, request: RequestId, queued: QueuedAction) {
         let is_open = self.tables.transactional_ids.latest().get(&queued.claim.id).and_then(Row::open).is_some();
         let aborts = match queued.action {
             Action::Init { .. } => is_open,
@@ -120,10 +120,10 @@ impl Replica {
 
     /// Proposes the entry of a request, or answers the request directly if it needs no entry.
     /// Returns the entry's size.
-    pub(crate) fn propose_staged(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
+    pub(crate) fn propose_staged(&mut self, now: Now, time_ms: u64, request: RequestId, queued: QueuedAction) -> usize {
         let last = self.ctx.log.last();
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        let Queued { claim, action, members } = queued;
+        let QueuedAction { claim, action, members } = queued;
 
         let validator = Validator { ctx: &self.ctx, tables: &self.tables, claim: &claim };
         let (kind, (body, crc), answer) = match validator.validate(action, members, timestamp_ms) {
@@ -131,7 +131,7 @@ impl Replica {
             Ok((Logged::Change(change), answer)) => {
                 let body = Changes::of(&claim.id, change, time_ms).encode();
                 let crc = crc32fast::hash(&body);
-                let kind = if self.ctx.no_room().is_some() { Kind::Trim } else { Kind::Cursor };
+                let kind = if self.ctx.no_room().is_some() { Kind::RESERVE_COMMAND } else { Kind::COMMAND };
                 (kind, (Body::from_chunks(vec![body.into()]), crc), answer)
             }
             unlogged => {
@@ -162,7 +162,7 @@ impl Replica {
 }
 
 /// Validates a request, as far as that is possible without the table of transactional ids.
-fn check_well_formed(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
+fn check_well_formed(QueuedAction { claim, action, .. }: &QueuedAction) -> Result<(), Rejection> {
     let (code, why) = match action {
         _ if !(1..=ID_BYTES_MAX).contains(&claim.id.len()) => {
             (ErrorCode::Usage, format!("a transactional id has 1 to {ID_BYTES_MAX} bytes"))
@@ -331,7 +331,7 @@ impl Validator<'_> {
     /// Adds a batch to `accepted`, unless it is a duplicate. Returns the offset to report to its
     /// producer.
     fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<u64, Rejection> {
-        let batch = Batch::of_group(&group).ok_or(Rejection::Malformed)?;
+        let batch = ProducerBatch::of_group(&group).ok_or(Rejection::Malformed)?;
         let row = row_of(self.ids(), self.claim, batch.producer().ok_or(Rejection::Malformed)?)?;
         let stream = self.stream_of(&group)?;
 

@@ -695,7 +695,7 @@ mod tests {
         };
         let body =
             Body::from_chunks(vec![encode_commands(&Vec::from_iter((0..STREAMS_MAX / 4 * 3).map(create))).into()]);
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
         let (crc, mut streams) = (body.crc(), Streams::default());
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
         let validate = |by: &Submitter| Validator::new(&streams).validate(by, &create(STREAMS_MAX));
@@ -712,7 +712,7 @@ mod tests {
         let mut streams = Streams::default();
         let commands = topics::create(&streams, first, Topic { partitions: 1, settings: settings("900") });
         let body = Body::from_chunks(vec![encode_commands(&commands.expect("valid")).into()]);
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
         let crc = body.crc();
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
         let id = streams.latest_named("topic").expect("created").info.id;

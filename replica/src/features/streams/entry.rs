@@ -275,7 +275,7 @@ fn decode_commands(body: &[u8]) -> Option<Vec<StreamCommand>> {
 
 /// The stream commands in an entry; `None` if the entry is about something else.
 pub(crate) fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, FrameError> {
-    if !matches!(frame.header().kind, Kind::Cursor | Kind::Trim) {
+    if !matches!(frame.header().kind, Kind::COMMAND | Kind::RESERVE_COMMAND) {
         return Ok(None);
     }
     let body = frame.body().concat();

@@ -24,8 +24,9 @@ pub(super) struct Part {
     pub(super) offsets: Range<u64>,
     /// The stream offset of the part's first record that survives all trims of the whole log.
     pub(super) begins: u64,
-    /// Log positions (offset plus one) of the first and the last append.
+    /// The log position of the part's first append: its log offset plus one.
     pub(super) first: u64,
+    /// The log position of the part's last append.
     pub(super) last: u64,
     /// The log position of the stream's last append before this part. `jump` is a skip-list link to
     /// an even earlier append.

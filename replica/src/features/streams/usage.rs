@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use graven_frame::{GROUP_HEADER_BYTES, RECORD_HEADER_BYTES};
 use graven_protocol::streams::StreamStart;
+use graven_protocol::work::is_dead_letter_stream;
 
 use super::directory::Entries;
 use super::reader::{StreamCursor, StreamStep};
@@ -193,7 +194,7 @@ const STRATA: u64 = 16;
 #[must_use]
 pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
-    let letters = streams.all().filter(is_charged).filter(|stream| stream.info.name.ends_with("/failed"));
+    let letters = streams.all().filter(is_charged).filter(|stream| is_dead_letter_stream(&stream.info.name));
     letters
         .map(|stream| with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes()))
         .sum()
@@ -224,7 +225,7 @@ mod tests {
 
     fn run(streams: &mut Streams, index: u64, commands: &[StreamCommand]) {
         let body = Body::from_chunks(vec![encode_commands(commands).into()]);
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
         let crc = body.crc();
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
     }

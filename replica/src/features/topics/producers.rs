@@ -51,7 +51,7 @@ struct Key {
 
 /// An append of an idempotent producer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Batch {
+pub(crate) struct ProducerBatch {
     key: Key,
     epoch: u64,
     span: Span,
@@ -119,31 +119,31 @@ impl TryFrom<Vec<Span>> for Recent {
     }
 }
 
-impl Batch {
+impl ProducerBatch {
     /// `None` unless `append` is from one of Kafka's idempotent producers.
-    pub(crate) fn of(append: &StreamAppend<'_>) -> Option<Batch> {
+    pub(crate) fn of(append: &StreamAppend<'_>) -> Option<ProducerBatch> {
         let producer = append.head.producer?;
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
         let span = Span { sequence, count: append.count, offset: append.head.number };
         let is_oldest = producer.sequence & OLDEST_BIT != 0;
         let key = Key { stream: append.id, producer: producer.kafka_id()? };
-        Some(Batch { key, epoch: producer.epoch, span, is_oldest })
+        Some(ProducerBatch { key, epoch: producer.epoch, span, is_oldest })
     }
 
-    /// Like [`Batch::of`], for the append with this header and first record.
-    pub(crate) fn of_record(header: &GroupHeader, first: &RecordRef<'_>) -> Option<Batch> {
+    /// Like [`ProducerBatch::of`], for the append with this header and first record.
+    pub(crate) fn of_record(header: &GroupHeader, first: &RecordRef<'_>) -> Option<ProducerBatch> {
         let meta = Some(first.borrowed_meta()).filter(|meta| StreamHead::has_producer(meta))?;
-        Batch::of(&StreamAppend::decode(header, first, &meta)?)
+        ProducerBatch::of(&StreamAppend::decode(header, first, &meta)?)
     }
 
-    /// Like [`Batch::of`], for a whole group.
-    pub(crate) fn of_group(group: &Group) -> Option<Batch> {
-        Batch::of_record(group.header(), &group.first_record())
+    /// Like [`ProducerBatch::of`], for a whole group.
+    pub(crate) fn of_group(group: &Group) -> Option<ProducerBatch> {
+        ProducerBatch::of_record(group.header(), &group.first_record())
     }
 
     /// Returns a copy of this batch with its stream offset set to `offset`.
-    pub(crate) fn at(self, offset: u64) -> Batch {
-        Batch { span: Span { offset, ..self.span }, ..self }
+    pub(crate) fn at(self, offset: u64) -> ProducerBatch {
+        ProducerBatch { span: Span { offset, ..self.span }, ..self }
     }
 
     pub(crate) fn stream(&self) -> u64 {
@@ -161,7 +161,7 @@ impl Batch {
 }
 
 impl Row {
-    pub(crate) fn add(&mut self, batch: &Batch) {
+    pub(crate) fn add(&mut self, batch: &ProducerBatch) {
         if batch.epoch != self.epoch {
             self.recent.len = 0;
         }
@@ -238,7 +238,7 @@ impl Producers {
         later.take_while(move |(key, _)| key.stream == stream)
     }
 
-    fn add(&mut self, at: u64, batch: &Batch) {
+    fn add(&mut self, at: u64, batch: &ProducerBatch) {
         self.window.end = at.saturating_add(1);
         if let Some(row) = self.rows.get_mut(&batch.key) {
             row.add(batch);
@@ -294,7 +294,7 @@ impl ProducerValidator<'_> {
     ///
     /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
     /// after a restore leaves a gap, the producer is treated as unknown.
-    pub(crate) fn validate(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
+    pub(crate) fn validate(&self, batch: &ProducerBatch) -> Result<Option<u64>, Failure> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
         let verdict =
             validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
@@ -310,7 +310,7 @@ impl ProducerValidator<'_> {
     }
 
     /// Records that `batch` was added to the log entry, at the stream offset `offset`.
-    pub(crate) fn accept(&mut self, mut batch: Batch, offset: u64) {
+    pub(crate) fn accept(&mut self, mut batch: ProducerBatch, offset: u64) {
         batch.span.offset = offset;
         let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
         self.changed.entry(batch.key).or_insert_with(before).add(&batch);
@@ -332,7 +332,11 @@ impl ProducerValidator<'_> {
 /// | stored, but not among the last five | `conflict` | `next_offset` |
 /// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
 #[inline]
-pub(crate) fn validate_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bool) -> Result<Option<u64>, Failure> {
+pub(crate) fn validate_sequence(
+    known: Option<&Row>,
+    batch: &ProducerBatch,
+    has_evicted: bool,
+) -> Result<Option<u64>, Failure> {
     let Span { sequence, count, .. } = batch.span;
     if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
         let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
@@ -376,7 +380,7 @@ pub(crate) fn validate_sequence(known: Option<&Row>, batch: &Batch, has_evicted:
 #[derive(Debug)]
 pub(crate) enum ProducerEntry {
     /// Batches, each with its log offset.
-    Appended(Vec<(u64, Batch)>),
+    Appended(Vec<(u64, ProducerBatch)>),
     /// The ids of dropped streams.
     Dropped(Vec<u64>),
     /// A restore or a recovery, which may have lost the end of the log.
@@ -393,8 +397,8 @@ impl Table for Producers {
             Kind::Records => frame
                 .group_starts()
                 .map_while(Result::ok)
-                .any(|(header, first)| Batch::of_record(&header, &first).is_some()),
-            Kind::Cursor | Kind::Trim => changes_streams(&frame.body().concat()),
+                .any(|(header, first)| ProducerBatch::of_record(&header, &first).is_some()),
+            Kind::COMMAND | Kind::RESERVE_COMMAND => changes_streams(&frame.body().concat()),
             Kind::Membership => {
                 let body = frame.body().concat();
                 voids_sessions(&body)
@@ -413,7 +417,8 @@ impl Table for Producers {
         }
 
         let mut batches = Vec::new();
-        each_append(frame, &mut |at, append| batches.extend(Batch::of(append).map(|batch| (at, batch)))).ok()?;
+        each_append(frame, &mut |at, append| batches.extend(ProducerBatch::of(append).map(|batch| (at, batch))))
+            .ok()?;
         Some(ProducerEntry::Appended(batches))
     }
 
@@ -470,8 +475,8 @@ impl Table for Producers {
 mod tests {
     use super::*;
 
-    fn batch(epoch: u64, sequence: u32, count: u32) -> Batch {
-        Batch {
+    fn batch(epoch: u64, sequence: u32, count: u32) -> ProducerBatch {
+        ProducerBatch {
             key: Key { stream: 1, producer: 7 },
             epoch,
             span: Span { sequence, count, offset: 100 + u64::from(sequence) },
@@ -479,7 +484,7 @@ mod tests {
         }
     }
 
-    fn table(batches: &[Batch]) -> Producers {
+    fn table(batches: &[ProducerBatch]) -> Producers {
         let mut table = Producers::default();
         table.apply(&ProducerEntry::Appended((0..).zip(batches.iter().copied()).collect()));
         Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
@@ -487,7 +492,7 @@ mod tests {
 
     /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
     /// refusal.
-    fn verdict(table: &Producers, batch: Batch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
+    fn verdict(table: &Producers, batch: ProducerBatch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
         ProducerValidator::new(table).validate(&batch).map_err(|failure| {
             let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
             (failure.code, detail.unwrap_or_default())
@@ -511,7 +516,8 @@ mod tests {
 
     #[test]
     fn an_unknown_producer_begins_at_0_or_with_its_oldest_batch() {
-        let (empty, oldest) = (Producers::default(), |sequence| Batch { is_oldest: true, ..batch(0, sequence, 1) });
+        let (empty, oldest) =
+            (Producers::default(), |sequence| ProducerBatch { is_oldest: true, ..batch(0, sequence, 1) });
         assert_eq!(verdict(&empty, batch(0, 5, 1)), Err((ErrorCode::SessionExpired, "")));
         assert_eq!((verdict(&empty, batch(0, 0, 1)), verdict(&empty, oldest(5))), (Ok(None), Ok(None)));
         let table = table(&[oldest(5)]);
@@ -531,12 +537,12 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_producer_is_evicted_and_told_so() {
-        let other = |producer| Batch { key: Key { stream: 2, producer }, ..batch(0, 0, 1) };
-        let batches: Vec<Batch> =
+        let other = |producer| ProducerBatch { key: Key { stream: 2, producer }, ..batch(0, 0, 1) };
+        let batches: Vec<ProducerBatch> =
             [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
         let mut table = table(&batches);
         assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
-        assert_eq!(verdict(&table, Batch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
+        assert_eq!(verdict(&table, ProducerBatch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
         assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
         for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
             table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
@@ -549,7 +555,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_has_the_rows_in_the_order_of_their_keys() {
-        let batches = [9, 8, 7, 7].map(|producer| Batch { key: Key { stream: 1, producer }, ..batch(3, 2, 1) });
+        let batches = [9, 8, 7, 7].map(|producer| ProducerBatch { key: Key { stream: 1, producer }, ..batch(3, 2, 1) });
         let (head, span) = (|id, used_at, len| [1, id, 3, used_at, len], [2, 1, 102]);
         let expected = [&[3][..], &head(7, 3, 2), &span, &span, &head(8, 1, 1), &span, &head(9, 0, 1), &span, &[0]];
         assert_eq!(table(&batches).encode(), Some(expected.concat()));

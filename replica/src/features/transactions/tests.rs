@@ -91,7 +91,7 @@ fn a_transaction_is_one_entry_and_comes_back_after_a_restart() {
     assert_eq!(answer, Ok(Transacted::Committed(Effects { appended, revision: 1 })));
     transact(&mut node, [put(Some(1)), advance(Some(2), 4)], None).expect("accepted");
     transact(&mut node, [Step::Revision { key: "k".to_owned(), revision: 2 }], None).expect("only a condition");
-    assert_eq!(Vec::from_iter(node.written.iter().map(|entry| entry.kind)), [Kind::Records, Kind::Cursor]);
+    assert_eq!(Vec::from_iter(node.written.iter().map(|entry| entry.kind)), [Kind::Records, Kind::COMMAND]);
     assert_eq!(state(&node), [4, 1, 2, 4]);
     node.stop();
     assert_eq!(state(&TestNode::open(&disk, START)), [4, 1, 2, 4]);

@@ -29,7 +29,7 @@ use crate::trims::retention::timestamp;
 
 /// A transaction in the leader's queue.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedTransaction {
     client: u64,
     by: Submitter,
     pub(crate) transaction: Transaction,
@@ -52,7 +52,7 @@ impl Replica {
 
         match (checked, transaction.attempt) {
             (Ok(()), _) => {
-                let queued = Box::new(Queued { client, by, transaction });
+                let queued = Box::new(QueuedTransaction { client, by, transaction });
                 self.proposals.push(client, Proposal::Transaction(request, queued));
             }
             (Err(Rejection::DiskFull), Some(attempt)) => {
@@ -65,11 +65,17 @@ impl Replica {
 
     /// Proposes the log entry for a queued transaction, or refuses the transaction. Returns the
     /// entry's size, or 0 if no entry was proposed.
-    pub(crate) fn propose_transaction(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
+    pub(crate) fn propose_transaction(
+        &mut self,
+        now: Now,
+        time_ms: u64,
+        request: RequestId,
+        queued: QueuedTransaction,
+    ) -> usize {
         let last = self.ctx.log.last();
         let client = queued.client;
         let spec = HeaderSpec {
-            kind: Kind::Cursor,
+            kind: Kind::COMMAND,
             term: self.ctx.core.term().0,
             index: last.index + 1,
             base_offset: last.next_offset,
@@ -116,7 +122,7 @@ impl Replica {
         now: Now,
         time_ms: u64,
         spec: HeaderSpec,
-        Queued { client, by, transaction }: Queued,
+        QueuedTransaction { client, by, transaction }: QueuedTransaction,
     ) -> Result<(Option<Frame>, Answer), Rejection> {
         let attempt = transaction.attempt;
         let steps = transaction.steps.len() as u32;

@@ -234,7 +234,7 @@ pub fn encode_outage(ms: u64, time_ms: u64) -> Vec<u8> {
 
 /// The length of the outage in an entry from [`encode_outage`]; `None` for any other entry.
 pub(crate) fn outage_ms(frame: &Frame) -> Option<u64> {
-    if frame.header().kind != Kind::Cursor || frame.body().len() > OUTAGE_BYTES_MAX {
+    if frame.header().kind != Kind::COMMAND || frame.body().len() > OUTAGE_BYTES_MAX {
         return None;
     }
     let CursorEntry::Batch(batch) = StreamCursors::command(frame)? else { return None };
@@ -484,16 +484,16 @@ pub(crate) enum CursorEntry {
 
 impl Table for StreamCursors {
     type Command = CursorEntry;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(8);
 
     fn concerns(frame: &Frame) -> bool {
         match frame.header().kind {
-            Kind::Cursor => {
+            Kind::COMMAND => {
                 let body = frame.body().concat();
                 changes_stream_cursors(&body) || changes_streams(&body) || is_outage_part(&body)
             }
-            Kind::Trim => changes_streams(&frame.body().concat()),
+            Kind::RESERVE_COMMAND => changes_streams(&frame.body().concat()),
             _ => false,
         }
     }

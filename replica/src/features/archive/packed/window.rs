@@ -30,20 +30,20 @@ pub(crate) struct Windows(Arc<AtomicUsize>);
 
 /// The memory reserved for one read window; released on drop.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Reservation {
     reserved: Arc<AtomicUsize>,
     bytes: usize,
 }
 
 impl Windows {
-    fn reserve(&self, bytes: usize) -> Option<Room> {
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
         let before = self.0.fetch_add(bytes, Ordering::Relaxed);
-        let room = Room { reserved: Arc::clone(&self.0), bytes };
+        let room = Reservation { reserved: Arc::clone(&self.0), bytes };
         (before + bytes <= WINDOWS_BYTES_MAX).then_some(room)
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -54,7 +54,7 @@ impl Drop for Room {
 pub(crate) struct Window {
     pub(crate) frames: Vec<Frame>,
     pub(crate) end: u64,
-    pub(crate) room: Option<Room>,
+    pub(crate) room: Option<Reservation>,
 }
 
 /// A block of a packed file, and the range of log offsets of its records.

@@ -28,7 +28,7 @@ fn create(name: &str) -> StreamCommand {
 
 fn control(index: u64, commands: &[StreamCommand]) -> Frame {
     let body = Body::from_chunks(vec![encode_commands(commands).into()]);
-    let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: index };
+    let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms: index };
     let crc = body.crc();
     Frame::seal(spec, Chain::START, body, crc)
 }
