@@ -6,11 +6,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Failure;
 use super::operation::{Operation, Semantics};
 use super::scheduled::Due;
 use super::stream_retention::{CreateStream, StreamRetention};
 use super::streams::StreamAttributes;
-use super::{Failure, Role};
+use crate::access::Role;
 pub use crate::levels::FIRST_APPEND_LEVEL;
 
 /// Like [`CreateStream`], but fails with the refusal of `append` instead of creating a stream for

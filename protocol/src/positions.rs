@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Role;
 use super::operation::{Operation, Semantics};
 use super::stream_sets::StreamSet;
+use crate::access::Role;
 
 /// The records that a reader reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
