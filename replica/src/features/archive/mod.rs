@@ -43,6 +43,8 @@ mod compaction;
 pub(crate) mod encoding;
 pub mod file;
 pub(crate) mod footprint;
+mod format_1;
+mod format_1_steps;
 pub(crate) mod holders;
 pub mod live;
 mod lost;

@@ -8,7 +8,8 @@ use graven_frame::{Chain, Frame};
 use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
-use super::file::{assemble, frames_in};
+use super::file::assemble;
+use super::format_1::frames_in;
 use super::packed::{ArchivedBatch, Builder, PLAIN, PackedFile, Row};
 use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
 use super::reader::RecordReadError;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use graven_frame::{Frame, Header};
 use graven_wal::{Disk, LogReader, ReadError};
 
-use super::file::MappedFile;
+use super::format_1::MappedFile;
 use super::packed::window::{self, Reservation, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
 use super::remote::{ObjectFault, Objects, Remote, take_fault};
