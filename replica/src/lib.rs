@@ -35,10 +35,10 @@ pub mod histories;
 pub mod id_map;
 pub(crate) mod idle_time;
 pub(crate) mod journal;
-pub mod log_reader;
 pub mod log_view;
 pub mod membership;
 pub(crate) mod propose;
+mod public;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
@@ -50,6 +50,7 @@ pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod trims;
+mod workers;
 
 pub use append::stage_times::Stages;
 pub use commands::queue::Command;
@@ -61,15 +62,14 @@ pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
-pub use features::{
-    archive, audit, bucket, cursors, groups, keys, locks, scheduled, snapshots, staged, streams, tokens, topics,
-    transactions, work,
-};
+pub use features::{audit, cursors, groups, keys, locks, snapshots, staged, tokens, topics, transactions, work};
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use public::{archive, bucket, scheduled, streams};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
 pub use tables::view::TableView;
+pub use workers::log_reader;
 
 // Re-exports that keep older import paths working.
 #[doc(hidden)]

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use graven_raft::{Core, NodeId, Tick};
-use graven_wal::{Disk, LogReader};
 
 use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
 use crate::background::Deferred;
 use crate::effect::{Alarm, DiskJob, View};
+use crate::features::archive::holders::ArchiveTask;
 use crate::features::archive::table::FileList;
-use crate::features::archive::{ArchiveTask, RecordReader};
-use crate::features::bucket::BucketTask;
+use crate::features::bucket::task::BucketTask;
 use crate::features::keys::table::Keys;
 use crate::features::locks::table::Locks;
 use crate::features::snapshots::table::SnapshotCatalogue;
@@ -189,12 +188,6 @@ impl Replica {
     #[must_use]
     pub fn bucket_task(&self) -> Option<BucketTask> {
         BucketTask::of(&self.ctx, &self.tables, &self.checkpoints.kept)
-    }
-
-    /// A reader of this replica's `log`, and of its archive files on `disk`.
-    #[must_use]
-    pub fn record_reader<D: Disk>(&self, log: LogReader, disk: D) -> RecordReader {
-        RecordReader::new(log, disk, Arc::clone(&self.checkpoints.first_offset), Arc::clone(self.archive()))
     }
 
     /// The table of streams, in two versions: the committed state, and the state that includes

@@ -13,11 +13,12 @@ use crate::config::{ReplicaConfig, Retention};
 use crate::disk::jobs::{self, DiskReport};
 use crate::disk::restore;
 use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
-use crate::features::archive::{RecordReader, SizeSurveyor};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
 use crate::shared_map::VISITED;
 use crate::space::Measurement;
+use crate::workers::archive::reader::RecordReader;
+use crate::workers::archive::size_survey::SizeSurveyor;
 
 /// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;

@@ -18,6 +18,7 @@ use graven_protocol::levels::{DELTAS_LEVEL, KEY_HISTORY_LEVEL};
 use graven_raft::Tick;
 use graven_snapshot::Checkpoint;
 
+use super::log_hold::LogHold;
 use crate::append::sessions::Sessions;
 use crate::background::Outcome;
 use crate::codec::Fields;
@@ -25,7 +26,6 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
-use crate::features::bucket::LogHold;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};

@@ -11,6 +11,7 @@
 pub(crate) mod checkpoint;
 pub mod found;
 pub mod jobs;
+pub(crate) mod log_hold;
 pub mod needed_files;
 pub(crate) mod queue;
 pub(crate) mod recovery_mode;

@@ -4,17 +4,17 @@
 //! leader's checks of requests in `commands.rs`. [`crate::tables`] and [`crate::commands`] list
 //! them for the log.
 
-pub mod archive;
+pub(crate) mod archive;
 pub mod audit;
-pub mod bucket;
+pub(crate) mod bucket;
 pub mod cursors;
 pub mod groups;
 pub mod keys;
 pub mod locks;
-pub mod scheduled;
+pub(crate) mod scheduled;
 pub mod snapshots;
 pub mod staged;
-pub mod streams;
+pub(crate) mod streams;
 pub mod tokens;
 pub mod topics;
 pub mod transactions;

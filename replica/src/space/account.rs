@@ -113,7 +113,7 @@ pub(super) struct HandOverAttempts {
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     pub(super) written: Written,
-    pub(super) disk: Measurement,
+    pub(crate) disk: Measurement,
     /// The size of the archive's files on this disk.
     pub(crate) archive_bytes: u64,
     /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
@@ -196,7 +196,7 @@ impl Account {
     }
 
     /// Whether at least a seventh of the allowance for [`Demand::Tombstones`] is left.
-    pub(super) fn takes_tombstones(&self) -> bool {
+    pub(crate) fn takes_tombstones(&self) -> bool {
         !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
     }
 

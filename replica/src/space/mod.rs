@@ -18,17 +18,16 @@
 //!   and `wal/src/quota.rs`; `node/src/service/space.rs`.
 
 pub(crate) mod account;
-mod holds;
 pub(crate) mod obligations;
-mod reasons;
 pub(crate) mod reserve;
 pub(crate) mod tombstones;
 mod watch;
 mod written;
 
 pub use account::{Balance, Demand};
-pub use holds::{HoldInputs, HoldSurvey};
 pub use obligations::Measurement;
 pub use tombstones::has_only_tombstones;
 
+// Re-exports that keep released paths working.
 pub use crate::trims::stop::{RetentionStop, StopCause};
+pub use crate::workers::holds::{HoldInputs, HoldSurvey};

@@ -17,7 +17,7 @@ pub struct Measurement {
     pub(super) log: i64,
     pub(super) segment: i64,
     /// The size of deleted segments that readers still map.
-    pub(super) unlinked: u64,
+    pub(crate) unlinked: u64,
     pub(super) quota: Option<Quota>,
 }
 

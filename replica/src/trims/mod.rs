@@ -11,4 +11,5 @@
 pub(crate) mod expiry;
 pub mod retention;
 pub(crate) mod stop;
+pub(crate) mod survey;
 pub(crate) mod table;

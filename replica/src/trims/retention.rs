@@ -37,13 +37,13 @@ use graven_wal::{FreeSpace, Waypoint};
 
 use super::expiry::encode_expiry;
 use super::stop::{RetentionStop, reach};
+use super::survey::{Excess, SizeSurvey};
 use super::table::encode_trim;
 use crate::background::Deferred;
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
 use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
-use crate::features::archive::{Excess, SizeSurvey};
 use crate::log_view::{LogView, Mark};
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;

@@ -9,9 +9,9 @@ use std::ops::Range;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
+use super::findings::Findings;
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
-use crate::features::bucket::Findings;
-use crate::features::bucket::table::{BucketCommand, Claims};
+use super::uploads::{BucketCommand, Claims};
 
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;

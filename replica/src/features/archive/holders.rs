@@ -13,8 +13,8 @@ use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
 use graven_protocol::levels::{ARCHIVE_LEVEL, STREAM_FILES_LEVEL};
 use graven_raft::quorum;
 
-use super::steps::Timing;
 use super::table::{Archive, ArchiveCommand, Step};
+use super::timing::Timing;
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
 use crate::features::snapshots::files::needed_by_snapshot;
@@ -25,7 +25,7 @@ use crate::replicate::follower_report::FollowerReports;
 use crate::space::account::Pressure;
 use crate::tables::Tables;
 
-/// The input of [`Archiver::round`](super::Archiver::round): committed state of a
+/// The input of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round): committed state of a
 /// replica.
 #[derive(Debug)]
 pub struct ArchiveTask {
@@ -35,42 +35,42 @@ pub struct ArchiveTask {
     pub is_backed_up: bool,
     /// The schedule for archiving and compaction.
     pub timing: Timing,
-    pub(super) leads: bool,
-    pub(super) is_full: bool,
+    pub(crate) leads: bool,
+    pub(crate) is_full: bool,
     /// The disk space that this node can spare for optional files.
-    pub(super) room: u64,
-    pub(super) has_streams: bool,
+    pub(crate) room: u64,
+    pub(crate) has_streams: bool,
     /// The inputs for planning an archive step; `None` if this node may not plan one.
-    pub(super) plan_input: Option<PlanInput>,
+    pub(crate) plan_input: Option<PlanInput>,
 }
 
 /// The committed state from which the leader plans an archive step.
 #[derive(Debug)]
-pub(super) struct PlanInput {
+pub(crate) struct PlanInput {
     /// The index of the log entry whose state the other fields describe.
-    pub(super) as_of: u64,
-    pub(super) streams: Vec<Arc<Stream>>,
-    pub(super) last_id: u64,
-    pub(super) first_offset: u64,
+    pub(crate) as_of: u64,
+    pub(crate) streams: Vec<Arc<Stream>>,
+    pub(crate) last_id: u64,
+    pub(crate) first_offset: u64,
     /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
     /// archiving, `end` for archiving on request.
-    pub(super) until: u64,
-    pub(super) end: u64,
+    pub(crate) until: u64,
+    pub(crate) end: u64,
     /// All records from this log offset on must be kept, because a named snapshot needs them.
-    pub(super) keeps_from: u64,
+    pub(crate) keeps_from: u64,
     /// The timestamp of the entry `as_of`.
-    pub(super) timestamp_ms: u64,
+    pub(crate) timestamp_ms: u64,
     /// Whether the feature level allows archive files in the packed format.
-    pub(super) packs: bool,
+    pub(crate) packs: bool,
     /// Whether any record was trimmed from its stream, was dropped, or has expired.
-    pub(super) has_dead_records: bool,
-    pub(super) expired_before: u64,
-    pub(super) pressure: Pressure,
+    pub(crate) has_dead_records: bool,
+    pub(crate) expired_before: u64,
+    pub(crate) pressure: Pressure,
     /// For each compacted stream that has cursors, the offset of its slowest cursor.
-    pub(super) slowest: IdMap<u64>,
+    pub(crate) slowest: IdMap<u64>,
 }
 
-/// The report that the [`Archiver`](super::Archiver) sends to its replica after a round.
+/// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its replica after a round.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.

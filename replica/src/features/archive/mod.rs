@@ -38,35 +38,10 @@
 //! - **Reads from the bucket**: `archiver/placement.rs` (which files stay on the disk), `remote.rs`
 //!   (index files). Elsewhere: `node/src/bucket/objects.rs` (read-ahead).
 
-pub mod archiver;
-mod compaction;
 pub(crate) mod encoding;
-pub mod file;
-pub(crate) mod footprint;
-mod format_1;
-mod format_1_steps;
+pub(crate) mod findings;
 pub(crate) mod holders;
-pub mod live;
-mod lost;
-pub(crate) mod packed;
-mod packer;
-pub mod plan;
-pub mod reach;
-pub mod reader;
-pub mod remote;
-mod size_survey;
-mod steps;
+pub(crate) mod object_names;
 pub mod table;
-#[cfg(test)]
-mod tests;
-
-pub use archiver::{Archiver, Peers, Placement, Round};
-pub use holders::{ArchiveReport, ArchiveTask};
-pub use reader::{RecordReadError, RecordReader};
-pub use size_survey::{Excess, SizeSurvey, SizeSurveyor};
-pub use steps::{Demand, Timing};
-
-// Re-exports that keep older import paths working.
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use archiver::{self as keeper, ArchiveKeeper};
+pub(crate) mod timing;
+pub(crate) mod uploads;

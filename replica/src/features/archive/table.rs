@@ -8,18 +8,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-pub use graven_protocol::levels::ARCHIVE_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
+use super::findings::Findings;
+use super::uploads::{BucketCommand, Claims};
 use crate::codec::Fields;
-use crate::features::bucket::Findings;
-use crate::features::bucket::table::{BucketCommand, Claims};
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::tables::table::Table;
 use crate::trims::expiry::is_expiry;
 use crate::trims::table::{ARCHIVE_VERSION, Trims};
+pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
@@ -31,10 +31,10 @@ const PACKED_PER_FILE: usize = 5;
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum size of a packed file. The limit has headroom, because a rewrite cannot split a file and
 /// may compress worse than before.
-pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
+pub(crate) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
 /// Maximum size of a checksummed chunk of an archive file, and of a packed file's footer (its
 /// root).
-pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
+pub(crate) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
 /// Upper bound of the archive table's size in a checkpoint.
 pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 2 + 5 * CHUNKS as usize);
 /// A file of up to [`FILE_BYTES_MAX`] has at most this many chunks, each with a checksum.
@@ -299,7 +299,7 @@ impl FileList {
     }
 
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
-    pub(super) fn is_split_by(&self, step: &Step) -> bool {
+    pub(crate) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<u64>| {
             self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };

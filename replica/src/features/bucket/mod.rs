@@ -25,43 +25,4 @@
 //!   positions of readers outlast a restore). Elsewhere: `node/src/bucket/restore.rs` fetches them
 //!   into a temporary backup; `bin/cli/src/restore/bucket.rs`.
 
-mod backoff;
-mod files;
-mod findings;
-mod inherited;
-mod listing;
-mod log;
-mod missing;
-mod names;
-mod objects;
-mod repair;
-pub mod restore;
-mod store;
-mod sweep;
-pub(crate) mod table;
-mod task;
-#[cfg(test)]
-mod tests;
-mod uploader;
-mod writes;
-
-pub use files::FileUploads;
-pub use findings::{Findings, Problem};
-pub use listing::Listing;
-pub use missing::{Coverage, MissingRecords, missing_since};
-pub use names::{BaseName, LogName, Name, folder};
-pub use objects::Base;
-pub use repair::Repairs;
-pub use store::{BucketError, Pending, Store};
-pub use table::BucketCommand;
-pub(crate) use task::LogHold;
-pub use task::{BucketTask, RepairTask};
-pub use uploader::{BucketUploader, Progress, Settings, Time};
-
-/// The former name of [`BucketUploader`].
-#[deprecated = "renamed to `BucketUploader`"]
-pub type BucketKeeper<D> = BucketUploader<D>;
-
-/// The former name of [`FileUploads`].
-#[deprecated = "renamed to `FileUploads`"]
-pub type FilesLane = FileUploads;
+pub(crate) mod task;

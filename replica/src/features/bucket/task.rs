@@ -1,4 +1,4 @@
-//! The interface between the replica and the [uploader](super::BucketUploader).
+//! The interface between the replica and the [uploader](crate::workers::bucket::uploader::BucketUploader).
 //!
 //! The uploader runs on its own thread, and cannot read the replica's tables. So:
 //!
@@ -10,35 +10,35 @@ use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_protocol::levels::FINDINGS_LEVEL;
 
-use super::findings::Findings;
-use super::table::BucketCommand;
 use crate::Replica;
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
+use crate::features::archive::findings::Findings;
 use crate::features::archive::table::{Archive, ArchiveCommand};
+use crate::features::archive::uploads::BucketCommand;
 use crate::features::snapshots::table::SnapshotMeta;
 use crate::log_view::Mark;
 use crate::tables::Tables;
 
-/// The input of the [`BucketUploader`](super::BucketUploader)'s rounds: a leader's committed state.
+/// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds: a leader's committed state.
 #[derive(Debug)]
 pub struct BucketTask {
-    pub(super) cluster: u128,
+    pub(crate) cluster: u128,
     /// The last entry that is committed and durable here. Its term is the leader's.
-    pub(super) at: Mark,
+    pub(crate) at: Mark,
     /// The last committed entry. A follower that stops may upload it before it is durable here.
-    pub(super) commit: u64,
-    pub(super) archive: Archive,
+    pub(crate) commit: u64,
+    pub(crate) archive: Archive,
     /// The first log offset that is not trimmed.
-    pub(super) first_offset: u64,
+    pub(crate) first_offset: u64,
     /// The newest local checkpoint from which a backup manifest (base) may begin.
-    pub(super) checkpoint: Option<u64>,
+    pub(crate) checkpoint: Option<u64>,
     /// The log offset after `checkpoint`; 0 if there is no checkpoint.
-    pub(super) checkpoint_offset: u64,
+    pub(crate) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
-    pub(super) snapshots: Vec<SnapshotMeta>,
+    pub(crate) snapshots: Vec<SnapshotMeta>,
     /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
-    pub(super) replicates_findings: bool,
+    pub(crate) replicates_findings: bool,
 }
 
 impl BucketTask {
@@ -84,16 +84,16 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
     by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
-/// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): a copy of
+/// The input of [`BucketUploader::repair_round`](crate::workers::bucket::uploader::BucketUploader::repair_round): a copy of
 /// this node's committed state. Followers repair too, so every node has one.
 #[derive(Debug)]
 pub struct RepairTask {
-    pub(super) cluster: u128,
+    pub(crate) cluster: u128,
     /// The last entry that is committed and durable here.
-    pub(super) committed: u64,
-    pub(super) archive: Archive,
+    pub(crate) committed: u64,
+    pub(crate) archive: Archive,
     /// `None` unless this node leads.
-    pub(super) leading: Option<BucketTask>,
+    pub(crate) leading: Option<BucketTask>,
 }
 
 impl RepairTask {
@@ -128,24 +128,5 @@ impl BucketCommand {
         }
 
         Some(ControlEntry::new(Kind::RESERVE_COMMAND, ArchiveCommand::Bucket(self).encode()))
-    }
-}
-
-/// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LogHold {
-    /// The entries after this index are held.
-    pub(crate) after: u64,
-    /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
-    /// of the bucket would fill the disk.
-    pub(crate) checkpoints_max: usize,
-}
-
-impl LogHold {
-    /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
-    /// `kept` lists this node's checkpoints.
-    pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
-        let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
-        if held <= self.checkpoints_max { until.min(self.after) } else { until }
     }
 }

@@ -26,15 +26,15 @@ const HEADER_BYTES: usize = 26;
 /// stays below 64 KiB, the most that older clients can read.
 const CHUNK_BYTES: usize = 60 << 10;
 /// Allowance for the headers that the log adds to an append.
-pub(super) const OVERHEAD_BYTES: u64 = 256;
+pub(crate) const OVERHEAD_BYTES: u64 = 256;
 
 #[derive(Debug, Clone)]
-pub(super) struct ScheduledBatch {
+pub(crate) struct ScheduledBatch {
     pub(super) key: Key,
     pub(super) placement: Placement,
     /// The total size of the hidden stream's records before this batch. Trimming the stream up to
     /// this batch requires this value.
-    pub(super) bytes_before: u64,
+    pub(crate) bytes_before: u64,
     pub(super) records: PackedRecords,
 }
 
@@ -45,7 +45,7 @@ impl ScheduledBatch {
     }
 
     /// The batch's approximate size on disk.
-    pub(super) fn cost(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         self.len_bytes() + OVERHEAD_BYTES
     }
 
@@ -66,12 +66,12 @@ impl ScheduledBatch {
     }
 
     /// Decodes only the key of the batch in `group`, without copying its records.
-    pub(super) fn key_of(group: &Group) -> Option<Key> {
+    pub(crate) fn key_of(group: &Group) -> Option<Key> {
         decode_header(&group.first_record().borrowed_meta()).map(|(header, _)| header.key)
     }
 
     /// Decodes an append to a hidden stream; `None` if it is malformed.
-    pub(super) fn decode(group: &Group) -> Option<ScheduledBatch> {
+    pub(crate) fn decode(group: &Group) -> Option<ScheduledBatch> {
         let meta = group.first_record().borrowed_meta();
         let (header, first) = decode_header(&meta)?;
         let mut packed = first.to_vec();
@@ -97,19 +97,19 @@ fn decode_header(meta: &[u8]) -> Option<(ScheduledBatch, &[u8])> {
 }
 
 /// Collects the records of due batches into one append for each partition of the target topic.
-pub(super) struct Deliveries<'a> {
+pub(crate) struct Deliveries<'a> {
     /// The target stream, followed by the other partitions of its topic.
     partitions: &'a [Arc<Stream>],
     appends: BTreeMap<usize, GroupBuilder>,
 }
 
 impl<'a> Deliveries<'a> {
-    pub(super) fn new(partitions: &'a [Arc<Stream>]) -> Deliveries<'a> {
+    pub(crate) fn new(partitions: &'a [Arc<Stream>]) -> Deliveries<'a> {
         Deliveries { partitions, appends: BTreeMap::new() }
     }
 
     /// Adds the records of `batch`, and returns their number.
-    pub(super) fn add(&mut self, batch: &ScheduledBatch) -> u64 {
+    pub(crate) fn add(&mut self, batch: &ScheduledBatch) -> u64 {
         let count = if batch.placement == Placement::ByKey { self.partitions.len() as u32 } else { 1 };
         let keyless = partition_for_key(&batch.key.serial.to_le_bytes(), count);
 
@@ -129,7 +129,7 @@ impl<'a> Deliveries<'a> {
         added
     }
 
-    pub(super) fn finish(self) -> Vec<Group> {
+    pub(crate) fn finish(self) -> Vec<Group> {
         self.appends.into_iter().map(|(partition, builder)| finish(builder, &self.partitions[partition])).collect()
     }
 }

@@ -97,7 +97,7 @@ impl Command for CreateHidden {
 /// round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Watermark {
-    pub(super) time_ms: u64,
+    pub(crate) time_ms: u64,
     term: u64,
     /// Identifies the round that set this watermark, among the rounds of one Raft term.
     token: u64,
@@ -216,23 +216,23 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
     (before > offset).then(|| Failure::refused(ErrorCode::Conflict, message).with("offset", offset).into())
 }
 
-/// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
+/// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](crate::workers::mover::Mover).
 #[derive(Debug, Clone)]
 pub struct DeliveryInput {
     /// The log must be readable up to this index before deliveries are planned from this input.
     pub index: u64,
     /// The log's first offset, and the offset after entry `index`.
-    pub(super) log_first: u64,
-    pub(super) log_next: u64,
+    pub(crate) log_first: u64,
+    pub(crate) log_next: u64,
     /// A shared copy of the table. It counts up to the log's end if there are tasks, and otherwise
     /// as far as it is committed.
     streams: Arc<Streams>,
-    pub(super) tasks: Vec<Task>,
+    pub(crate) tasks: Vec<Task>,
 }
 
 impl DeliveryInput {
     /// The hidden streams with waiting records, earliest due time first.
-    pub(super) fn hidden(&self) -> impl Iterator<Item = &Arc<Stream>> {
+    pub(crate) fn hidden(&self) -> impl Iterator<Item = &Arc<Stream>> {
         let waiting = self.streams.waiting();
         waiting.filter_map(|row| if self.tasks.is_empty() { self.streams.committed(row.info.id) } else { Some(row) })
     }
@@ -252,31 +252,31 @@ impl DeliveryInput {
 
 /// The work to do for one hidden stream: deliver its due records, or reclaim its space.
 #[derive(Debug, Clone)]
-pub(super) struct Task {
-    pub(super) hidden: Arc<Stream>,
+pub(crate) struct Task {
+    pub(crate) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
-    pub(super) partitions: Vec<Arc<Stream>>,
-    pub(super) watermark: Watermark,
+    pub(crate) partitions: Vec<Arc<Stream>>,
+    pub(crate) watermark: Watermark,
     /// Whether to compact the hidden stream. Compaction copies the oldest undelivered batches to
     /// the stream's end, so that the start of the stream can be trimmed.
-    pub(super) compacts: bool,
+    pub(crate) compacts: bool,
 }
 
 /// One atomic change of a hidden stream. It appends the due scheduled records to their target
 /// stream, and may copy the oldest undelivered batches to the hidden stream's end.
 #[derive(Debug)]
 pub struct Move {
-    pub(super) watermark: Watermark,
+    pub(crate) watermark: Watermark,
     /// The hidden stream's state when the move was planned.
-    pub(super) from: Arc<Stream>,
-    pub(super) appends: Vec<Group>,
-    pub(super) copies: Vec<ScheduledBatch>,
+    pub(crate) from: Arc<Stream>,
+    pub(crate) appends: Vec<Group>,
+    pub(crate) copies: Vec<ScheduledBatch>,
     /// The hidden stream's `Schedule` after this move. It does not count records that were
     /// scheduled after the round began.
-    pub(super) left: Schedule,
+    pub(crate) left: Schedule,
     /// The position of the oldest batch that this move neither delivers nor copies. The hidden
     /// stream is trimmed up to this position.
-    pub(super) trim_to: Mark,
+    pub(crate) trim_to: Mark,
 }
 
 impl Replica {

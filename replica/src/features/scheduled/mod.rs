@@ -29,17 +29,12 @@
 
 pub(crate) mod batch;
 pub mod leader;
-pub mod mover;
 #[cfg(test)]
 mod tests;
 
 use graven_protocol::scheduled::HIDDEN_PREFIX;
 
 use crate::codec::{Fields, put_varint};
-
-// Keeps the older import path working.
-#[doc(hidden)]
-pub use leader as judge;
 
 /// The name of the hidden stream of the stream with the id `target`.
 pub(crate) fn hidden_name(target: u64) -> String {

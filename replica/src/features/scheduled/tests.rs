@@ -11,17 +11,17 @@ use graven_protocol::transactions::PackedRecords;
 use graven_wal::sim::SimDisk;
 
 use super::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
-use super::mover::Mover;
 use super::*;
 use crate::config::Retention;
-use crate::features::archive::RecordReader;
-use crate::features::streams::reader::{StreamCursor, StreamStep};
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::transactions::{Step, Transaction};
 use crate::shares::Submitter;
 use crate::testing::{START, TestNode};
 use crate::trims::retention::RetentionMarks;
+use crate::workers::archive::reader::RecordReader;
+use crate::workers::mover::Mover;
+use crate::workers::streams::reader::{StreamCursor, StreamStep};
 use crate::{Answer, Command, Rejection, RequestId};
 
 /// The id of the stream `jobs`.

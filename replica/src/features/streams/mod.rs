@@ -18,20 +18,11 @@
 //!   `node/src/service/streams/retention.rs`, which also trims the log up to the first needed
 //!   record.
 
-mod archived;
 pub mod commands;
-pub mod directory;
 pub(crate) mod entry;
 pub mod first_append;
 pub(crate) mod front;
-pub mod merge;
-pub mod part;
-pub mod reader;
 pub mod removals;
 pub(crate) mod row;
-pub mod set;
-pub(crate) mod stored;
 pub mod table;
-pub mod time_search;
 pub mod trim;
-pub mod usage;

@@ -43,7 +43,7 @@ pub struct Limit {
 
 impl Limit {
     /// The stream offset after the last inherited record.
-    pub(super) fn next_offset(&self) -> u64 {
+    pub(crate) fn next_offset(&self) -> u64 {
         self.end.0.saturating_add(u64::from(self.end.1 > 0))
     }
 }
@@ -82,10 +82,10 @@ pub struct Stream {
     /// number that results from clearing the lowest set bits of n one by one.
     places: Vec<(u64, u64)>,
     /// The number of records of the newest append; 0 if it is unknown.
-    pub(super) newest_count: u32,
+    pub(crate) newest_count: u32,
     /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
     /// inherits the value from its source.
-    pub(super) highest_ms: Option<i64>,
+    pub(crate) highest_ms: Option<i64>,
     /// The client that created the stream. The stream counts against this client's quota.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
@@ -331,7 +331,7 @@ impl Stream {
     }
 
     /// Number of appends to this stream, including trimmed ones.
-    pub(super) fn appends(&self) -> u64 {
+    pub(crate) fn appends(&self) -> u64 {
         self.groups
     }
 
@@ -369,7 +369,7 @@ impl Stream {
         }
     }
 
-    pub(super) fn trim(&mut self, offset: u64) {
+    pub(crate) fn trim(&mut self, offset: u64) {
         if offset > self.first_offset() && offset <= self.info.next_offset {
             self.front.get_or_insert_default().trim(offset, &self.info);
             if offset == self.info.next_offset && self.may_have_gaps() {
@@ -379,13 +379,13 @@ impl Stream {
     }
 
     /// The log offset after the last record that the stream has trimmed, if its mark has that.
-    pub(super) fn trimmed_end(&self) -> Option<u64> {
+    pub(crate) fn trimmed_end(&self) -> Option<u64> {
         let mark = self.mark();
         (mark.offset == self.first_offset() && mark.trimmed_end > 0).then_some(mark.trimmed_end)
     }
 
     /// The log offset after the stream's last record, if it is known.
-    pub(super) fn log_end(&self) -> Option<u64> {
+    pub(crate) fn log_end(&self) -> Option<u64> {
         let start = self.newest().checked_sub(1).filter(|_| self.newest_count > 0)?;
         Some(start + u64::from(self.newest_count))
     }

@@ -1,33 +1,20 @@
-//! Plans the trims that the retention of streams requires.
+//! The trims that the retention of streams requires.
 //!
 //! The leader asks for the [`DueStreams`], reads their oldest records on a thread that may block,
 //! and submits the resulting [`PlannedTrims`], which share one entry. Followers only apply that
 //! entry, so their clocks do not matter.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use graven_protocol::stream_retention::StreamRetention;
-use graven_protocol::streams::StreamStart;
 
-use super::directory::Entries;
-use super::front::{Mark, Reading, age_ms};
-use super::part::Start;
-use super::reader::{StreamCursor, StreamStep};
+use super::front::Mark;
 use super::table::Stream;
-use crate::features::archive::remote::ObjectFault;
-use crate::features::archive::{RecordReadError, RecordReader};
-use crate::trims::expiry::has_expired;
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
 /// KB.
 pub const STREAMS_AT_ONCE: usize = 4096;
-/// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
-const PLAN_BYTES: u64 = 256 << 20;
-/// Maximum size of one read of a stream. Reads start small and grow, because often only the first
-/// few records are needed.
-const READ_BYTES: usize = 1 << 20;
 
 /// The streams that may have exceeded their retention, with the inputs for planning their trims.
 /// Returned by [`Replica::due_streams`](crate::Replica::due_streams).
@@ -71,32 +58,6 @@ pub(crate) struct PlannedTrim {
 }
 
 impl PlannedTrims {
-    /// Builds commands that update the sizes of `streams` after compaction, without trimming them.
-    /// The bytes that compaction removed are counted as trimmed bytes. Skips streams that are
-    /// unreadable or have a trim pending.
-    pub(crate) fn recounting<'a>(
-        reader: &RecordReader,
-        streams: impl Iterator<Item = &'a Stream>,
-        log_first: u64,
-    ) -> PlannedTrims {
-        let recount = |stream: &Stream| {
-            let entries = &mut Entries::new(reader, log_first);
-            let old = stream.mark();
-            let (mut cursor, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
-            let place = cursor.next_place().filter(|_| begins == old.offset)?.max(log_first + 1);
-            let bytes_before = stream.info.bytes.saturating_sub(cursor.count_bytes(entries, stream).ok()??);
-            let mark = Mark { bytes_before, place, ..old };
-            (mark != old).then_some(PlannedTrim {
-                id: stream.info.id,
-                retention: stream.retention(),
-                read: 0,
-                mark,
-                needs_sample: false,
-            })
-        };
-        PlannedTrims(streams.filter_map(recount).collect())
-    }
-
     /// Whether no stream needs a trim, so that no log entry has to be submitted.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -122,190 +83,4 @@ impl DueStreams {
     pub fn expired(&self) -> &[u64] {
         &self.expired
     }
-
-    /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
-    /// cannot be read, and returns the last such error.
-    #[must_use]
-    pub fn plan(&self, reader: &RecordReader) -> (PlannedTrims, Option<RecordReadError>) {
-        let mut trims = Vec::new();
-        let mut error = None;
-        let mut budget = PLAN_BYTES;
-
-        for stream in &self.streams {
-            let Reading { floor: read, needs_sample } = self.reading(stream);
-            match self.first_kept(reader, stream, &mut budget) {
-                Ok(mark) if mark == stream.mark() && !needs_sample => {}
-                Ok(mark) => trims.push(PlannedTrim {
-                    id: stream.info.id,
-                    retention: stream.retention(),
-                    read,
-                    mark,
-                    needs_sample,
-                }),
-                Err(cause) => error = Some(cause),
-            }
-            if budget == 0 {
-                break;
-            }
-        }
-        (PlannedTrims(trims), error)
-    }
-
-    fn reading(&self, stream: &Stream) -> Reading {
-        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.replay_ms)
-    }
-
-    fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
-        let old = stream.mark();
-        let mut mark = self.first_kept_from(reader, stream, old.offset, budget);
-        let has_met_loss = matches!(mark, Ok(None) | Err(RecordReadError::Bucket(ObjectFault::Damaged(_))));
-        if has_met_loss && old.offset < stream.first_offset() {
-            // The scan may have failed on records that a client has already trimmed, if their
-            // archive file is lost. Retry from the stream's first offset.
-            mark = self.first_kept_from(reader, stream, stream.first_offset(), budget);
-        }
-        Ok(mark?.unwrap_or(old))
-    }
-
-    /// Finds the first record to keep, scanning from the offset `from`. `None` if the scan hit
-    /// missing records.
-    fn first_kept_from(
-        &self,
-        reader: &RecordReader,
-        stream: &Stream,
-        from: u64,
-        budget: &mut u64,
-    ) -> Result<Option<Mark>, RecordReadError> {
-        let old = stream.mark();
-        let open = |offset| {
-            StreamCursor::open_from(&mut Entries::new(reader, self.log_first), stream, offset, StreamStart::Beginning)
-        };
-        let (cursor, begins) = open(from)?;
-
-        // A fork's size does not include the records of its source.
-        let own = stream.info.source.map_or(0, |source| source.next_offset());
-        let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
-        let mut bytes_before = old.bytes_before;
-        let mut is_whole = true;
-        if stream.may_have_gaps() {
-            // Compaction may have removed records since they were last counted.
-            let left = cursor.clone().count_bytes(&mut Entries::new(reader, self.log_first), stream)?;
-            bytes_before = stream.info.bytes.saturating_sub(left.unwrap_or(0));
-            is_whole = left.is_some();
-        } else if begins > old.offset.max(own) {
-            // Some of this stream's records were removed, for example by a trim of the whole log,
-            // so their size cannot be read. Compute it as the stream's total size minus the size of
-            // the remaining records.
-            bytes_before = stream.info.bytes;
-            is_whole = self.walk(reader, stream, cursor.clone(), |record| {
-                bytes_before = bytes_before.saturating_sub(counted(&record));
-                ControlFlow::Continue(())
-            })?;
-        }
-
-        let retention = stream.retention();
-        let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
-        let mut floor = stream.first_offset().max(self.reading(stream).floor);
-        if self.expired_before > self.log_first && has_expired(stream, self.expired_before) {
-            let unexpired = &mut Entries::new(reader, self.expired_before);
-            let (_, first_unexpired) = StreamCursor::open_in(unexpired, stream, StreamStart::Beginning)?;
-            floor = floor.max(first_unexpired);
-        }
-
-        let mut mark = Mark { offset: stream.info.next_offset, ..Mark::default() };
-        is_whole &= self.walk(reader, stream, cursor, |record| {
-            let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
-            let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
-            let is_trimmed = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
-            if !is_trimmed || *budget == 0 {
-                // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
-                let timestamp_ms = record.timestamp_ms.max(1);
-                // Do not trim the offsets that compaction has emptied just before this record.
-                // Otherwise a consumer at such an offset would get an out-of-range error.
-                let offset = record.gap_begins.max(floor).min(record.offset);
-                mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
-                return ControlFlow::Break(());
-            }
-
-            bytes_before += counted(&record);
-            *budget = budget.saturating_sub(record.bytes + RECORD_COST);
-            ControlFlow::Continue(())
-        })?;
-
-        let (cursor, _) = open(mark.offset)?;
-        let place = cursor.next_place().unwrap_or(stream.newest());
-        let trimmed_end = self.trimmed_end(reader, stream, mark.offset).unwrap_or(0);
-        Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), trimmed_end, ..mark }))
-    }
-
-    /// The [`Mark::trimmed_end`] of a trim up to the offset `first`. Best effort: without it, a
-    /// reader may be told of a loss that it has not had, which must not hold up the trim.
-    fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: u64) -> Option<u64> {
-        if !stream.may_have_gaps() || first == stream.mark().offset {
-            return Some(stream.mark().trimmed_end);
-        }
-        if first == stream.info.next_offset {
-            return stream.log_end();
-        }
-
-        let last = Start { offset: first.checked_sub(1)?, log_offset: 0 };
-        let (_, found) = StreamCursor::open_at(&mut Entries::new(reader, self.log_first), stream, last, 0).ok()?;
-        let found = found?;
-        if found.next == last.offset {
-            return Some(found.log_offset + 1);
-        }
-        // The record is gone already, but it preceded the first one that is left.
-        Some(found.log_offset)
-    }
-
-    /// Calls `visit` for each record from `cursor` onwards, until `visit` returns `Break`. Returns
-    /// `false` if a concurrent trim of the log removed some of the records.
-    fn walk(
-        &self,
-        reader: &RecordReader,
-        stream: &Stream,
-        mut cursor: StreamCursor,
-        mut visit: impl FnMut(Record) -> ControlFlow<()>,
-    ) -> Result<bool, RecordReadError> {
-        let mut max_bytes = 1;
-        let mut gap_begins = cursor.next_offset();
-        while cursor.next_offset() < stream.info.next_offset {
-            let from = cursor.next_offset();
-            let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, max_bytes)? {
-                StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
-                // The log was trimmed during the walk, so the caller's byte counts would be wrong.
-                StreamStep::Trimmed { .. } => return Ok(false),
-            };
-
-            for frame in frames {
-                let mut offset = frame.header().base_offset;
-                let timestamp_ms = frame.header().timestamp_ms;
-                for group in frame.groups().map_while(Result::ok) {
-                    for record in group.records() {
-                        let bytes = (record.meta().len() + record.payload_len()) as u64;
-                        if offset >= from && visit(Record { offset, gap_begins, timestamp_ms, bytes }).is_break() {
-                            return Ok(true);
-                        }
-                        offset += 1;
-                        gap_begins = gap_begins.max(offset);
-                    }
-                }
-            }
-            max_bytes = (max_bytes * 16).min(READ_BYTES);
-        }
-        Ok(true)
-    }
-}
-
-/// Bytes charged against [`PLAN_BYTES`] for each record on top of its size, so that the number of
-/// empty records read is bounded too.
-const RECORD_COST: u64 = 64;
-
-struct Record {
-    offset: u64,
-    /// The stream offset after the previous surviving record. Compaction has removed all records
-    /// between that offset and this record.
-    gap_begins: u64,
-    timestamp_ms: u64,
-    bytes: u64,
 }

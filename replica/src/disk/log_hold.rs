@@ -1,0 +1,22 @@
+//! Keeps the part of the log that still awaits its upload.
+
+use super::found::Kept;
+
+/// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogHold {
+    /// The entries after this index are held.
+    pub(crate) after: u64,
+    /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
+    /// of the bucket would fill the disk.
+    pub(crate) checkpoints_max: usize,
+}
+
+impl LogHold {
+    /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
+    /// `kept` lists this node's checkpoints.
+    pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
+        let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
+        if held <= self.checkpoints_max { until.min(self.after) } else { until }
+    }
+}

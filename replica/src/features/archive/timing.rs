@@ -1,0 +1,51 @@
+//! The schedule of archiving and compaction, which the host gives to the archiver with each task.
+
+/// The schedule by which a leader archives and compacts records. The default disables both.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// The leader's clock, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The age at which records are archived; `None` disables scheduled archiving.
+    pub after_ms: Option<u64>,
+    /// Records are also archived when the unarchived part of the log exceeds about this size.
+    pub log_bytes: u64,
+    /// The pending request of `graven archive now`, if any.
+    pub demand: Option<Demand>,
+    /// Maximum number of keys in one pass of compaction.
+    pub keys_max: usize,
+    /// Whether files of format 1 are converted even without regular steps.
+    pub converts: bool,
+    /// Whether nodes drop old files after their upload, so that every step frees space in the end.
+    /// The archiver sets this.
+    pub drops_files: bool,
+    /// For upgrade tests: keep writing format 1 until a feature requires packed files.
+    pub keeps_format_1: bool,
+}
+
+impl Default for Timing {
+    fn default() -> Timing {
+        Timing {
+            time_ms: 0,
+            after_ms: None,
+            log_bytes: u64::MAX,
+            demand: None,
+            keys_max: KEYS_MAX,
+            converts: false,
+            drops_files: false,
+            keeps_format_1: false,
+        }
+    }
+}
+
+/// A request to archive and compact at once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Demand {
+    /// The log must be archived up to this offset.
+    pub until: u64,
+    /// The time of the request. A request with a later time triggers another compaction pass.
+    pub since_ms: u64,
+}
+
+/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. The limit
+/// leaves enough headroom that one more append does not make the hash tables double in size.
+pub(crate) const KEYS_MAX: usize = 6_400_000;

@@ -1,0 +1,91 @@
+//! The bucket's replicated state: which archive files are in the bucket, which bases are this
+//! cluster's, and the findings. All are stored in the [archive's table](crate::archive::table).
+
+use serde::{Deserialize, Serialize};
+
+use super::findings::Findings;
+use super::object_names::{BaseName, Name};
+use crate::features::archive::table::{ArchiveFile, FileId, FileList};
+
+/// Number of bases that the table remembers. The newest suffice to detect a copy of the cluster.
+const CLAIMS_MAX: usize = 16;
+
+/// A change that needs [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BucketCommand {
+    /// The files were read back from the folder of the cluster with this id. Files that are not
+    /// listed are ignored.
+    Uploaded(u128, Vec<FileId>),
+    /// The leader is about to write this base.
+    Claim(BaseName),
+    /// Replaces all findings. Needs the feature level 13.
+    Findings(Findings),
+}
+
+/// The newest bases that the cluster's leaders have announced.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claims {
+    newest: Vec<BaseName>,
+    /// The highest index of a base that was removed from `newest`.
+    forgotten: u64,
+}
+
+impl Claims {
+    pub(crate) fn add(&mut self, base: BaseName) {
+        if !self.contains(&base) {
+            self.newest.push(base);
+        }
+        if self.newest.len() > CLAIMS_MAX {
+            self.forgotten = self.forgotten.max(self.newest.remove(0).index);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.newest.is_empty()
+    }
+
+    pub(crate) fn contains(&self, base: &BaseName) -> bool {
+        self.newest.contains(base)
+    }
+
+    /// Whether `base` is known to be unannounced. Always false for a base that is so old that its
+    /// claim may have been forgotten.
+    pub(crate) fn excludes(&self, base: &BaseName) -> bool {
+        base.index > self.forgotten && !self.contains(base)
+    }
+}
+
+impl FileList {
+    /// The id of the cluster whose folder in the bucket holds `file`; `None` if the file is not
+    /// uploaded. A file in another cluster's folder is *inherited*, and that cluster may delete it.
+    #[must_use]
+    pub fn home_of(&self, file: &ArchiveFile) -> Option<u128> {
+        self.homes.get(usize::from(file.packed?.prefix).checked_sub(1)?).copied()
+    }
+
+    /// The key of the object that has `file`, relative to the bucket's prefix.
+    #[must_use]
+    pub fn object_of(&self, file: &ArchiveFile) -> Option<String> {
+        self.home_of(file).map(|home| Name::Archive(file.id).key(home))
+    }
+
+    /// Records that the selected files are in the folder of the cluster `home`.
+    pub fn set_home(&mut self, home: u128, is_selected: impl Fn(&ArchiveFile) -> bool) {
+        let at = self.homes.iter().position(|known| *known == home).unwrap_or(self.homes.len());
+        let Ok(prefix) = u16::try_from(at + 1) else { return };
+        for packed in self.files.iter_mut().filter(|file| is_selected(file)).filter_map(|file| file.packed.as_mut()) {
+            packed.prefix = prefix;
+            self.homes.resize(self.homes.len().max(at + 1), home);
+        }
+    }
+
+    /// The same list with no file uploaded, for a copy that has all files itself.
+    #[must_use]
+    pub fn without_homes(mut self) -> FileList {
+        self.homes.clear();
+        for packed in self.files.iter_mut().filter_map(|file| file.packed.as_mut()) {
+            packed.prefix = 0;
+        }
+        self
+    }
+}

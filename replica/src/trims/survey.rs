@@ -1,0 +1,34 @@
+//! What retention by size asks of a [survey](crate::archive::SizeSurveyor), and the answer.
+
+use std::sync::Arc;
+
+use graven_raft::Term;
+
+use crate::features::streams::table::Stream;
+
+/// The leader's state that a survey needs; see [`crate::Replica::size_survey`].
+#[derive(Debug)]
+pub struct SizeSurvey {
+    pub(crate) term: Term,
+    /// The last entry that counts.
+    pub(crate) index: u64,
+    pub(crate) keep_bytes: u64,
+    /// The first offset that is neither trimmed nor expired.
+    pub(crate) first_offset: u64,
+    /// The offset up to which retention could trim now if all bytes counted. The result never
+    /// exceeds it, so a result stays true if a stream that stopped retention is dropped meanwhile.
+    pub(crate) before_max: u64,
+    /// The streams that follow the log's retention.
+    pub(crate) streams: Vec<Arc<Stream>>,
+    pub(crate) last_id: u64,
+}
+
+/// The result of a survey: the records before an offset exceeded `retention.bytes`.
+#[derive(Debug, Clone, Copy)]
+pub struct Excess {
+    pub(crate) term: Term,
+    pub(crate) index: u64,
+    pub(crate) before: u64,
+    /// Like `before`, but not limited by [`SizeSurvey::before_max`]. Only for reports.
+    pub(crate) wanted: u64,
+}

@@ -1,0 +1,332 @@
+//! Builds new packed archive files on the leader, from the log or from existing files.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use graven_frame::{Chain, Frame};
+use graven_snapshot::body::Pace;
+use graven_wal::Disk;
+
+use super::file::assemble;
+use super::format_1::frames_in;
+use super::packed::{ArchivedBatch, Builder, PLAIN, PackedFile, Row};
+use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
+use super::reader::RecordReadError;
+use crate::features::archive::table::{ArchiveFile, FileClass, FileId, PackedStep, Step};
+use crate::id_map::IdMap;
+
+/// Limit on a file's uncompressed size, as a multiple of its size limit. It bounds the work of a
+/// rewrite.
+const RAW_FACTOR: u64 = 4;
+
+/// Builds the packed files of one archive step.
+pub(super) struct Packer<'a, D> {
+    pub(super) planner: &'a Planner<'a, D>,
+    /// The ids of the streams whose new records are archived in the compacted class, a separate
+    /// sequence of files.
+    pub(super) compacted: IdMap<()>,
+    /// The log offset after the last record that this archive step has left out of its files so
+    /// far.
+    pub(super) omits_before: Cell<u64>,
+    /// The files whose live records were all read into new files. A step may replace only those.
+    pub(super) copied: RefCell<BTreeSet<FileId>>,
+}
+
+/// A transformation of an append during a rewrite; returns `None` to drop the append.
+pub(super) type Edit<'a> = &'a mut dyn FnMut(ArchivedBatch) -> Option<ArchivedBatch>;
+/// A new file with its bytes.
+type NewFile = (ArchiveFile, Vec<u8>);
+
+/// The change that an archive step makes to the files of one class.
+#[derive(Default)]
+struct Replacement {
+    /// The files that begin in this range of log offsets are removed.
+    replaces: Range<u64>,
+    new: Option<NewFile>,
+}
+
+/// A rate limiter that pauses after each unit of work that its [`Pace`] has admitted.
+pub(super) struct Paced<'a> {
+    pace: &'a mut dyn Pace,
+    /// Bytes left until the next pause; `None` before the first pause.
+    left: Option<u64>,
+}
+
+impl<'a> Paced<'a> {
+    pub(super) fn new(pace: &'a mut dyn Pace) -> Paced<'a> {
+        Paced { pace, left: None }
+    }
+
+    /// Charges `bytes` of work, and pauses if necessary. If the node is stopping, returns the same
+    /// error as for a missing file, to abort the work.
+    pub(super) fn spend(&mut self, bytes: u64) -> Result<(), RecordReadError> {
+        if self.left == Some(0) {
+            self.pace.written();
+        }
+        if self.left.is_none_or(|left| left == 0) {
+            let admitted = self.pace.admit(BATCH_BYTES);
+            if admitted == 0 {
+                return Err(RecordReadError::Missing { offset: 0 });
+            }
+            self.left = Some(admitted as u64);
+        }
+        self.left = self.left.map(|left| left.saturating_sub(bytes));
+        Ok(())
+    }
+}
+
+impl<D: Disk> Packer<'_, D> {
+    /// Builds an archive step that archives the log up to the offset `target`, or less if the step
+    /// reaches its size limits first.
+    pub(super) fn advance(&self, target: u64, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
+        let Planner { records, list, file_bytes, .. } = *self.planner;
+        let log = records.log();
+        let from = self.planner.from();
+        if from >= target || list.used_percent() >= 100 {
+            return Ok(None);
+        }
+        let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
+
+        let mut builders = [self.builder(), self.builder()];
+        let mut front = from;
+        let mut read_bytes = 0;
+        self.omits_before.set(0);
+        'log: while front < target && read_bytes < self.planner.read_bytes_max() {
+            for entry in log.frames(index, u64::MAX, BATCH_BYTES)? {
+                let size = builders[0].size_bound() + builders[1].size_bound();
+                let bytes = entry.encoded_len() as u64;
+                let raw_bytes = builders[0].raw_bytes() + builders[1].raw_bytes();
+                let is_full = size > 0 && (size + bytes > file_bytes || raw_bytes + bytes > RAW_FACTOR * file_bytes);
+                if front == target || entry.next_offset() > target || (is_full && entry.header().count > 0) {
+                    break 'log;
+                }
+
+                pace.spend(bytes)?;
+                // Verify dead entries too, because corruption could make a live entry look dead.
+                entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
+                assert!(entry.header().base_offset <= front, "the archive would skip the offset {front}");
+                self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut builders);
+
+                index += 1;
+                front = entry.next_offset();
+                read_bytes += bytes;
+            }
+        }
+        if front == from {
+            return Ok(None);
+        }
+
+        let [main, compacted] = builders;
+        let main = self.finish(main, FileClass::Main);
+        let compacted = self.finish(compacted, FileClass::Compacted);
+
+        // The new files of both file classes together must fit into the space that is reserved for
+        // a full disk.
+        let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
+        let room = file_bytes.saturating_sub(size(&compacted));
+        let (main_from, main) = self.merge_with_previous(main, list.front, room, pace)?;
+        let room = file_bytes.saturating_sub(size(&main));
+        let (compacted_from, compacted) = self.merge_with_previous(compacted, list.front, room, pace)?;
+        Ok(Some(self.built([
+            Replacement { replaces: main_from..front, new: main },
+            Replacement { replaces: compacted_from..front, new: compacted },
+        ])))
+    }
+
+    /// Adds the live appends of a verified entry to `builders`. `builder_of` selects the builder by
+    /// stream id.
+    fn add_live(&self, entry: &Frame, builder_of: &dyn Fn(u64) -> usize, builders: &mut [Builder]) {
+        let live = self.planner.live;
+        let header = entry.header();
+        let mut reached = header.base_offset;
+        for (log_offset, group) in live.appends(entry) {
+            self.omit(reached..log_offset);
+            let batch = ArchivedBatch::of(header, log_offset, live.place_in_stream(&group), &group);
+            reached = batch.log_end();
+            builders[builder_of(batch.stream)].add(Row::of(&batch), &[batch], &|_| header.chain);
+        }
+        self.omit(reached..entry.next_offset());
+    }
+
+    /// Records that the archive step leaves out the records at these log offsets.
+    pub(super) fn omit(&self, offsets: Range<u64>) {
+        if !offsets.is_empty() {
+            self.omits_before.set(self.omits_before.get().max(offsets.end));
+        }
+    }
+
+    /// Rewrites an archive file in the packed format, keeping its live appends and applying `edit`
+    /// to each.
+    pub(super) fn rewrite(
+        &self,
+        file: &ArchiveFile,
+        edit: Edit<'_>,
+        pace: &mut Paced<'_>,
+    ) -> Result<Built, RecordReadError> {
+        let Planner { disk, records, file_bytes, .. } = self.planner;
+        let mut builder = [self.builder()];
+        self.omits_before.set(0);
+        if file.packed.is_some() {
+            self.copy(&*records.packed(file)?, edit, &mut builder[0], pace)?;
+        } else {
+            let bytes = assemble(*disk, file, |_, _| None).map_err(|_| records.damaged(file.id, file.first_offset))?;
+            for frame in frames_in(bytes) {
+                pace.spend(frame.encoded_len() as u64)?;
+                self.add_live(&frame, &|_| 0, &mut builder);
+            }
+            self.copied.borrow_mut().insert(file.id);
+        }
+
+        let [builder] = builder;
+        let (from, new) =
+            self.merge_with_previous(self.finish(builder, file.class()), file.first_offset, *file_bytes, pace)?;
+        let mut by_class: [Replacement; 2] = Default::default();
+        by_class[file.class() as usize] = Replacement { replaces: from..file.next_offset, new };
+        Ok(self.built(by_class))
+    }
+
+    /// Merges the file `new` with the archive files that precede it (those that begin before the
+    /// offset `from`). Merging continues while the next file is at most twice as large as the
+    /// result so far. This keeps both the number of small files and the number of rewrites per
+    /// record logarithmic. Returns the first replaced offset, and the merged file of at most about
+    /// `room` bytes.
+    fn merge_with_previous(
+        &self,
+        new: Option<NewFile>,
+        from: u64,
+        room: u64,
+        pace: &mut Paced<'_>,
+    ) -> Result<(u64, Option<NewFile>), RecordReadError> {
+        let Some((new, new_bytes)) = new else { return Ok((from, None)) };
+        let Planner { records, list, file_bytes, .. } = *self.planner;
+        let files = list.files_of(new.class());
+        let files = &files[..files.partition_point(|file| file.first_offset < from)];
+
+        let mut first = files.len();
+        let mut bytes = new.bytes;
+        let mut raw_bytes = new.raw_bytes();
+        while let Some(file) = files[..first].last().filter(|file| file.packed.is_some())
+            && file.bytes <= 2 * bytes
+            && bytes + file.bytes <= room
+            && raw_bytes + file.raw_bytes() <= RAW_FACTOR * file_bytes
+            && (file.class() == FileClass::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
+        {
+            first -= 1;
+            bytes += file.bytes;
+            raw_bytes += file.raw_bytes();
+        }
+        let Some(start) = files.get(first).map(|file| file.first_offset) else {
+            return Ok((from, Some((new, new_bytes))));
+        };
+
+        let mut builder = self.builder();
+        for file in &files[first..] {
+            match self.copy(&*records.packed(file)?, &mut Some, &mut builder, pace) {
+                // Skip the merge: archiving the log must not wait for the bucket.
+                Err(RecordReadError::Bucket(_)) => return Ok((from, Some((new, new_bytes)))),
+                copied => copied?,
+            }
+        }
+        let own = PackedFile::in_memory(&new, new_bytes).ok_or(RecordReadError::Missing { offset: from })?;
+        self.copy(&own, &mut Some, &mut builder, pace)?;
+        Ok((start, self.finish(builder, new.class())))
+    }
+
+    /// Adds the index rows of `file` that have live records, with their appends, to `builder`.
+    fn copy(
+        &self,
+        file: &PackedFile,
+        edit: Edit<'_>,
+        builder: &mut Builder,
+        pace: &mut Paced<'_>,
+    ) -> Result<(), RecordReadError> {
+        let Planner { records, live, .. } = *self.planner;
+        let damaged = || records.damaged(file.id, file.first_offset);
+        let rows = file.rows().ok_or_else(damaged)?;
+
+        // Read only the index of a file without live records, so that the file can be removed even
+        // if its object in the bucket is lost.
+        let has_live = rows.iter().any(|row| live.has_any(row.stream, row.offsets.clone(), row.log_end));
+        let entries = if has_live { file.entries().ok_or_else(damaged)? } else { Vec::new() };
+        let chain_of = |index| {
+            entries.binary_search_by_key(&index, |entry| entry.index).map_or(Chain::START, |at| entries[at].chain)
+        };
+
+        for row in rows {
+            if !live.has_any(row.stream, row.offsets.clone(), row.log_end) {
+                self.omit(0..row.log_end);
+                continue;
+            }
+            pace.spend(row.stored_bytes)?;
+            let batches = file.batches(records.cache(), &row).ok_or_else(damaged)?;
+            let (row, batches) = self.without_dead_ends(row, batches);
+            if !row.offsets.is_empty() {
+                builder.add(row, &Vec::from_iter(batches.into_iter().filter_map(&mut *edit)), &chain_of);
+            }
+        }
+        self.copied.borrow_mut().insert(file.id);
+        Ok(())
+    }
+
+    /// Removes the dead appends at both ends of an index row. Dead appends in the middle are rare,
+    /// and are kept.
+    fn without_dead_ends(&self, mut row: Row, mut batches: Vec<ArchivedBatch>) -> (Row, Vec<ArchivedBatch>) {
+        let is_live =
+            |batch: &ArchivedBatch| self.planner.live.has_any(batch.stream, batch.number..batch.end(), batch.log_end());
+
+        // Dead appends follow live ones only in a stream that has been forked, and such a stream is
+        // never compacted.
+        if let Some(last) = batches.iter().rposition(is_live).filter(|last| last + 1 < batches.len() && !row.has_gaps())
+        {
+            self.omit(0..row.log_end);
+            row.end_like(&Row::of(&batches[last]));
+            assert!(!batches[last + 1..].iter().any(is_live), "a rewrite would lose a live append");
+            batches.truncate(last + 1);
+        }
+
+        // Forks created by older releases link to an entry's first append, even if that append is
+        // dead.
+        let live_index = batches.iter().find(|batch| is_live(batch)).map_or(u64::MAX, |batch| batch.index);
+        let first = batches.partition_point(|batch| batch.index < live_index);
+        if let Some(dead) = batches[..first].last() {
+            self.omit(0..dead.log_end());
+            let next = batches.get(first).filter(|next| next.number == dead.end() || row.stream == PLAIN);
+            row.offsets.start = dead.end();
+            row.previous = dead.place();
+            row.first = next.map_or(dead.log_end() + 1, ArchivedBatch::place);
+            assert!(!batches[..first].iter().any(is_live), "a rewrite would lose a live append");
+            batches.drain(..first);
+        }
+        (row, batches)
+    }
+
+    fn builder(&self) -> Builder {
+        Builder::new(self.planner.file_bytes)
+    }
+
+    fn finish(&self, builder: Builder, class: FileClass) -> Option<NewFile> {
+        builder.finish(self.planner.list.serial + 1, class)
+    }
+
+    /// Builds an archive step from the replaced offset range and the new file of each of the two
+    /// file classes.
+    fn built(&self, by_class: [Replacement; 2]) -> Built {
+        for file in &self.planner.list.files {
+            let replaces = &by_class[file.class() as usize].replaces;
+            let is_lost = replaces.contains(&file.first_offset) && !self.copied.borrow().contains(&file.id);
+            assert!(!is_lost, "{} would be replaced without its records", file.id.name());
+        }
+
+        let [main, compacted] = by_class;
+        let (main_file, main_bytes) = main.new.unzip();
+        let (compacted_file, compacted_bytes) = compacted.new.unzip();
+        let packed =
+            PackedStep { replaces: compacted.replaces, file: compacted_file, omits_before: self.omits_before.get() };
+        Built {
+            step: Step { replaces: main.replaces, file: main_file, packed: Some(packed), ..Step::default() },
+            bytes: main_bytes.into_iter().chain(compacted_bytes).collect(),
+            has_only_streams: false,
+        }
+    }
+}

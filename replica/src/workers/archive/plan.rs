@@ -1,0 +1,129 @@
+//! Finds dead records on the leader.
+//!
+//! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
+//! evenly spaced byte positions, so that an estimate costs the same for a log of any size.
+
+use graven_frame::Frame;
+use graven_wal::Disk;
+
+use super::live::LiveRecords;
+use super::reader::{RecordReadError, RecordReader};
+use crate::features::archive::table::{ArchiveFile, FileList, Step};
+
+const LOG_SAMPLES: u64 = 256;
+const FILE_SAMPLES: u64 = 32;
+/// A prefix of the log is archived if at least this fraction of it is dead, after subtracting the
+/// sampling error. For the whole log, this means that about 50 % of the samples must be dead.
+const DEAD_SHARE: f64 = 0.4;
+/// Minimum number of segments that an archive step must be expected to free.
+const GAIN_SEGMENTS: u64 = 2;
+/// Limit on the log bytes that one archive step reads, as a multiple of the file size limit.
+const READ_FACTOR: u64 = 8;
+/// Lower bound of the limit on the log bytes that one archive step reads, so that small segments do
+/// not cause many small steps.
+const READ_BYTES_MIN: u64 = 256 << 20;
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+/// One day. Files of the main class are merged only if they end on the same day, because after a
+/// restart the log's retention can remove only whole files.
+pub(super) const DAY_MS: u64 = 86_400_000;
+
+/// Plans the next archive step.
+pub(super) struct Planner<'a, D> {
+    pub(super) disk: &'a D,
+    pub(super) records: &'a RecordReader,
+    pub(super) list: &'a FileList,
+    pub(super) live: &'a LiveRecords,
+    /// The log's first offset at the time when `live` was computed.
+    pub(super) first_offset: u64,
+    pub(super) segment_bytes: u64,
+    /// Whether a node has too little room for a log of this size.
+    pub(super) is_pressed: bool,
+    /// Limit on the total size of the frames in one archive file. A file may exceed the limit only
+    /// if it holds a single entry.
+    pub(super) file_bytes: u64,
+}
+
+/// A planned archive step with the contents of its new files. The step's serial number and index
+/// are filled in later.
+pub(super) struct Built {
+    pub(super) step: Step,
+    pub(super) bytes: Vec<Vec<u8>>,
+    /// Whether the new file is in format 1 and all its records belong to streams.
+    pub(super) has_only_streams: bool,
+}
+
+/// Stratified sampling: splits `0..bytes` into `count` equal parts and picks one position in each.
+/// The positions are jittered, so that they do not line up with a periodic pattern of appends.
+pub(super) fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
+    let part = (bytes / count).max(1);
+    (0..count).map(move |nth| nth * part + ((nth + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) % part)
+}
+
+impl<D: Disk> Planner<'_, D> {
+    /// The first offset that is neither archived nor trimmed.
+    pub(super) fn from(&self) -> u64 {
+        self.list.front.max(self.first_offset)
+    }
+
+    /// Maximum number of log bytes that one archive step reads.
+    pub(super) fn read_bytes_max(&self) -> u64 {
+        (READ_FACTOR * self.file_bytes).max(READ_BYTES_MIN)
+    }
+
+    /// Finds the prefix of the log that is most worth archiving because its records are mostly
+    /// dead. Returns the prefix's end offset, which is at most `until`.
+    ///
+    /// Entries without visible records are dead too. They count only when disk space is short,
+    /// because archiving limits how far back a backup can be restored.
+    pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
+        let offsets = self.from()..until;
+        if offsets.is_empty() {
+            return Ok(None);
+        }
+
+        let log = self.records.log();
+        let bytes = log.stats().bytes;
+        let min_dead = (GAIN_SEGMENTS * self.segment_bytes * LOG_SAMPLES) as f64 / bytes.max(1) as f64;
+        if min_dead > LOG_SAMPLES as f64 {
+            return Ok(None);
+        }
+
+        let mut count = 0.0_f64;
+        let mut dead = 0.0;
+        let mut last = 0;
+        let mut best = None::<(f64, u64)>;
+        for position in positions(bytes, LOG_SAMPLES) {
+            let Some(entry) = log.frame_at_byte(position)?.filter(|entry| entry.next_offset() > offsets.start) else {
+                continue;
+            };
+            if entry.next_offset() > offsets.end {
+                break;
+            }
+            if !self.is_pressed && self.live.is_housekeeping(&entry) {
+                continue;
+            }
+
+            count += 1.0;
+            dead += self.live.dead_share(&entry);
+            last = entry.next_offset();
+            let gain = dead - DEAD_SHARE * count;
+            if dead >= min_dead && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
+                best = Some((gain, last));
+            }
+        }
+        Ok(best.map(|(_, end)| if end == last { offsets.end } else { end }))
+    }
+
+    /// Estimates the dead bytes in a file of format 1.
+    pub(super) fn sampled_dead_bytes(&self, file: &ArchiveFile) -> Result<u64, RecordReadError> {
+        let mut dead = 0.0;
+        for position in positions(file.bytes, FILE_SAMPLES) {
+            dead += self
+                .records
+                .frame_in(file, position)?
+                .as_ref()
+                .map_or(0.0, |frame: &Frame| self.live.dead_share(frame));
+        }
+        Ok((file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64)
+    }
+}

@@ -1,0 +1,98 @@
+//! How far back a backup can be restored, given its archive.
+//!
+//! A restore cuts the log after some entry, and keeps the archive. So it cannot cut before an
+//! archived record, nor before the removal of a record that the archive has left out.
+
+use std::collections::HashSet;
+
+use graven_frame::Frame;
+use graven_wal::{LogReader, ReadError};
+
+use super::live::removes_records;
+use super::plan::BATCH_BYTES;
+use crate::features::archive::table::FileList;
+use crate::features::streams::entry::commands_of;
+use crate::features::streams::table::StreamCommand;
+
+/// The time from which a backup of `log` with the archive `list` can be restored. Blocks on the
+/// disk. If the search would read too much, the result is later than necessary.
+///
+/// # Errors
+/// The log cannot be read.
+pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: u64) -> Result<u64, ReadError> {
+    let last_archived = log.index_of_offset(list.front.saturating_sub(1)).ok().flatten();
+    let mut needed_ms = match last_archived {
+        Some(index) => log.header(index)?.timestamp_ms,
+        None => log.base().timestamp_ms,
+    };
+
+    let mut reach = Reach::new(list, first_offset);
+    let mut index = last_archived.unwrap_or(log.first_index());
+    let mut read_bytes = 0;
+    while index <= list.as_of && reach.has_omissions {
+        if read_bytes > SEARCH_BYTES_MAX {
+            return Ok(log.header(list.as_of)?.timestamp_ms + 1);
+        }
+        for entry in log.frames(index, list.as_of, BATCH_BYTES)? {
+            if reach.needs(&entry) {
+                needed_ms = entry.header().timestamp_ms;
+            }
+            index += 1;
+        }
+        read_bytes += BATCH_BYTES;
+    }
+    Ok(needed_ms + 1)
+}
+
+const SEARCH_BYTES_MAX: usize = 256 << 20;
+
+/// Finds the entries that an archive depends on. It must see the entries in the order of the log,
+/// up to [`FileList::as_of`].
+#[derive(Debug)]
+pub struct Reach {
+    front: u64,
+    /// Whether the archive may lack any record before its front.
+    has_omissions: bool,
+    /// The streams that are known to have no archived record left.
+    beyond: HashSet<u64>,
+}
+
+impl Reach {
+    /// Begins a search for the archive `list` of a log that is trimmed up to `first_offset`.
+    #[must_use]
+    pub fn new(list: &FileList, first_offset: u64) -> Reach {
+        Reach { front: list.front, has_omissions: first_offset > 0 || list.whole_from() > 0, beyond: HashSet::new() }
+    }
+
+    /// Whether every restore must include `entry`.
+    pub fn needs(&mut self, entry: &Frame) -> bool {
+        let is_archived = entry.header().count > 0 && entry.header().base_offset < self.front;
+        (self.has_omissions && self.may_remove_archived(entry)) || is_archived
+    }
+
+    fn may_remove_archived(&mut self, entry: &Frame) -> bool {
+        let mut removes = false;
+        if entry.header().has_commands() {
+            for command in entry.commands().unwrap_or_default() {
+                removes |= self.may_remove_archived(&command);
+            }
+            return removes;
+        }
+
+        let Ok(Some(commands)) = commands_of(entry) else { return removes_records(entry) };
+        for command in commands {
+            match command {
+                StreamCommand::Advance { id, mark } => {
+                    removes |= !self.beyond.contains(&id);
+                    if mark.place > self.front {
+                        self.beyond.insert(id);
+                    }
+                }
+                StreamCommand::Drop(id) | StreamCommand::Trim { id, .. } => removes |= !self.beyond.contains(&id),
+                StreamCommand::Compact(_, true) => removes = true,
+                _ => {}
+            }
+        }
+        removes
+    }
+}

@@ -1,0 +1,558 @@
+//! The task that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+
+use bytes::Bytes;
+use graven_snapshot::body::{self, BodyReader};
+use graven_wal::{Disk, LogBase};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::backoff::Backoff;
+use super::inherited::{InheritedFile, InheritedFiles};
+use super::objects::{Base, BaseCheckpoint, read_file};
+use super::store::{BucketError, Store};
+use super::sweep::Sweeps;
+use super::uploader::{BucketUploader, KnownObjects, Settings, Time};
+use crate::features::archive::findings::Problem;
+use crate::features::archive::object_names::{BaseName, Name, folder};
+use crate::features::archive::table::{ArchiveFile, FileId, FileList};
+use crate::features::archive::uploads::BucketCommand;
+use crate::features::bucket::task::BucketTask;
+use crate::features::snapshots::table::SnapshotMeta;
+use crate::log_view::Mark;
+use crate::workers::archive::file::assemble;
+
+/// Maximum size of one object of a snapshot.
+const PART_BYTES: u64 = 64 << 20;
+/// Maximum number of files in one [`BucketCommand::Uploaded`].
+const UPLOADED_MAX: usize = 64;
+
+/// A unit of work that fails and is retried independently of all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Listing,
+    Deletion,
+    Base,
+    Upload(Name),
+}
+
+impl Job {
+    /// The name of the job's task in the status.
+    fn task(self) -> &'static str {
+        match self {
+            Job::Listing => "listing",
+            Job::Deletion => "deletion",
+            Job::Base => "base",
+            Job::Upload(_) => "files",
+        }
+    }
+}
+
+/// The state of the task that uploads everything but the log.
+#[derive(Debug, Default)]
+pub struct FileUploads {
+    term: u64,
+    pub(super) sweeps: Sweeps,
+    /// The files that were read back in this term, and whose `Uploaded` is not committed.
+    verified: BTreeSet<FileId>,
+    /// The next base. It is written once its claim is committed and its entries are uploaded.
+    planned: Option<PlannedBase>,
+    /// The error of each job whose last attempt has failed.
+    failed: BTreeMap<Job, BucketError>,
+    backoff: Backoff<Job>,
+    /// The jobs that have failed in the last round. Their pauses begin with the next round,
+    /// because a failure may take longer than its pause.
+    just_failed: Vec<Job>,
+    /// The earliest time for repeating a claim. Repeats are rate-limited, because the log's
+    /// timestamps may not follow a leader whose clock is ahead.
+    next_repeat_ms: u64,
+    /// The inherited files that the newest base of their source cluster refers to; reset to `None`
+    /// by each listing. They are copied last, because that cluster deletes the other files first.
+    pub(super) lasting: Option<BTreeSet<FileId>>,
+    pub(super) inherited: InheritedFiles,
+    /// Whether the last round has done something, so that the next should follow soon.
+    pub is_busy: bool,
+}
+
+impl FileUploads {
+    fn is_due(&self, job: Job, time: Time) -> bool {
+        self.backoff.due_ms(&job) <= time.steady_ms && !self.just_failed.contains(&job)
+    }
+
+    /// Records the result of a job, which is `Ok(false)` if the job had nothing to do. Returns
+    /// whether it did something.
+    fn record(&mut self, job: Job, result: Result<bool, BucketError>) -> bool {
+        match &result {
+            Ok(false) => {}
+            Ok(true) => _ = self.failed.remove(&job),
+            Err(cause) => {
+                self.failed.insert(job, cause.clone());
+                self.just_failed.push(job);
+            }
+        }
+        result == Ok(true)
+    }
+
+    /// Ends the pauses of failed uploads, whose sources an operator may have put back.
+    pub(super) fn retry_uploads(&mut self) {
+        self.backoff.retain(|job| !matches!(job, Job::Upload(_)));
+    }
+
+    fn pause_failed_jobs(&mut self, time: Time, settings: &Settings) {
+        for job in std::mem::take(&mut self.just_failed) {
+            // A lost source seldom comes back, and each attempt may transfer a whole file.
+            let is_lost = matches!(job, Job::Upload(_)) && self.failed.get(&job).is_some_and(BucketError::is_loss);
+            let max_ms = if is_lost { settings.sweep_ms } else { settings.pause_ms_max() };
+            self.backoff.postpone(job, time.steady_ms, settings, max_ms);
+        }
+        self.backoff.retain(|job| self.failed.contains_key(job));
+    }
+}
+
+/// A base with its encoding.
+#[derive(Debug)]
+struct PlannedBase {
+    base: Base,
+    bytes: Bytes,
+}
+
+enum Work<'a> {
+    File(&'a ArchiveFile),
+    Unlisted(InheritedFile),
+    Snapshot(&'a SnapshotMeta),
+    Base,
+    Nothing,
+}
+
+fn first_part(meta: &SnapshotMeta) -> Name {
+    Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part: 0 }
+}
+
+/// The files of the newest base of each cluster from which files are inherited. Best effort,
+/// because they only decide the order of copies.
+async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId> {
+    let list = task.archive.list();
+    let mut files = BTreeSet::new();
+    let homes: BTreeSet<u128> = list.files.iter().filter_map(|file| list.home_of(file)).collect();
+    for home in homes.into_iter().filter(|home| *home != task.cluster) {
+        let keys = store.list(format!("{}/base", folder(home))).await.unwrap_or_default();
+        if let Some((_, Name::Base(name))) = keys.iter().filter_map(|(key, _)| Name::of_key(key)).max()
+            && let Ok(base) = Base::read(store, home, name).await
+        {
+            files.extend(base.list.files.iter().map(|file| file.id));
+        }
+    }
+    files
+}
+
+/// Copies `file` from the folder of `home` to that of `cluster`, unless an intact copy is already
+/// there. An operator may have supplied that copy because the source is damaged.
+async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &ArchiveFile) -> Result<(), BucketError> {
+    match read_file(store, cluster, file).await {
+        Err(cause) if cause.is_loss() => {}
+        read => return read.map(drop),
+    }
+
+    let name = Name::Archive(file.id);
+    store.copy(name.key(home), name.key(cluster)).await?;
+    let Err(cause) = read_file(store, cluster, file).await else { return Ok(()) };
+
+    // Report the source if it is damaged too, because only the source has an earlier version that
+    // an operator could restore.
+    read_file(store, home, file).await?;
+    Err(cause)
+}
+
+impl<D: Disk> BucketUploader<D> {
+    /// Runs one job. `task` must have been created after the previous call ended. Returns a command
+    /// for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
+    pub async fn files_round(
+        &self,
+        uploads: &mut FileUploads,
+        store: &dyn Store,
+        task: &BucketTask,
+        time: Time,
+    ) -> Option<BucketCommand> {
+        if uploads.term != task.term() {
+            *uploads =
+                FileUploads { term: task.term(), sweeps: uploads.sweeps.for_new_term(), ..FileUploads::default() };
+        }
+        uploads.pause_failed_jobs(time, &self.settings);
+        if let Some(mut inventory) = self.inventory(task) {
+            inventory.review(task);
+        }
+
+        uploads.is_busy = false;
+        if uploads.is_due(Job::Listing, time) {
+            let listed = self.list_or_evaluate(uploads, store, task, time).await;
+            // A listing has succeeded only when the next round has evaluated it.
+            uploads.is_busy = uploads.sweeps.has_listing() || uploads.record(Job::Listing, listed);
+        }
+        if !uploads.is_busy {
+            uploads.is_busy = self.upload(uploads, store, task, time).await;
+        }
+
+        let command = self.conclude(uploads, task, time);
+        uploads.is_busy |= command.is_some();
+        command
+    }
+
+    /// Updates the progress after a round, and chooses the command to propose.
+    fn conclude(&self, uploads: &mut FileUploads, task: &BucketTask, time: Time) -> Option<BucketCommand> {
+        let mut shared = self.shared(task)?;
+        shared.progress.files_problem = uploads.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
+        shared.progress.failing = uploads.failed.iter().map(|(job, cause)| (job.task(), cause.clone())).collect();
+
+        let list = task.archive.list();
+        let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
+        let objects = shared.inventory.as_ref().map(|inventory| &inventory.objects);
+        let unlisted = objects.map(|objects| uploads.inherited.unlisted(list, objects)).unwrap_or_default();
+        let snapshots =
+            task.snapshots.iter().filter(|meta| objects.is_some_and(|objects| objects.parts_of(meta).is_none()));
+        // A lost file that only older bases need is a finding, and no upload waits for it.
+        let findings = shared.inventory.as_ref().map(|inventory| &inventory.findings);
+        let is_lost = |file: &ArchiveFile| findings.is_some_and(|found| found.contains_key(&Name::Archive(file.id)));
+        let files = elsewhere().chain(unlisted.iter().map(|inherited| &inherited.file).filter(|file| !is_lost(file)));
+        shared.progress.waiting_file_bytes = files.map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
+        let inherited = elsewhere().filter(|file| list.home_of(file).is_some());
+        shared.progress.inherited_files = (inherited.count() + unlisted.len()) as u64;
+
+        let inventory = shared.inventory.as_ref()?;
+        let objects = &inventory.objects;
+        let is_verified = |file: &&ArchiveFile| uploads.verified.contains(&file.id) && objects.has_file(file);
+        uploads.verified = elsewhere().filter(is_verified).map(|file| file.id).collect();
+        let claim = uploads.planned().map(|base| base.name).filter(|name| !task.archive.claims.contains(name));
+        let files: Vec<FileId> = uploads.verified.iter().copied().take(UPLOADED_MAX).collect();
+        let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
+
+        let findings = inventory.published(task.cluster);
+        let has_news = task.replicates_findings && findings != *task.archive.findings;
+        let findings = has_news.then_some(BucketCommand::Findings(findings));
+
+        if let Some(command) = claim.map(BucketCommand::Claim).or(findings).or(uploaded) {
+            return Some(command);
+        }
+
+        // Bases are written and expire according to the log's timestamps. In a quiet log, repeating
+        // a claim appends an entry with a newer timestamp.
+        let is_quiet = time.wall_ms.saturating_sub(task.at.timestamp_ms) >= self.settings.base_ms;
+        let newest = inventory.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= uploads.next_repeat_ms)?;
+        uploads.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
+        Some(BucketCommand::Claim(newest.name))
+    }
+
+    /// Deletes some objects, and uploads one. Returns whether either has succeeded.
+    async fn upload(&self, uploads: &mut FileUploads, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
+        // Deletions go first, because a full bucket refuses the uploads.
+        let mut has_deleted = false;
+        if uploads.is_due(Job::Deletion, time) {
+            let deleted = self.delete_some(uploads, store, task).await;
+            has_deleted = deleted == Ok(true);
+            uploads.record(Job::Deletion, deleted.map(|_| true));
+        }
+
+        if uploads.is_due(Job::Base, time) {
+            let written = self.maybe_write_base(uploads, store, task).await;
+            if uploads.record(Job::Base, written) {
+                return true;
+            }
+        }
+
+        if uploads.lasting.is_none() && self.inventory(task).is_some() {
+            uploads.lasting = Some(lasting_files(store, task).await);
+        }
+        let work =
+            self.inventory(task).map_or(Work::Nothing, |inventory| self.next_work(uploads, &inventory, task, time));
+        let (job, done) = match work {
+            Work::File(file) => {
+                let done = self.upload_file(store, task, file).await;
+                if done.is_ok() {
+                    uploads.verified.insert(file.id);
+                }
+                (Job::Upload(Name::Archive(file.id)), done)
+            }
+            Work::Unlisted(InheritedFile { home, file }) => {
+                (Job::Upload(Name::Archive(file.id)), self.copy_file(store, task, home, &file).await)
+            }
+            Work::Snapshot(meta) => (Job::Upload(first_part(meta)), self.upload_snapshot(store, task, meta).await),
+            Work::Base => (Job::Base, self.plan_base(uploads, store, task).await),
+            Work::Nothing => return has_deleted,
+        };
+        uploads.record(job, done.map(|()| true)) || has_deleted
+    }
+
+    /// Chooses the next upload, and forgets the failures of jobs that are no longer wanted.
+    fn next_work<'a>(
+        &self,
+        uploads: &mut FileUploads,
+        inventory: &KnownObjects,
+        task: &'a BucketTask,
+        time: Time,
+    ) -> Work<'a> {
+        let list = task.archive.list();
+        let job_of = |file: &ArchiveFile| Job::Upload(Name::Archive(file.id));
+        let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
+        // A file is lost if its object is bad and this node has no copy. Only another node or an
+        // operator can bring it back, so no base waits for it.
+        let is_lost = |file: &ArchiveFile| {
+            list.home_of(file) == Some(task.cluster)
+                && inventory.findings.contains_key(&Name::Archive(file.id))
+                && self.disk.open(&file.id.name(), None).is_err()
+        };
+        let is_open = |file: &&ArchiveFile| {
+            let is_there = list.home_of(file) == Some(task.cluster) || uploads.verified.contains(&file.id);
+            file.packed.is_some() && !(is_there && inventory.objects.has_file(file)) && !is_lost(file)
+        };
+        let is_settled = |file: &ArchiveFile| {
+            let is_tried = inventory.objects.has_file(file) || uploads.failed.contains_key(&job_of(file));
+            is_inherited(file) || (list.home_of(file).is_some() && is_tried) || is_lost(file)
+        };
+
+        let files: Vec<&ArchiveFile> = list.files.iter().filter(is_open).collect();
+        let mut snapshots = task.snapshots.iter().filter(|meta| inventory.objects.parts_of(meta).is_none());
+        let wants_base = uploads.planned.is_none()
+            && (list.files.iter().all(is_settled) || self.is_first_base(inventory))
+            && self.is_base_due(&uploads.sweeps, inventory, task, time);
+
+        let mut open = BTreeSet::from([Job::Listing, Job::Deletion]);
+        open.extend(files.iter().map(|file| job_of(file)));
+        let unlisted = uploads.inherited.unlisted(list, &inventory.objects);
+        open.extend(unlisted.iter().map(|inherited| job_of(&inherited.file)));
+        open.extend(snapshots.clone().map(|meta| Job::Upload(first_part(meta))));
+        if wants_base || uploads.planned.is_some() {
+            open.insert(Job::Base);
+        }
+        uploads.failed.retain(|job, _| open.contains(job));
+
+        if let Some(meta) = snapshots.find(|meta| uploads.is_due(Job::Upload(first_part(meta)), time)) {
+            Work::Snapshot(meta)
+        } else if wants_base && uploads.is_due(Job::Base, time) {
+            Work::Base
+        } else {
+            let lasts = |file: &ArchiveFile| uploads.lasting.as_ref().is_some_and(|lasting| lasting.contains(&file.id));
+            let rank = |file: &&ArchiveFile| (uploads.backoff.due_ms(&job_of(file)), is_inherited(file), lasts(file));
+            let due = files.into_iter().filter(|file| uploads.is_due(job_of(file), time));
+            if let Some(file) = due.min_by_key(rank) {
+                return Work::File(file);
+            }
+            let due = unlisted.into_iter().find(|inherited| uploads.is_due(job_of(&inherited.file), time));
+            due.cloned().map_or(Work::Nothing, Work::Unlisted)
+        }
+    }
+
+    /// Uploads the local copy, or else copies an inherited object.
+    async fn upload_file(&self, store: &dyn Store, task: &BucketTask, file: &ArchiveFile) -> Result<(), BucketError> {
+        let name = Name::Archive(file.id);
+        match (assemble(&self.disk, file, |_, _| None), task.archive.list().home_of(file)) {
+            (Ok(bytes), _) => self.writes.put_verified(store, task.cluster, name, bytes.into()).await?,
+            (Err(_), None) => return Err(BucketError::Local(file.id.name())),
+            (Err(_), Some(home)) if home == task.cluster => _ = read_file(store, home, file).await?,
+            (Err(_), Some(home)) => return self.copy_file(store, task, home, file).await,
+        }
+        self.note(task, name, file.bytes);
+        Ok(())
+    }
+
+    /// Copies an inherited object from the folder of `home`.
+    async fn copy_file(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        home: u128,
+        file: &ArchiveFile,
+    ) -> Result<(), BucketError> {
+        let name = Name::Archive(file.id);
+        let copied = copy_inherited(store, home, task.cluster, file).await;
+        match (&copied, self.inventory(task)) {
+            (Ok(()), Some(mut inventory)) => inventory.add(name, file.bytes),
+            (Err(cause), Some(mut inventory)) if cause.is_loss() => {
+                inventory.report(name, Problem::of(cause));
+                inventory.review(task);
+            }
+            _ => {}
+        }
+        copied
+    }
+
+    async fn upload_snapshot(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        meta: &SnapshotMeta,
+    ) -> Result<(), BucketError> {
+        let file = body::file_of(meta.id);
+        let unreadable = || BucketError::Local(file.clone());
+        let mut reader = BodyReader::open(&self.disk, &file).map_err(|_| unreadable())?;
+
+        for part in 0..meta.bytes.div_ceil(PART_BYTES).max(1) {
+            let mut bytes = Vec::new();
+            reader.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|_| unreadable())?;
+            let name = Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part };
+            let size = bytes.len() as u64;
+            if size != PART_BYTES.min(meta.bytes - part * PART_BYTES) {
+                return Err(unreadable());
+            }
+            if self.inventory(task).is_some_and(|inventory| inventory.objects.0.get(&name) != Some(&size)) {
+                self.writes.put_verified(store, task.cluster, name, bytes.into()).await?;
+                self.note(task, name, size);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the next base is the first, and can restore every point in time since entry 1.
+    fn is_first_base(&self, inventory: &KnownObjects) -> bool {
+        self.log.base().index == 0 && inventory.objects.bases().is_empty()
+    }
+
+    fn is_base_due(&self, sweeps: &Sweeps, inventory: &KnownObjects, task: &BucketTask, time: Time) -> bool {
+        let Some(base) = inventory.continued(&self.log).filter(|_| !inventory.needs_new_base) else {
+            return task.checkpoint.is_some() || self.log.base().index == 0;
+        };
+
+        let list = task.archive.list();
+        let logged_age_ms = task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms);
+        let age_ms = logged_age_ms.max(sweeps.counted_age_ms(base.name, time).unwrap_or(0));
+
+        // A new base is due if it halves the log that a restore replays. Both entries and records
+        // are counted, because entries differ in size and some have no records.
+        let halves = |old: u64, new: u64, end: u64| new > old && new - old >= end.saturating_sub(new);
+        let halves_restore = halves(base.name.checkpoint, task.checkpoint.unwrap_or(0), task.at.index)
+            || halves(
+                base.checkpoint.map_or(0, |checkpoint| checkpoint.next_offset),
+                task.checkpoint_offset,
+                task.at.next_offset,
+            );
+        // The pause grows with the number of bases, which keeps that number in the hundreds.
+        let has_rested =
+            age_ms >= self.settings.every_ms.saturating_mul((inventory.objects.bases().len() as u64).saturating_sub(1));
+
+        let is_own = |list: &FileList| list.files.iter().all(|file| list.home_of(file) == Some(task.cluster));
+        age_ms >= self.settings.base_ms
+            || (halves_restore && has_rested)
+            || self.bytes_since(base, task) >= self.settings.log_bytes
+            || (!is_own(&base.list) && is_own(list))
+    }
+
+    /// Estimates the size of the entries between the checkpoints of `base` and of `task`. Uses the
+    /// log's average entry size, because those entries may already be deleted.
+    fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
+        let entry_bytes = self.log.stats().bytes / task.at.index.saturating_sub(self.log.base().index).max(1);
+        task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint).saturating_mul(entry_bytes)
+    }
+
+    /// Uploads the checkpoint of the next base, and describes that base.
+    async fn plan_base(
+        &self,
+        uploads: &mut FileUploads,
+        store: &dyn Store,
+        task: &BucketTask,
+    ) -> Result<(), BucketError> {
+        let Some((is_first, before)) = self.inventory(task).map(|inventory| {
+            let before = inventory.continued(&self.log).filter(|_| !inventory.needs_new_base);
+            (self.is_first_base(&inventory), before.and_then(|base| base.checkpoint))
+        }) else {
+            return Ok(());
+        };
+
+        let newer = task.checkpoint.filter(|index| !is_first && before.is_none_or(|before| before.index < *index));
+        let checkpoint = match newer {
+            Some(index) => Some(self.upload_checkpoint(store, task, index).await?),
+            None => before,
+        };
+
+        let at = if is_first {
+            let first = self.log.header(1).map_err(|_| BucketError::Local("the entry 1".to_owned()))?;
+            Mark::from(LogBase::after(&first))
+        } else {
+            task.at
+        };
+        let needs_files = checkpoint.is_some_and(|checkpoint| checkpoint.next_offset > task.first_offset);
+        let mut base = Base {
+            name: BaseName {
+                index: at.index,
+                timestamp_ms: at.timestamp_ms,
+                checkpoint: checkpoint.map_or(0, |checkpoint| checkpoint.index),
+                digest: 0,
+            },
+            next_offset: at.next_offset,
+            checkpoint,
+            snapshots: task.snapshots.iter().map(|meta| meta.id).collect(),
+            list: if needs_files { FileList::clone(task.archive.list()) } else { FileList::default() },
+        };
+        let bytes = base.seal();
+        uploads.inherited.add(&base, task.cluster);
+        uploads.planned = Some(PlannedBase { base, bytes });
+        Ok(())
+    }
+
+    async fn upload_checkpoint(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        index: u64,
+    ) -> Result<BaseCheckpoint, BucketError> {
+        let found = graven_snapshot::load(&self.disk, index);
+        let found = found.map_err(|_| BucketError::Local(graven_snapshot::name_of(index)))?;
+        let bytes = Bytes::from(found.encode());
+        let checkpoint = BaseCheckpoint { index, next_offset: found.base.next_offset, digest: xxh3_64(&bytes) };
+        self.writes.put_verified(store, task.cluster, checkpoint.name(), bytes.clone()).await?;
+        self.note(task, checkpoint.name(), bytes.len() as u64);
+        Ok(checkpoint)
+    }
+
+    /// Writes the planned base, once its claim is committed and its entries are uploaded.
+    async fn maybe_write_base(
+        &self,
+        uploads: &mut FileUploads,
+        store: &dyn Store,
+        task: &BucketTask,
+    ) -> Result<bool, BucketError> {
+        let Some(PlannedBase { base, bytes }) = &uploads.planned else { return Ok(false) };
+        // Log uploads continue from the anchor, so a gap before the anchor would never be filled.
+        let is_viable = |inventory: &KnownObjects| {
+            inventory.runs.end(base.name.checkpoint) >= inventory.anchor(&self.log, task)
+                && !inventory.lacks_avoidably(base, task)
+        };
+        let Some(is_reached) = self
+            .inventory(task)
+            .filter(|inventory| is_viable(inventory))
+            .map(|inventory| inventory.runs.reach(&base.name))
+        else {
+            uploads.planned = None;
+            return Ok(false);
+        };
+
+        if !task.archive.claims.contains(&base.name) {
+            return Ok(false);
+        }
+        if !is_reached {
+            if let Some(mut shared) = self.shared(task) {
+                shared.next_log_ms = 0;
+            }
+            return Ok(false);
+        }
+
+        self.writes.put_verified(store, task.cluster, Name::Base(base.name), bytes.clone()).await?;
+        let written = uploads.planned.take();
+        if let Some(mut inventory) = self.inventory(task)
+            && let Some(PlannedBase { base, bytes }) = written
+        {
+            inventory.add(Name::Base(base.name), bytes.len() as u64);
+            inventory.newest = Some(base);
+            inventory.review(task);
+            // The new base may make bad objects unneeded.
+            inventory.wants_sweep |= !inventory.findings.is_empty();
+        }
+        Ok(true)
+    }
+}
+
+impl FileUploads {
+    /// The backup manifest (base) that will be uploaded next. A sweep must keep the objects that
+    /// this manifest refers to.
+    pub(super) fn planned(&self) -> Option<&Base> {
+        self.planned.as_ref().map(|planned| &planned.base)
+    }
+}

@@ -1,0 +1,116 @@
+//! The names and sizes of the objects in a cluster's folder.
+
+use std::collections::BTreeMap;
+
+use super::objects::Base;
+use super::store::{BucketError, Store};
+use crate::features::archive::object_names::{BaseName, LogName, Name, folder};
+use crate::features::archive::table::{ArchiveFile, FileList};
+use crate::features::snapshots::table::SnapshotMeta;
+
+/// The objects of one cluster, with their sizes. Keys that do not parse as a [`Name`] are left out,
+/// and so are never deleted.
+#[derive(Debug, Clone, Default)]
+pub struct Listing(pub BTreeMap<Name, u64>);
+
+impl Listing {
+    /// Lists the folder of `cluster`.
+    ///
+    /// # Errors
+    /// [`BucketError`].
+    pub async fn read(store: &dyn Store, cluster: u128) -> Result<Listing, BucketError> {
+        let mut objects = BTreeMap::new();
+        for (key, size) in store.list(folder(cluster)).await? {
+            if let Some((owner, name)) = Name::of_key(&key)
+                && owner == cluster
+            {
+                objects.insert(name, size);
+            }
+        }
+        Ok(Listing(objects))
+    }
+
+    /// The bases, oldest first.
+    pub fn bases(&self) -> Vec<BaseName> {
+        self.0.keys().map_while(|name| if let Name::Base(base) = name { Some(*base) } else { None }).collect()
+    }
+
+    /// The log objects, ascending by their first entries.
+    pub fn logs(&self) -> impl Iterator<Item = LogName> + '_ {
+        let from = Name::Log(LogName { first: 0, last: 0, chain: 0 });
+        self.0.range(from..).map_while(|(name, _)| if let Name::Log(log) = name { Some(*log) } else { None })
+    }
+
+    /// The entries in the log objects.
+    pub(super) fn runs(&self) -> Runs {
+        let mut runs = Runs::default();
+        for log in self.logs() {
+            runs.add(log);
+        }
+        runs
+    }
+
+    pub(super) fn has_file(&self, file: &ArchiveFile) -> bool {
+        self.0.get(&Name::Archive(file.id)) == Some(&file.bytes)
+    }
+
+    /// The parts of a named snapshot in order, if their sizes add up.
+    #[must_use]
+    pub fn parts_of(&self, meta: &SnapshotMeta) -> Option<Vec<Name>> {
+        let part = |part| Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part };
+        let parts: Vec<_> = self.0.range(part(0)..=part(u64::MAX)).collect();
+        let is_whole = !parts.is_empty() && parts.iter().map(|(_, bytes)| **bytes).sum::<u64>() == meta.bytes;
+        is_whole.then(|| parts.into_iter().map(|(name, _)| *name).collect())
+    }
+
+    /// The listed objects that belong with `name`, and their sizes: all parts of a snapshot, or
+    /// else just the object itself.
+    pub(super) fn siblings(&self, name: Name) -> impl Iterator<Item = (Name, u64)> + '_ {
+        let with_part = |part| match name {
+            Name::Snapshot { id, timestamp_ms, .. } => Name::Snapshot { id, timestamp_ms, part },
+            other => other,
+        };
+        self.0.range(with_part(0)..=with_part(u64::MAX)).map(|(name, bytes)| (*name, *bytes))
+    }
+
+    /// The checkpoint, and the files in the folder of `cluster`, that `base` needs and the listing
+    /// lacks.
+    pub(super) fn lacks<'a>(&'a self, base: &'a Base, cluster: u128) -> impl Iterator<Item = Name> + 'a {
+        let checkpoint = base.checkpoint.map(|checkpoint| checkpoint.name()).filter(|name| !self.0.contains_key(name));
+        checkpoint.into_iter().chain(self.lacks_files(&base.list, cluster))
+    }
+
+    /// The files that `list` places in the folder of `cluster`, and that the listing lacks.
+    pub(super) fn lacks_files<'a>(&'a self, list: &'a FileList, cluster: u128) -> impl Iterator<Item = Name> + 'a {
+        let own = list.files.iter().filter(move |file| list.home_of(file) == Some(cluster));
+        own.filter(|file| !self.has_file(file)).map(|file| Name::Archive(file.id))
+    }
+}
+
+/// Contiguous ranges of log entries. Maps the index before a range's first entry to the index of
+/// its last entry.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Runs(BTreeMap<u64, u64>);
+
+impl Runs {
+    pub(super) fn add(&mut self, log: LogName) {
+        let mut after = log.first - 1;
+        let mut last = log.last;
+        while let Some((&start, &end)) = self.0.range(..=last).next_back().filter(|(_, end)| **end >= after) {
+            self.0.remove(&start);
+            after = after.min(start);
+            last = last.max(end);
+        }
+        self.0.insert(after, last);
+    }
+
+    /// The last entry that follows the entry `after` without a gap; `after` itself if none does.
+    pub(super) fn end(&self, after: u64) -> u64 {
+        self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
+    }
+
+    /// Whether the entries from the checkpoint of `base` up to its index are all covered.
+    pub(super) fn reach(&self, base: &BaseName) -> bool {
+        self.end(base.checkpoint) >= base.index
+    }
+}

@@ -1,0 +1,82 @@
+//! Works out which records of which streams a restore lacks.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::disk::replay::ReplayedState;
+use crate::features::archive::table::ArchiveFile;
+use crate::workers::archive::remote::rows_in;
+
+/// Consecutive records of a stream that a restore lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct MissingRecords {
+    pub stream: String,
+    pub offsets: Range<u64>,
+}
+
+/// The records that the streams of `later` have beyond their ends in `restored`.
+#[must_use]
+pub fn missing_since(restored: &ReplayedState, later: &ReplayedState) -> Vec<MissingRecords> {
+    let missing = later.streams().list("", "").map(|stream| {
+        let restored_end = restored.streams().get(stream.info.id).map_or(0, |earlier| earlier.info.next_offset);
+        MissingRecords { stream: stream.info.name.clone(), offsets: restored_end..stream.info.next_offset }
+    });
+    missing.filter(|records| !records.offsets.is_empty()).collect()
+}
+
+/// The offsets that intact archive files have, by stream id. The holes between them show what the
+/// lost files had.
+#[derive(Debug, Default)]
+pub struct Coverage(BTreeMap<u64, Vec<Run>>);
+
+#[derive(Debug)]
+struct Run {
+    offsets: Range<u64>,
+    /// The log position (offset plus one) of the stream's append before this run.
+    previous: u64,
+}
+
+impl Coverage {
+    /// Adds an intact file, whose range [`ArchiveFile::index`] has the bytes `index`.
+    pub fn add(&mut self, file: &ArchiveFile, index: &[u8]) {
+        for row in rows_in(file, index).unwrap_or_default() {
+            let runs = self.0.entry(row.stream).or_default();
+            match runs.last_mut() {
+                Some(run) if run.offsets.end == row.offsets.start => run.offsets.end = row.offsets.end,
+                _ => runs.push(Run { offsets: row.offsets, previous: row.previous }),
+            }
+        }
+    }
+
+    /// The records of the streams of `restored` that only the file `lost` had. The restored log has
+    /// all records after the state `checkpoint`. A hole that spans several lost files counts for
+    /// the last of them.
+    #[must_use]
+    pub fn missing_in(
+        &self,
+        lost: &ArchiveFile,
+        checkpoint: &ReplayedState,
+        restored: &ReplayedState,
+    ) -> Vec<MissingRecords> {
+        let mut missing = Vec::new();
+        for stream in restored.streams().list("", "") {
+            let Some(archived) = checkpoint.streams().get(stream.info.id) else { continue };
+            let end = archived.info.next_offset;
+            let in_log = Run { offsets: end..u64::MAX, previous: archived.newest() };
+
+            let in_files = self.0.get(&stream.info.id).into_iter().flatten().filter(|run| run.offsets.start < end);
+            let mut runs: Vec<&Run> = in_files.chain([&in_log]).collect();
+            runs.sort_by_key(|run| run.offsets.start);
+
+            let mut next = stream.first_offset();
+            for run in runs {
+                if next < run.offsets.start && lost.first_offset < run.previous && run.previous <= lost.next_offset {
+                    missing.push(MissingRecords { stream: stream.info.name.clone(), offsets: next..run.offsets.start });
+                }
+                next = next.max(run.offsets.end);
+            }
+        }
+        missing
+    }
+}

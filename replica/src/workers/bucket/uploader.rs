@@ -1,0 +1,258 @@
+//! The state that the uploader's three tasks share. One task uploads the [log](super::log). A
+//! second uploads everything else, so that large files do not delay the recovery point. A third
+//! [repairs](super::repair) objects.
+
+use std::cell::{RefCell, RefMut};
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use graven_wal::{Disk, LogReader};
+
+use super::backoff::Backoff;
+use super::listing::{Listing, Runs};
+use super::objects::Base;
+use super::store::BucketError;
+use super::writes::Writes;
+use crate::features::archive::findings::{Findings, Problem};
+use crate::features::archive::object_names::{LogName, Name};
+use crate::features::bucket::task::BucketTask;
+
+/// When the uploader uploads and deletes.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// The interval between two log objects.
+    pub every_ms: u64,
+    /// How far back a restore reaches.
+    pub keep_ms: u64,
+    /// The longest interval between two bases.
+    pub base_ms: u64,
+    /// A base is due when the checkpoint has advanced by about this size of entries.
+    pub log_bytes: u64,
+    /// The interval between two sweeps. A sweep keeps the first and last base of each interval.
+    pub sweep_ms: u64,
+    /// An object is deleted when it was unneeded in all sweeps for this long.
+    pub grace_ms: u64,
+    /// The period in which the scrub reads every needed object once.
+    pub scrub_ms: u64,
+}
+
+impl Settings {
+    /// The longest pause of a job that fails: three intervals of uploads, but at most 30 seconds.
+    pub(super) fn pause_ms_max(&self) -> u64 {
+        (3 * self.every_ms).min(30_000)
+    }
+}
+
+/// The clocks at the start of a round, read before its [`BucketTask`] is created.
+#[derive(Debug, Clone, Copy)]
+pub struct Time {
+    /// Milliseconds since 1970.
+    pub wall_ms: u64,
+    /// Milliseconds of a monotonic clock.
+    pub steady_ms: u64,
+}
+
+/// The state of a leader's uploads.
+#[derive(Debug, Clone, Default)]
+pub struct Progress {
+    /// A restore has everything that was committed up to this time; `None` if that is unknown.
+    pub recovery_point_ms: Option<u64>,
+    /// A restore reaches every moment from this time up to the recovery point.
+    pub earliest_ms: Option<u64>,
+    /// The last entry of the log that needs no upload; `None` before the first listing.
+    pub uploaded: Option<u64>,
+    /// The size of the entries that are not uploaded, without compression.
+    pub waiting_log_bytes: u64,
+    /// The size of the archive files and snapshots that are not in this cluster's folder.
+    pub waiting_file_bytes: u64,
+    /// Number of files that the archive or a base needs, and that are only in another cluster's
+    /// folder.
+    pub inherited_files: u64,
+    /// The error of the log task's last round.
+    pub log_problem: Option<BucketError>,
+    /// The first error of the other tasks, or else the first finding.
+    pub files_problem: Option<BucketError>,
+    /// The last error of each failing task other than the log's, by the name of the task.
+    pub failing: BTreeMap<&'static str, BucketError>,
+    /// The leader's findings, including those that are not committed yet.
+    pub findings: Findings,
+}
+
+/// Uploads a leader's data. Its rounds block on the disk, so the daemon gives it a thread.
+#[derive(Debug)]
+pub struct BucketUploader<D> {
+    pub(super) disk: D,
+    pub(super) log: LogReader,
+    pub(super) settings: Settings,
+    pub(super) writes: Writes,
+    shared: RefCell<Shared>,
+}
+
+/// The tasks' shared state in one term. It is never borrowed across a request to the bucket.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    term: u64,
+    cluster: u128,
+    /// `None` until a listing of the bucket has proved consistent with the log. Nothing is written
+    /// before that.
+    pub(super) inventory: Option<KnownObjects>,
+    pub(super) progress: Progress,
+    /// The log object that is being uploaded. A retry sends the same object, and so overwrites any
+    /// bad copy.
+    pub(super) sending: Option<(LogName, Bytes)>,
+    pub(super) next_log_ms: u64,
+    /// Number of rounds of the log task that have failed in a row.
+    pub(super) failures: u32,
+    pub(super) log_backoff: Backoff<()>,
+    pub(super) scrub_problem: Option<BucketError>,
+}
+
+/// The objects that this leader relies on.
+#[derive(Debug, Default)]
+pub(super) struct KnownObjects {
+    pub(super) objects: Listing,
+    pub(super) runs: Runs,
+    /// The objects that were added since the last listing began.
+    pub(super) fresh: BTreeSet<Name>,
+    /// The newest base that can be read, and whose entries are uploaded.
+    pub(super) newest: Option<Base>,
+    /// Whether `newest` lacks an object.
+    pub(super) is_spoiled: bool,
+    /// Whether `newest` lacks an object that a new base would not need.
+    pub(super) needs_new_base: bool,
+    /// The needed objects that are bad. None of them is in `objects`.
+    pub(super) findings: BTreeMap<Name, Problem>,
+    /// When the objects of the findings are read again.
+    pub(super) rechecks: Backoff<Name>,
+    /// The backup manifests (bases) that the last sweep has marked for deletion.
+    pub(super) unneeded_bases: BTreeSet<Name>,
+    /// Whether the next sweep should not wait for its interval.
+    pub(super) wants_sweep: bool,
+    /// The ids of the named snapshots whose parts were all listed after the election.
+    pub(super) found_snapshots: BTreeSet<u64>,
+}
+
+impl KnownObjects {
+    pub(super) fn add(&mut self, name: Name, bytes: u64) {
+        self.objects.0.insert(name, bytes);
+        self.fresh.insert(name);
+        self.findings.remove(&name);
+        if let Name::Log(log) = name {
+            self.runs.add(log);
+        }
+    }
+
+    /// Records a finding. [`KnownObjects::review`] must follow.
+    pub(super) fn report(&mut self, name: Name, problem: Problem) {
+        self.fresh.remove(&name);
+        self.findings.entry(name).or_insert(problem);
+        if self.objects.0.remove(&name).is_some() && matches!(name, Name::Log(_)) {
+            self.runs = self.objects.runs();
+        }
+    }
+
+    /// Records a finding, if this leader relies on the object. A bad part of a snapshot causes
+    /// findings for all its parts.
+    pub(super) fn distrust(&mut self, name: Name, problem: Problem, task: &BucketTask) {
+        for (name, _) in self.objects.siblings(name).collect::<Vec<_>>() {
+            self.report(name, problem);
+        }
+        self.review(task);
+    }
+
+    /// Ends the findings of log objects whose needed entries are in other objects, and checks
+    /// whether the newest base lacks any object.
+    pub(super) fn review(&mut self, task: &BucketTask) {
+        let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
+        let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
+        let begins = checkpoints.min().unwrap_or(0);
+        let is_covered = |log: &LogName| self.runs.end(begins.max(log.first.saturating_sub(1))) >= log.last;
+        self.findings.retain(|name, _| !matches!(name, Name::Log(log) if is_covered(log)));
+        self.rechecks.retain(|name| self.findings.contains_key(name));
+
+        let Some(base) = &self.newest else { return };
+        let is_gone = !self.objects.0.contains_key(&Name::Base(base.name));
+        self.is_spoiled = is_gone || self.objects.lacks(base, task.cluster).next().is_some();
+        self.needs_new_base = is_gone || (self.is_spoiled && self.lacks_avoidably(base, task));
+    }
+
+    /// Whether `base` lacks an object that a new base would not need. Every new base needs the
+    /// files of the current list.
+    pub(super) fn lacks_avoidably(&self, base: &Base, task: &BucketTask) -> bool {
+        let unavoidable: BTreeSet<Name> = self.objects.lacks_files(task.archive.list(), task.cluster).collect();
+        self.objects.lacks(base, task.cluster).any(|name| !unavoidable.contains(&name))
+    }
+
+    pub(super) fn has_finding_in(&self, entries: LogName) -> bool {
+        self.findings.keys().any(|name| matches!(name, Name::Log(log) if log.overlaps(entries)))
+    }
+
+    /// The findings as they are replicated.
+    pub(super) fn published(&self, cluster: u128) -> Findings {
+        Findings::new(cluster, self.findings.iter().map(|(name, problem)| (*name, *problem)))
+    }
+
+    /// The newest base, if log uploads can continue it without a gap. `None` if `log` has already
+    /// deleted entries that are not uploaded.
+    pub(super) fn continued(&self, log: &LogReader) -> Option<&Base> {
+        self.newest.as_ref().filter(|base| self.runs.end(base.name.checkpoint) >= log.base().index)
+    }
+
+    /// The checkpoint after which the bucket needs the log; 0 for all of it.
+    pub(super) fn anchor(&self, log: &LogReader, task: &BucketTask) -> u64 {
+        match (self.continued(log), log.base().index) {
+            (Some(base), _) => base.name.checkpoint,
+            (None, 0) => 0,
+            (None, begins) => task.checkpoint.unwrap_or(begins),
+        }
+    }
+}
+
+impl<D: Disk> BucketUploader<D> {
+    /// Creates an uploader for `log` and the files on `disk`.
+    pub fn new(disk: D, log: LogReader, settings: Settings) -> BucketUploader<D> {
+        BucketUploader { disk, log, settings, writes: Writes::default(), shared: RefCell::default() }
+    }
+
+    /// The state of the uploads in `term`.
+    pub fn progress(&self, term: u64) -> Progress {
+        let shared = self.shared.borrow();
+        if shared.term != term {
+            return Progress::default();
+        }
+
+        let mut progress = shared.progress.clone();
+        if let Some(inventory) = &shared.inventory {
+            progress.findings = inventory.published(shared.cluster);
+        }
+        progress.failing.extend(shared.scrub_problem.clone().map(|cause| ("scrub", cause)));
+        let failure = progress.files_problem.take().or_else(|| progress.failing.values().next().cloned());
+        progress.files_problem = failure.or_else(|| progress.findings.first_error());
+        progress
+    }
+
+    /// The backup manifests (bases) that are marked for deletion after their grace period.
+    pub fn unneeded_bases(&self) -> BTreeSet<Name> {
+        self.shared.borrow().inventory.as_ref().map(|inventory| inventory.unneeded_bases.clone()).unwrap_or_default()
+    }
+
+    /// The shared state of the task's term; `None` if a later term has begun.
+    pub(super) fn shared(&self, task: &BucketTask) -> Option<RefMut<'_, Shared>> {
+        let mut shared = self.shared.borrow_mut();
+        if shared.term < task.term() {
+            *shared = Shared { term: task.term(), cluster: task.cluster, ..Shared::default() };
+        }
+        Some(shared).filter(|shared| shared.term == task.term())
+    }
+
+    pub(super) fn inventory(&self, task: &BucketTask) -> Option<RefMut<'_, KnownObjects>> {
+        RefMut::filter_map(self.shared(task)?, |shared| shared.inventory.as_mut()).ok()
+    }
+
+    /// Notes an object that was read back.
+    pub(super) fn note(&self, task: &BucketTask, name: Name, bytes: u64) {
+        if let Some(mut inventory) = self.inventory(task) {
+            inventory.add(name, bytes);
+        }
+    }
+}

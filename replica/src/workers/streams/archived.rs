@@ -1,0 +1,271 @@
+//! Reads a stream through the index rows of [packed](crate::archive) archive files.
+//!
+//! A row stores the back links of its appends, so a search can skip it without decompressing its
+//! block.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use graven_frame::{Body, Group};
+
+use super::directory::Entries;
+use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
+use crate::features::archive::table::FileId;
+use crate::features::streams::table::Limit;
+use crate::workers::archive::packed::{ArchivedBatch, PackedFile, Row};
+use crate::workers::archive::reader::RecordReadError;
+
+/// An index row of the archive. If a fork inherits the row from its source stream, the row is cut
+/// off where the fork branched off.
+#[derive(Debug)]
+pub(super) struct RowPart {
+    row: Row,
+    file: Arc<PackedFile>,
+    limit: Limit,
+}
+
+/// An index row that a cursor is reading, with its decoded block.
+#[derive(Debug, Clone)]
+pub(super) struct OpenRow {
+    block: Arc<Vec<ArchivedBatch>>,
+    /// The index range of the unread appends in `block`.
+    unread: Range<usize>,
+    /// The stream offset after the index row's last record.
+    end: u64,
+    /// The log position of the index row's last append.
+    last: u64,
+    limit: Limit,
+    /// The archive file that contains the index row, for reporting damage.
+    file: FileId,
+}
+
+impl RowPart {
+    /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
+    /// and before the log's first offset. Returns `None` unless the result includes the append at
+    /// the log position `place`.
+    ///
+    /// The row's block is read only if records must be omitted. It is never read if the index shows
+    /// that the row fails the monotonic predicate `is_wanted`. So a search for recent records does
+    /// not access the bucket.
+    pub(super) fn part(
+        entries: &Entries<'_>,
+        row: Row,
+        file: Arc<PackedFile>,
+        limit: Limit,
+        place: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Part>, RecordReadError> {
+        let end = row.offsets.end.min(limit.next_offset());
+        let first_offset = entries.first_offset;
+        if row.offsets.start >= end || row.log_end <= first_offset {
+            return Ok(None);
+        }
+
+        let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
+        let mut begins = row.offsets.start;
+        let mut reach = Reach { end, log_end, last_ms, highest_ms };
+
+        // A stream's highest timestamp restarts when all its records are trimmed. So the row's last
+        // append gives no bound for the earlier appends that a fork inherits.
+        let bound = if end < row.offsets.end { Reach { highest_ms: i64::MAX, ..reach } } else { reach };
+        if !is_wanted(&bound) {
+            return Ok(None);
+        }
+
+        let own = RowPart { row, file, limit };
+        if end < own.row.offsets.end || first <= first_offset {
+            let (block, positions) = own.pieces(entries)?;
+            let pieces = &block[positions];
+            if let Some(piece) = pieces.last().filter(|_| end < own.row.offsets.end) {
+                last = piece.place();
+                reach = reach_of(piece, end);
+            }
+            if let Some(piece) = pieces.iter().rfind(|piece| piece.log_offset < first_offset) {
+                begins = piece.end().min(piece.number + (first_offset - piece.log_offset));
+                previous = 0;
+                jump = 0;
+            }
+        }
+
+        let offsets = own.row.offsets.start..end;
+        let records = Records::Row(Arc::new(own));
+        Ok((place <= last && begins < end).then_some(Part {
+            records,
+            offsets,
+            begins,
+            first,
+            last,
+            previous,
+            jump,
+            reach,
+        }))
+    }
+
+    /// The index row's decoded block, and the range of the row's appends in that block. For a fork,
+    /// the range ends with the last inherited append.
+    fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<ArchivedBatch>>, Range<usize>), RecordReadError> {
+        if self.row.records == 0 {
+            return Ok((Arc::default(), 0..0));
+        }
+
+        let damaged = || entries.reader.damaged(self.file.id, self.row.first - 1);
+        let block = self.file.block(entries.reader.cache(), &self.row.block).ok_or_else(damaged)?;
+        let Range { start, end } = self.row.within(&block);
+        let pieces = block.get(start..end).filter(|pieces| !pieces.is_empty()).ok_or_else(damaged)?;
+        let inherited = pieces.partition_point(|piece| piece.number < self.limit.next_offset());
+        Ok((block, start..start + inherited))
+    }
+
+    /// Reads the append at the log position `place`, and returns its stream offset and records. The
+    /// stream must not be compacted.
+    pub(super) fn group_at(&self, entries: &Entries<'_>, place: u64) -> Result<Option<(u64, Group)>, RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let pieces = &block[positions];
+        let Ok(at) = pieces.binary_search_by_key(&place, ArchivedBatch::place) else { return Ok(None) };
+        let Some((offset, bytes)) = pieces[at].groups().into_iter().next() else { return Ok(None) };
+        let group = Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file.id, place - 1))?;
+        Ok(Some((offset, group)))
+    }
+
+    /// Whether compaction has removed any record.
+    pub(super) fn has_gaps(&self) -> bool {
+        self.row.has_gaps()
+    }
+
+    /// The size of the metadata and payloads of the index row's records, without those removed by
+    /// compaction.
+    pub(super) fn record_bytes(&self) -> u64 {
+        self.row.record_bytes
+    }
+
+    /// Implements [`Part::find`] for an index row of the archive. The offset found may be that of a
+    /// record removed by compaction.
+    pub(super) fn find(
+        &self,
+        entries: &Entries<'_>,
+        part: &Part,
+        from: Start,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Found, RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let pieces = &block[positions];
+        let least = from.offset.max(part.begins);
+        let is_found = |piece: &ArchivedBatch| piece.end() > least && is_wanted(&reach_of(piece, part.offsets.end));
+        let at = pieces.iter().position(is_found).unwrap_or(pieces.len());
+        let gap_begins = pieces[..at].last().map_or(part.offsets.start, ArchivedBatch::end).max(least);
+
+        let Some(piece) = pieces.get(at) else {
+            return Ok(Found {
+                next: gap_begins,
+                place: part.last,
+                log_offset: part.reach.log_end.saturating_sub(1),
+                part_first: part.first,
+                reach: part.reach,
+                before: Before::Record(part.reach.log_end.saturating_sub(1)),
+            });
+        };
+
+        let within = from.log_offset.checked_sub(piece.place()).map(|later| piece.number + later + 1);
+        let next = within.unwrap_or(0).max(gap_begins);
+        let before = match next.checked_sub(piece.number + 1) {
+            Some(nth) => Before::Record(piece.log_offset + nth),
+            None => Before::end_of(piece.head().map_or(0, |head| head.previous), piece.previous_count().unwrap_or(0)),
+        };
+
+        let log_offset = piece.log_offset + next.saturating_sub(piece.number);
+        let reach = reach_of(piece, part.offsets.end);
+        Ok(Found { next, place: piece.place(), log_offset, part_first: part.first, reach, before })
+    }
+
+    /// Opens the index row for reading from the stream offset `next` on.
+    pub(super) fn open(&self, entries: &Entries<'_>, part: &Part, next: u64) -> Result<OpenRow, RecordReadError> {
+        self.file.read_ahead(entries.reader.cache(), &self.row);
+        let (block, Range { start, end }) = self.pieces(entries)?;
+        let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
+        Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, limit: self.limit, file: self.file.id })
+    }
+
+    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
+    pub(super) fn append_at(
+        &self,
+        entries: &Entries<'_>,
+        part: &Part,
+        place: u64,
+        floor: u64,
+    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let pieces = &block[positions];
+        let floor = if part.begins > part.offsets.start { floor.max(part.begins) } else { floor };
+
+        let (earlier, rest) = pieces.split_at(pieces.partition_point(|piece| piece.place() < place));
+        let runs = rest.first().filter(|piece| piece.place() == place).into_iter().flat_map(|piece| {
+            let runs = piece.runs().map(|run| run.start.max(floor)..run.end.min(part.offsets.end));
+            runs.map(|offsets| Run { log_end: reach_of(piece, offsets.end).log_end, offsets })
+        });
+        let (end, before) =
+            earlier.last().map_or((part.offsets.start, part.previous), |piece| (piece.end(), piece.place()));
+        Ok((runs.collect(), if end > floor { before } else { 0 }))
+    }
+}
+
+/// A run of consecutive records.
+pub(super) struct Run {
+    /// The stream offsets of the records.
+    pub(super) offsets: Range<u64>,
+    /// The log offset after the last record.
+    pub(super) log_end: u64,
+}
+
+/// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
+fn reach_of(piece: &ArchivedBatch, end: u64) -> Reach {
+    let end = end.min(piece.end());
+    let log_end = piece.log_offset + end.saturating_sub(piece.number);
+    Reach { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
+}
+
+impl OpenRow {
+    /// The log position of the next unread append; `None` if compaction removed all further appends
+    /// of the index row.
+    pub(super) fn next_place(&self) -> Option<u64> {
+        self.block[self.unread.clone()].first().map(ArchivedBatch::place)
+    }
+
+    /// Reads the index row's next appends, those of one log entry, into `out`. Advances past these
+    /// appends and past adjacent offsets removed by compaction, but not beyond `stream_end`.
+    /// Returns the new stream offset, and the log position of the last append passed.
+    pub(super) fn take(
+        &mut self,
+        entries: &Entries<'_>,
+        next: u64,
+        stream_end: u64,
+        out: &mut Vec<Append>,
+    ) -> Result<(u64, u64), RecordReadError> {
+        let unread = &self.block[self.unread.clone()];
+        let index = unread.first().map(|piece| piece.index);
+
+        let mut passed = 0;
+        for piece in unread.iter().take_while(|piece| Some(piece.index) == index && piece.number < stream_end) {
+            for (offset, bytes) in piece.groups() {
+                let group =
+                    Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file, piece.log_offset))?;
+                let append = Append {
+                    log_offset: piece.log_offset + (offset - piece.number),
+                    offset,
+                    timestamp_ms: piece.timestamp_ms,
+                    term: piece.term,
+                    index: piece.index,
+                    group: up_to(group, offset, self.limit),
+                };
+                if append.end() > next {
+                    out.push(append);
+                }
+            }
+            self.unread.start += 1;
+            passed = piece.place();
+        }
+
+        let reached = self.block[self.unread.clone()].first().map_or(self.end, |piece| piece.number).min(stream_end);
+        Ok((reached.max(next), if reached == self.end { self.last } else { passed }))
+    }
+}

@@ -1,0 +1,98 @@
+//! Merges several streams in log order, so that each log entry is looked up only once.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::directory::Entries;
+use super::part::Append;
+use super::reader::{Peeked, StreamCursor};
+use crate::features::streams::table::Stream;
+use crate::workers::archive::reader::RecordReadError;
+
+/// The state of a merged read of several streams. The caller owns the cursors and identifies them
+/// by number.
+#[derive(Debug, Default)]
+pub struct Merge {
+    /// A min-heap of the cursors that may have records: a lower bound of the next record's log
+    /// position, and the cursor's number.
+    waiting: BinaryHeap<Reverse<(u64, usize)>>,
+}
+
+/// The result of [`Merge::step`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Merged {
+    /// The cursor has read its stream's appends in one log entry. The first append may begin before
+    /// `from`. If the cursor skipped any offsets, compaction has removed their records.
+    Read {
+        /// The stream offset of the first record that the cursor had not read before.
+        from: u64,
+    },
+    /// The cursor has moved past the trimmed records `from..to`.
+    Trimmed {
+        /// The first trimmed offset.
+        from: u64,
+        /// The first offset that still exists.
+        to: u64,
+    },
+    /// Nothing was read: the cursor is at its end, or another cursor comes first in the log.
+    Nothing,
+}
+
+impl Merge {
+    /// Adds a cursor, or adds it again after [`Merged::Read`] or [`Merged::Trimmed`].
+    pub fn add(&mut self, number: usize, cursor: &StreamCursor, stream: &Stream) {
+        if cursor.next_offset() < stream.info.next_offset {
+            self.waiting.push(Reverse((cursor.found, number)));
+        }
+    }
+
+    /// A lower bound of the log offset of the next merged record; `None` if no cursor is queued.
+    #[must_use]
+    pub fn next_log_offset(&self) -> Option<u64> {
+        self.waiting.peek().map(|Reverse((place, _))| place.saturating_sub(1))
+    }
+
+    /// Removes the cursor that is next in log order. Returns its number, and the argument for
+    /// [`Merge::step`].
+    pub fn pop(&mut self) -> Option<(usize, Turn)> {
+        self.waiting.pop().map(|Reverse((place, number))| (number, Turn { place, number }))
+    }
+
+    /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`. Reads nothing if
+    /// those appends turn out to be later in the log than the cursor's position in the heap,
+    /// because another cursor may then come first.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn step(
+        &mut self,
+        entries: &mut Entries<'_>,
+        Turn { place, number }: Turn,
+        (cursor, stream): (&mut StreamCursor, &Stream),
+        out: &mut Vec<Append>,
+    ) -> Result<Merged, RecordReadError> {
+        if let Some(trimmed) = cursor.skip_trimmed(entries, stream)? {
+            return Ok(Merged::Trimmed { from: trimmed.start, to: trimmed.end });
+        }
+
+        match cursor.peek(entries, stream)? {
+            Peeked::Part(_) if cursor.found > place => self.add(number, cursor, stream),
+            Peeked::Part(part) => {
+                let from = cursor.next_offset();
+                cursor.take(entries, stream, part.as_ref(), out)?;
+                return Ok(Merged::Read { from });
+            }
+            Peeked::Trimmed(to) => return Ok(Merged::Trimmed { from: cursor.skip_to(to), to }),
+            Peeked::End => {}
+        }
+        Ok(Merged::Nothing)
+    }
+}
+
+/// A cursor's number and the log position that it had in the heap. Passed from [`Merge::pop`] to
+/// [`Merge::step`].
+#[derive(Debug)]
+pub struct Turn {
+    place: u64,
+    number: usize,
+}

@@ -1,0 +1,379 @@
+//! One stream's appends within one log entry or one index row of the archive. Also converts appends
+//! to frames for readers.
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crc32fast::Hasher;
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef};
+use graven_protocol::streams::StreamHeadRef;
+
+use super::archived::{RowPart, Run};
+use super::directory::{Directory, Entries, Listed, group_of};
+use crate::features::streams::table::Limit;
+use crate::workers::archive::reader::RecordReadError;
+
+/// Describes one stream's appends within one log entry or one index row of the archive. It does not
+/// hold the records themselves.
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    pub(super) records: Records,
+    /// The stream offsets of the records.
+    pub(super) offsets: Range<u64>,
+    /// The stream offset of the part's first record that survives all trims of the whole log.
+    pub(super) begins: u64,
+    /// The log position of the part's first append: its log offset plus one.
+    pub(super) first: u64,
+    /// The log position of the part's last append.
+    pub(super) last: u64,
+    /// The log position of the stream's last append before this part. `jump` is a skip-list link to
+    /// an even earlier append.
+    pub(super) previous: u64,
+    pub(super) jump: u64,
+    pub(super) reach: Reach,
+}
+
+/// Where the records of a [`Part`] are.
+#[derive(Debug, Clone)]
+pub(super) enum Records {
+    Entry(EntryPart),
+    Row(Arc<RowPart>),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct EntryPart {
+    directory: Arc<Directory>,
+    /// The range of this part's appends in the log entry's `Directory`; never empty.
+    appends: Range<usize>,
+    /// For appends that a fork inherits: the position where the fork branched off, which may be
+    /// inside the last append. See [`Limit::end`].
+    limit: Limit,
+    /// The stream offset after the last record.
+    end: u64,
+}
+
+/// The offsets and timestamps at the end of a run of appends. All fields are monotonic along a
+/// stream, so searches can compare them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reach {
+    /// The stream offset and the log offset after the last record.
+    pub(super) end: u64,
+    pub(super) log_end: u64,
+    /// The timestamp of the log entry with the last append, and that append's
+    /// [`Listed::highest_ms`].
+    pub(super) last_ms: u64,
+    pub(super) highest_ms: i64,
+}
+
+/// The lower limits of a search in a stream. The record found is at or after both offsets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Start {
+    /// An offset within the stream.
+    pub(super) offset: u64,
+    pub(super) log_offset: u64,
+}
+
+/// The result of a search in a stream.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Found {
+    /// The stream offset of the record found, and the log position of its append.
+    pub(super) next: u64,
+    pub(super) place: u64,
+    /// The log offset of the record found; an upper bound if compaction has removed that record.
+    pub(super) log_offset: u64,
+    /// The log position of the first append of the [`Part`] that has the record.
+    pub(super) part_first: u64,
+    pub(super) reach: Reach,
+    pub(super) before: Before,
+}
+
+/// The location of the record that precedes [`Found::next`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Before {
+    /// The preceding record is at this log offset.
+    Record(u64),
+    /// The preceding record is in the append at this log position; 0 if there is no such record.
+    Append(u64),
+}
+
+impl Before {
+    /// The last record of the append at `place`, which has `count` records; 0 if that is unknown.
+    pub(super) fn end_of(place: u64, count: u32) -> Before {
+        match place.checked_sub(1).zip(count.checked_sub(1)) {
+            Some((first, later)) => Before::Record(first + u64::from(later)),
+            None => Before::Append(place),
+        }
+    }
+}
+
+impl Part {
+    /// Selects the appends in `directory` that belong to the same stream as the append at `place`.
+    /// Omits records that a fork does not inherit according to `limits`, and appends that end
+    /// before the log's `first_offset`.
+    pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
+        let (all, limit) = limits.iter().find_map(|limit| {
+            let all = directory.of_stream(limit.id);
+            let found = directory.appends[all.clone()].binary_search_by_key(&place, |append| append.place);
+            found.is_ok().then_some((all, limit))
+        })?;
+
+        let end = limit.next_offset();
+        let listed = &directory.appends[all.clone()];
+        let trimmed = listed.partition_point(|append| append.log_offsets().end <= first_offset);
+        let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
+        let Listed { place: first, number, previous, .. } = *kept.first()?;
+        let Listed { place: last, number: last_number, count: last_count, highest_ms, .. } = *kept.last()?;
+        let offsets = number..end.min(last_number + u64::from(last_count));
+
+        // The append at `place` itself may be trimmed. Accept that, because forks created by older
+        // releases reach the entry's later appends only through that append.
+        if place > last {
+            return None;
+        }
+
+        // Use the longest link of all appends. The first append alone rarely has a long one, so a
+        // search would visit nearly every entry of a stream with concurrent writers.
+        let jump = kept.iter().map(|append| append.jump).filter(|jump| (1..first).contains(jump)).min().unwrap_or(0);
+        // Clear the back links if earlier appends are trimmed; following the links could lead back
+        // to this same entry.
+        let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
+
+        let begins = number + first_offset.saturating_sub(first - 1);
+        // A trim of the log may end inside an append, and remove all records that the fork inherits
+        // from that append.
+        if begins >= offsets.end {
+            return None;
+        }
+
+        let appends = all.start + trimmed..all.start + trimmed + kept.len();
+        let log_end = last - 1 + (offsets.end - last_number);
+        let reach = Reach { end: offsets.end, log_end, last_ms: directory.header.timestamp_ms, highest_ms };
+        let records = Records::Entry(EntryPart { directory, appends, limit: *limit, end: offsets.end });
+        Some(Part { records, offsets, begins, first, last, previous, jump, reach })
+    }
+
+    /// Finds the first record in this part that is at or after `from` and whose append satisfies
+    /// `is_wanted`. The part must contain such a record.
+    pub(super) fn find(
+        &self,
+        entries: &Entries<'_>,
+        from: Start,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Found, RecordReadError> {
+        let entry = match &self.records {
+            Records::Entry(entry) => entry,
+            Records::Row(row) => return row.find(entries, self, from, is_wanted),
+        };
+
+        let next = entry.offset_at(from.log_offset).max(self.begins).max(from.offset);
+        let before = if next > self.offsets.start {
+            Before::Record(entry.log_offset_of(next - 1))
+        } else {
+            // Unlike the part's own link, that of its first append outlasts a trim of the log.
+            let first = entry.append_of(next);
+            Before::end_of(first.previous, first.previous_count)
+        };
+
+        let log_offset = entry.log_offset_of(next);
+        Ok(Found { next, place: entry.place_of(next), log_offset, part_first: self.first, reach: self.reach, before })
+    }
+
+    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
+    pub(super) fn append_at(
+        &self,
+        entries: &Entries<'_>,
+        place: u64,
+        floor: u64,
+    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        let entry = match &self.records {
+            Records::Entry(entry) => entry,
+            Records::Row(row) => return row.append_at(entries, self, place, floor),
+        };
+
+        let begins = entry.offset_at(place - 1);
+        let end = entry.end_of(place);
+        let from = begins.max(self.begins).max(floor);
+        let runs =
+            Vec::from_iter((from < end).then(|| Run { offsets: from..end, log_end: entry.log_offset_of(end - 1) + 1 }));
+        if from > begins || begins <= floor {
+            return Ok((runs, 0));
+        }
+        Ok((runs, if place > self.first { entry.place_of(begins - 1) } else { self.previous }))
+    }
+}
+
+impl EntryPart {
+    /// Whether the entry comes from an archive file. If so, this part keeps that file open.
+    pub(super) fn is_archived(&self) -> bool {
+        self.directory.is_archived()
+    }
+
+    fn listed(&self) -> &[Listed] {
+        &self.directory.appends[self.appends.clone()]
+    }
+
+    /// The append that contains the stream offset `offset`; the first append if `offset` precedes
+    /// this part.
+    fn append_of(&self, offset: u64) -> &Listed {
+        &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
+    }
+
+    /// The log position of [the append](EntryPart::append_of) that contains the stream offset
+    /// `offset`.
+    fn place_of(&self, offset: u64) -> u64 {
+        self.append_of(offset).place
+    }
+
+    /// The stream offset just after the last record of one append. `place` identifies the append:
+    /// it is the log offset of the append's first record, plus one.
+    fn end_of(&self, place: u64) -> u64 {
+        let later = self.listed().iter().find(|append| append.place > place);
+        later.map_or(self.end, |append| append.number)
+    }
+
+    /// The log offset of the part's record at the stream offset `offset`.
+    fn log_offset_of(&self, offset: u64) -> u64 {
+        let append = self.append_of(offset);
+        append.place - 1 + offset.saturating_sub(append.number)
+    }
+
+    /// The stream offset of the first record at or after `log_offset`; the part's end if there is
+    /// none.
+    fn offset_at(&self, log_offset: u64) -> u64 {
+        let append = self.listed().get(self.listed().partition_point(|append| append.log_offsets().end <= log_offset));
+        let offset = append.map(|append| append.number + log_offset.saturating_sub(append.place - 1));
+        offset.unwrap_or(u64::MAX).min(self.end)
+    }
+
+    /// The stream offset and the verified records of the append at the log position `place`. `None`
+    /// if the append's segment was deleted.
+    pub(super) fn group_at(
+        &self,
+        entries: &mut Entries<'_>,
+        place: u64,
+    ) -> Result<Option<(u64, Group)>, RecordReadError> {
+        let Ok(at) = self.listed().binary_search_by_key(&place, |append| append.place) else { return Ok(None) };
+        let listed = &self.listed()[at];
+        entries.load(&self.directory)?.map(|frame| Ok((listed.number, group_of(frame, listed)?))).transpose()
+    }
+
+    /// Verifies the appends and adds them to `out`. Returns `false` if their segment was deleted.
+    pub(super) fn read(&self, entries: &mut Entries<'_>, out: &mut Vec<Append>) -> Result<bool, RecordReadError> {
+        let Some(frame) = entries.load(&self.directory)? else { return Ok(false) };
+        let Header { term, index, timestamp_ms, .. } = *frame.header();
+        for listed in self.listed() {
+            let group = up_to(group_of(frame, listed)?, listed.number, self.limit);
+            out.push(Append { log_offset: listed.place - 1, offset: listed.number, timestamp_ms, term, index, group });
+        }
+        Ok(true)
+    }
+}
+
+/// Truncates an append at `limit`, where a fork branched off. `number` is the stream offset of the
+/// append's first record, which must be before the cut.
+pub(super) fn up_to(group: Group, number: u64, limit: Limit) -> Group {
+    let (offset, bytes) = limit.end;
+    if number + u64::from(group.header().count) <= offset {
+        return group;
+    }
+
+    let mut builder = GroupBuilder::new();
+    for (at, record) in (number..offset + u64::from(bytes > 0)).zip(group.records()) {
+        let payload = record.payload();
+        let kept = if at < offset { payload.len() } else { (bytes as usize).min(payload.len()) };
+        // Cannot fail: the result is smaller than the original group.
+        let _ = builder.push(&record.meta(), &payload[..kept]);
+    }
+    builder.finish(GroupHeaderSpec::default())
+}
+
+/// The verified records of one append to a stream.
+#[derive(Debug, Clone)]
+pub struct Append {
+    /// The log offset of the first record.
+    pub log_offset: u64,
+    /// The stream offset of the first record.
+    pub offset: u64,
+    /// The time of the log entry.
+    pub timestamp_ms: u64,
+    pub(super) term: u64,
+    pub(super) index: u64,
+    /// The append's records. The first record's metadata begins with the stream header.
+    pub(super) group: Group,
+}
+
+impl Append {
+    /// The stream offset after the last record.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.offset + u64::from(self.group.header().count)
+    }
+
+    /// The size of the records as they are stored.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.group.body().len()
+    }
+
+    /// The user's metadata and the payload of each record from the stream offset `from` on.
+    pub fn records_from(&self, from: u64) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
+        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let records = self.group.records().enumerate().skip(skipped);
+        records.map(|(nth, record)| (if nth == 0 { own_meta(record) } else { record.meta() }, record.payload()))
+    }
+
+    /// Like [`Append::records_from`], but borrows the bytes, which saves reference counting.
+    pub fn borrowed_records_from(&self, from: u64) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        self.group.records().enumerate().skip(skipped).map(|(nth, record)| {
+            let meta = match record.borrowed_meta() {
+                meta if nth > 0 => meta,
+                Cow::Borrowed(meta) => Cow::Borrowed(&meta[head_len(meta)..]),
+                Cow::Owned(meta) => Cow::Owned(meta[head_len(&meta)..].to_vec()),
+            };
+            (meta, record.borrowed_payload())
+        })
+    }
+
+    pub(super) fn shares_entry(&self, other: &Append) -> bool {
+        self.index == other.index
+    }
+
+    /// Builds a frame from `groups`, with this append's entry header and `base_offset` as its first
+    /// offset.
+    pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
+        let mut count = 0;
+        let mut chunks = Vec::new();
+        let mut crc = Hasher::new();
+        for group in groups {
+            count += group.header().count;
+            crc.combine(&Hasher::new_with_initial_len(group.crc(), group.body().len() as u64));
+            chunks.extend_from_slice(group.body().chunks());
+        }
+
+        let Append { term, index, timestamp_ms, .. } = *self;
+        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
+        Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc.finalize())
+    }
+}
+
+/// The metadata of an append's first record, without the stream header.
+fn own_meta(first: RecordRef<'_>) -> Bytes {
+    let meta = first.meta();
+    meta.slice(head_len(&meta)..)
+}
+
+/// The size of the stream header in the metadata of an append's first record.
+fn head_len(meta: &[u8]) -> usize {
+    StreamHeadRef::decode(meta).map_or(0, |head| head.len)
+}
+
+/// Builds the frame that a reader gets for `appends`: numbered with stream offsets, and without
+/// stream headers. `None` if `appends` is empty.
+pub(super) fn frame_of(appends: &[Append]) -> Option<Frame> {
+    let plain = |append: &Append| Some(append.group.with_first_meta(&own_meta(append.group.records().next()?), None));
+    appends.first().map(|first| first.seal(first.offset, appends.iter().filter_map(plain)))
+}

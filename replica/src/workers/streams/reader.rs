@@ -1,0 +1,638 @@
+//! A reader's position in a stream.
+//!
+//! The log has no index by stream. Instead, each append to a stream stores the log positions of the
+//! previous append and of an earlier one, like a skip list. A cursor follows these links back from
+//! the newest append to the first unread append. It remembers the positions that it passes, because
+//! it will read those appends next. In the archive, one index row covers many appends.
+//!
+//! A *place* is the log offset of an append's first record plus one; 0 means none.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use graven_frame::Frame;
+use graven_protocol::streams::StreamStart;
+use graven_wal::Age;
+
+use super::archived::OpenRow;
+use super::directory::Entries;
+use super::part::{Append, Found, Part, Reach, Records, Start, frame_of};
+use crate::features::streams::table::{Limit, Stream};
+use crate::workers::archive::reader::{RecordReadError, RecordReader};
+
+/// A reader's position in a stream. It finds the stream's records in the log by following the links
+/// between its appends.
+#[derive(Debug, Clone)]
+pub struct StreamCursor {
+    /// The streams whose records this cursor returns: the stream itself and, for a fork, each
+    /// ancestor, up to the position where it was forked.
+    limits: Vec<Limit>,
+    /// The stream offset of the next record to return.
+    next: u64,
+    /// The log position of the last append that was returned or skipped; 0 if none.
+    passed: u64,
+    /// Stack of the log positions of appends still to be read. The next one is on top.
+    ahead: Vec<u64>,
+    /// The log position of the next unread append, as found by [`StreamCursor::peek`]; 0 if
+    /// unknown.
+    pub(super) found: u64,
+    /// A cache of the `Part`s most recently read from format 1 archive files. The node's shared
+    /// cache does not cover those files, and a search usually reads the same part more than once.
+    recent: VecDeque<Part>,
+    /// The archive's index row that contains the next record, if its block has been decoded.
+    open_row: Option<OpenRow>,
+    may_have_gaps: bool,
+}
+
+/// The result of [`StreamCursor::read`].
+#[derive(Debug)]
+pub enum StreamStep {
+    /// The next records. The first frame may start before the requested offset.
+    Frames(Vec<Frame>),
+    /// Like `Frames`, but with gaps: records before the offset `to` that are not in `frames` were
+    /// removed by compaction.
+    Compacted {
+        /// The records that compaction has not removed, if any.
+        frames: Vec<Frame>,
+        /// The cursor's new offset.
+        to: u64,
+    },
+    /// The records `from..to` were trimmed.
+    Trimmed {
+        /// The first trimmed offset.
+        from: u64,
+        /// The first offset that still exists.
+        to: u64,
+    },
+}
+
+/// The result of [`StreamCursor::peek`].
+pub(super) enum Peeked {
+    /// The `Part` that contains the next records; `None` if the cursor already has them in
+    /// `open_row`.
+    Part(Option<Part>),
+    /// The records before this offset were trimmed.
+    Trimmed(u64),
+    End,
+}
+
+/// Number of `Part`s from archive files that a cursor caches.
+const RECENT: usize = 8;
+
+impl StreamCursor {
+    pub(super) fn new(stream: &Stream, next: u64) -> StreamCursor {
+        let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
+        let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
+        StreamCursor {
+            limits,
+            next,
+            passed: 0,
+            ahead: Vec::new(),
+            found: 0,
+            recent: VecDeque::new(),
+            open_row: None,
+            may_have_gaps: stream.may_have_gaps(),
+        }
+    }
+
+    /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
+    /// record at or after `start`. `first_offset` is the log's first untrimmed offset.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open(
+        reader: &RecordReader,
+        stream: &Stream,
+        first_offset: u64,
+        start: StreamStart,
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
+        StreamCursor::open_in(&mut Entries::new(reader, first_offset), stream, start)
+    }
+
+    /// Like [`StreamCursor::open`], but shares `entries` with the cursors of other streams.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open_in(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        start: StreamStart,
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
+        StreamCursor::open_from(entries, stream, stream.first_offset(), start)
+    }
+
+    /// Like [`StreamCursor::open_in`], but treats the stream as trimmed up to the stream offset
+    /// `floor`, whatever its real first offset is.
+    pub(crate) fn open_from(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        floor: u64,
+        start: StreamStart,
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
+        let end = stream.info.next_offset;
+        let (from, since) = match start {
+            StreamStart::Beginning => (0, 0),
+            StreamStart::End => (end, 0),
+            StreamStart::Offset(offset) => (offset, 0),
+            StreamStart::Last(count) => (end.saturating_sub(count), 0),
+            StreamStart::Time(ms) => (0, ms),
+        };
+
+        let mut cursor = StreamCursor::new(stream, from);
+        let from = from.max(floor);
+        let found =
+            cursor.seek(entries, stream, Start { offset: from, log_offset: 0 }, 0, &|reach| reach.last_ms >= since)?;
+        let begins = found.map_or(end.max(from), |found| found.next);
+        if !matches!(start, StreamStart::Offset(_)) {
+            cursor.next = begins;
+        }
+        Ok((cursor, begins))
+    }
+
+    /// Opens a cursor at the first record at or after `from`, and returns that record's location.
+    /// The search skips entries that end before the log offset `entry_begins`.
+    pub(super) fn open_at(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        from: Start,
+        entry_begins: u64,
+    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
+        let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from.offset));
+        let found = cursor.seek(entries, stream, from, entry_begins, &|_| true)?;
+        cursor.next = found.map_or(cursor.next, |found| found.next);
+        Ok((cursor, found))
+    }
+
+    /// Opens a cursor at the first untrimmed record whose append satisfies `is_wanted`, and returns
+    /// that record's location. The predicate must be monotonic along the stream.
+    pub(super) fn open_where(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
+        let mut cursor = StreamCursor::new(stream, stream.info.next_offset);
+        let from = Start { offset: stream.first_offset(), log_offset: 0 };
+        let found = cursor.seek(entries, stream, from, 0, is_wanted)?;
+        cursor.next = found.map_or(cursor.next, |found| found.next);
+        Ok((cursor, found))
+    }
+
+    /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
+    /// the stream's end if there is none.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn offset_at(
+        reader: &RecordReader,
+        stream: &Stream,
+        first_offset: u64,
+        log_offset: u64,
+    ) -> Result<u64, RecordReadError> {
+        let entries = &mut Entries::new(reader, first_offset);
+        let from = Start { offset: stream.first_offset(), log_offset: log_offset.max(first_offset) };
+        let (cursor, _) = StreamCursor::open_at(entries, stream, from, 0)?;
+        Ok(cursor.next)
+    }
+
+    /// The stream offset of the first record that no trim has removed. Reads a block of the archive
+    /// only if a trim of the log ends within an index row of the stream.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn first_offset(entries: &mut Entries<'_>, stream: &Stream) -> Result<u64, RecordReadError> {
+        let from = stream.first_offset();
+        if entries.first_offset == 0 {
+            return Ok(from);
+        }
+
+        let end = stream.info.next_offset;
+        let part = StreamCursor::new(stream, from).seek_part(entries, stream, from, 0, &|reach| reach.end > from)?;
+        Ok(part.map_or(end, |part| part.begins.min(end)).max(from))
+    }
+
+    /// The log position of the append with the next record, if any. Valid only before the first
+    /// read.
+    #[must_use]
+    pub fn next_place(&self) -> Option<u64> {
+        self.ahead.last().copied()
+    }
+
+    /// The stream offset of the next record to return.
+    #[must_use]
+    pub fn next_offset(&self) -> u64 {
+        self.next
+    }
+
+    /// A lower bound of the log offsets that this cursor will read.
+    #[must_use]
+    pub fn reads_from(&self) -> u64 {
+        self.passed.max(self.found).saturating_sub(1)
+    }
+
+    /// Whether all unread records are in the log's newest segment, so that they can be read from
+    /// memory.
+    #[must_use]
+    pub fn is_near_end(&self, reader: &RecordReader) -> bool {
+        self.passed > reader.front() && reader.log().age_at(self.passed - 1) == Age::Current
+    }
+
+    /// Follows the links between appends backwards, to the earliest append that satisfies the
+    /// monotonic predicate `is_wanted`. Pushes each visited log position onto the stack `ahead`,
+    /// the earliest on top. Ignores records before `from`, and appends at log positions up to
+    /// `after`.
+    fn seek(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        from: Start,
+        after: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Found>, RecordReadError> {
+        let is_wanted = |reach: &Reach| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
+        let Some(at) = self.seek_part(entries, stream, from.offset, after, &is_wanted)? else { return Ok(None) };
+        let found = at.find(entries, from, &is_wanted)?;
+        // An index row of the archive may cover appends that are newer than this snapshot of the
+        // stream.
+        if found.next >= stream.info.next_offset {
+            return Ok(None);
+        }
+
+        self.passed = at.previous;
+        self.ahead.push(found.place);
+        Ok(Some(found))
+    }
+
+    /// The first half of [`StreamCursor::seek`]: finds the earliest [`Part`] that satisfies
+    /// `is_wanted`.
+    fn seek_part(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        from: u64,
+        after: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Part>, RecordReadError> {
+        let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
+            if place > after { cursor.wanted_part(entries, place, is_wanted) } else { Ok(None) }
+        };
+
+        self.passed = stream.newest();
+        if from >= stream.info.next_offset {
+            return Ok(None);
+        }
+
+        let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
+        while at.offsets.start > from {
+            let further = match wanted_at(self, at.jump) {
+                // Ignore this error: a skip-list link may jump too far back, into a lost archive
+                // file that the search does not need.
+                Err(RecordReadError::Missing { .. }) => None,
+                further => further?,
+            };
+            let earlier = match further {
+                None => wanted_at(self, at.previous)?,
+                further => further,
+            };
+            let Some(earlier) = earlier else { break };
+            self.ahead.push(at.first);
+            at = earlier;
+        }
+        Ok(Some(at))
+    }
+
+    /// Reads the next records, up to about `max_bytes`.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn read(
+        &mut self,
+        reader: &RecordReader,
+        stream: &Stream,
+        first_offset: u64,
+        max_bytes: usize,
+    ) -> Result<StreamStep, RecordReadError> {
+        let entries = &mut Entries::new(reader, first_offset);
+        match self.skip_trimmed(entries, stream)? {
+            Some(trimmed) => Ok(StreamStep::Trimmed { from: trimmed.start, to: trimmed.end }),
+            None => self.read_on(entries, stream, max_bytes),
+        }
+    }
+
+    /// Moves past the unread records that the stream has trimmed, if any. Returns their range.
+    pub(super) fn skip_trimmed(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+    ) -> Result<Option<Range<u64>>, RecordReadError> {
+        let from = self.next;
+        if from >= stream.first_offset() {
+            return Ok(None);
+        }
+        (*self, _) = StreamCursor::open_in(entries, stream, StreamStart::Beginning)?;
+        Ok(Some(from..self.next))
+    }
+
+    /// Like [`StreamCursor::read`], but also returns records that the stream has trimmed, as long
+    /// as the log still has them.
+    pub(crate) fn read_on(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        max_bytes: usize,
+    ) -> Result<StreamStep, RecordReadError> {
+        let from = self.next;
+        let mut frames = Vec::new();
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+        let mut count = 0;
+
+        while bytes < max_bytes {
+            match self.peek(entries, stream)? {
+                Peeked::Part(part) => {
+                    self.take(entries, stream, part.as_ref(), &mut appends)?;
+                    for frame in appends.chunk_by(|one, next| one.end() == next.offset).filter_map(frame_of) {
+                        count += frame.next_offset().saturating_sub(frame.header().base_offset.max(from));
+                        bytes += frame.encoded_len();
+                        frames.push(frame);
+                    }
+                    appends.clear();
+                }
+                Peeked::Trimmed(to) if self.next == from => {
+                    return Ok(StreamStep::Trimmed { from: self.skip_to(to), to });
+                }
+                Peeked::Trimmed(_) | Peeked::End => break,
+            }
+        }
+
+        Ok(if from + count < self.next {
+            StreamStep::Compacted { frames, to: self.next }
+        } else {
+            StreamStep::Frames(frames)
+        })
+    }
+
+    /// Moves the cursor to the stream's end, and returns the total size of the skipped records'
+    /// metadata and payloads; `None` if any of them is trimmed. Where possible, archived records
+    /// are counted from the file's index alone. Must not be used for forks.
+    pub(super) fn count_bytes(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+    ) -> Result<Option<u64>, RecordReadError> {
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+        loop {
+            let from = self.next;
+            match self.next_part(entries, stream)? {
+                Peeked::Part(Some(Part { records: Records::Row(row), offsets, last, .. }))
+                    if offsets.start == from && offsets.end <= stream.info.next_offset =>
+                {
+                    bytes += row.record_bytes();
+                    self.passed = last;
+                    self.next = offsets.end;
+                }
+                Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
+                Peeked::Trimmed(_) => return Ok(None),
+                Peeked::End => return Ok(Some(bytes)),
+            }
+
+            for append in appends.drain(..) {
+                bytes +=
+                    append.records_from(from).map(|(meta, payload)| (meta.len() + payload.len()) as u64).sum::<u64>();
+            }
+        }
+    }
+
+    /// Locates the next record without consuming it, and stores its log position in
+    /// [`StreamCursor::found`]. Decodes an archive block only if the index row does not give that
+    /// position.
+    pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
+        match self.next_part(entries, stream)? {
+            Peeked::Part(Some(ref part @ Part { records: Records::Row(ref row), .. }))
+                if row.has_gaps() || self.next > part.offsets.start =>
+            {
+                let open = self.open_row.insert(row.open(entries, part, self.next)?);
+                self.found = open.next_place().unwrap_or(self.found);
+                Ok(Peeked::Part(None))
+            }
+            peeked => Ok(peeked),
+        }
+    }
+
+    /// Finds the `Part` that contains the next record, without reading any record.
+    fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
+        self.found = 0;
+        self.may_have_gaps = stream.may_have_gaps();
+        if self.next >= stream.info.next_offset {
+            self.open_row = None;
+            self.recent.clear();
+            return Ok(Peeked::End);
+        }
+
+        // Keep reading the archive's open index row. If a trim of the log has removed the row's
+        // next append, look the row up again.
+        match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
+            Some(place) => {
+                self.found = place;
+                return Ok(Peeked::Part(None));
+            }
+            None => self.open_row = None,
+        }
+
+        loop {
+            while self.ahead.last().is_some_and(|place| *place <= self.passed) {
+                self.ahead.pop();
+            }
+            if self.ahead.is_empty() && stream.newest() > self.passed {
+                self.ahead.push(stream.newest());
+            }
+
+            let Some(place) = self.ahead.last().copied() else {
+                self.recent.clear();
+                return Ok(Peeked::Trimmed(stream.info.next_offset));
+            };
+            let Some(part) = self.part(entries, place)? else {
+                // A trim of the log removed this append after the cursor had stored the append's
+                // position.
+                self.passed = place;
+                continue;
+            };
+
+            if let Some(earlier) = self.before(entries, &part)? {
+                self.ahead.push(earlier);
+            } else if part.begins > self.next {
+                return Ok(Peeked::Trimmed(part.begins.min(stream.info.next_offset)));
+            } else if part.offsets.end <= self.next {
+                self.passed = part.last;
+            } else {
+                self.found = part.first;
+                return Ok(Peeked::Part(Some(part)));
+            }
+        }
+    }
+
+    /// Moves past trimmed records to the offset `to`. Returns the first offset that was skipped.
+    pub(super) fn skip_to(&mut self, to: u64) -> u64 {
+        std::mem::replace(&mut self.next, to)
+    }
+
+    /// Reads and verifies the appends of one log entry from the part returned by
+    /// [`StreamCursor::peek`], adds them to `out`, and advances the cursor. Does nothing if their
+    /// segment was deleted meanwhile. If the cursor skips offsets, compaction has removed their
+    /// records.
+    pub(super) fn take(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        part: Option<&Part>,
+        out: &mut Vec<Append>,
+    ) -> Result<(), RecordReadError> {
+        self.found = 0;
+        match part.map(|part| (part, &part.records)) {
+            Some((part, Records::Row(row))) => self.open_row = Some(row.open(entries, part, self.next)?),
+            Some((part, Records::Entry(entry))) if entry.read(entries, out)? => {
+                self.passed = part.last;
+                self.next = part.offsets.end;
+            }
+            _ => {}
+        }
+
+        if let Some(open) = &mut self.open_row {
+            let (next, passed) = open.take(entries, self.next, stream.info.next_offset, out)?;
+            self.next = next;
+            self.passed = passed.max(self.passed);
+            self.open_row.take_if(|open| open.next_place().is_none());
+        }
+
+        if self.passed >= stream.newest() {
+            // A waiting reader must not keep archive files open.
+            self.recent.clear();
+        }
+        Ok(())
+    }
+
+    /// Follows the back links of `part`. Returns the log position of an earlier append that still
+    /// has to be read, if there is one.
+    fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<u64>, RecordReadError> {
+        for place in [part.jump, part.previous] {
+            if place > self.passed && self.part(entries, place)?.is_some() {
+                return Ok(Some(place));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Looks up the stream's [`Part`] at the log position `place`; `None` if it is trimmed, or
+    /// `place` is 0.
+    pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
+        self.wanted_part(entries, place, &|_| true)
+    }
+
+    /// Like [`StreamCursor::part`], but `None` also if the part fails the monotonic `is_wanted`.
+    fn wanted_part(
+        &mut self,
+        entries: &mut Entries<'_>,
+        place: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Part>, RecordReadError> {
+        let Some(offset) = place.checked_sub(1) else { return Ok(None) };
+        let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
+        if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
+            return Ok(is_wanted(&part.reach).then(|| part.clone()));
+        }
+
+        let part = entries.part(place, &self.limits, self.may_have_gaps, is_wanted)?;
+        if matches!(&part, Some(Part { records: Records::Entry(entry), .. }) if entry.is_archived()) {
+            self.recent.extend(part.clone());
+            self.recent.drain(..self.recent.len().saturating_sub(RECENT));
+        }
+        Ok(part.filter(|part| is_wanted(&part.reach)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{GroupBuilder, GroupHeaderSpec};
+    use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::effect::RequestId;
+    use crate::features::streams::table::{NewStream, StreamCommand};
+    use crate::testing::{START, TestNode};
+
+    fn create(node: &mut TestNode, name: &str, source: Option<StreamSource>) {
+        let new = NewStream { name: name.to_owned(), source, ..NewStream::default() };
+        node.replica.submit(node.now, RequestId(1), "", StreamCommand::Create(new));
+        node.settle();
+        node.pass(10);
+        assert!(matches!(node.answers.last(), Some(Ok(_))), "{:?}", node.answers);
+    }
+
+    /// Writes one entry with `count` appends to the first stream, which is called `source`.
+    fn append_together(node: &mut TestNode, count: u32) {
+        for _ in 0..count {
+            let mut builder = GroupBuilder::new();
+            let head = StreamHead { name: "source".to_owned(), ..StreamHead::default() };
+            builder.push(&head.encode(), b"a").expect("small");
+            let spec = GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() };
+            node.replica.append(RequestId(2), builder.finish(spec));
+        }
+
+        node.replica.flush(node.now);
+        node.settle();
+        node.pass(20);
+        assert_eq!(node.written.last().map(|entry| entry.count), Some(count), "the appends share an entry");
+    }
+
+    #[test]
+    fn a_seek_reads_few_entries_however_many_appends_share_each() {
+        const ENTRIES: usize = 1024;
+        // Each of the ten levels of the skip list costs at most ten links.
+        const VERIFIED_MAX: usize = 100;
+
+        for appends_per_entry in [&[1][..], &[4], &[3, 1, 8, 2, 28, 5, 1]] {
+            let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+            create(&mut node, "source", None);
+            for &count in appends_per_entry.iter().cycle().take(ENTRIES) {
+                append_together(&mut node, count);
+            }
+
+            let stream = node.replica.streams().named("source").expect("created");
+            for offset in (0..stream.info.next_offset).step_by(211) {
+                // A new reader has an empty cache.
+                let reader = RecordReader::without_archive(node.wal.reader());
+                let entries = &mut Entries::new(&reader, 0);
+                let (mut cursor, _) =
+                    StreamCursor::open_in(entries, stream, StreamStart::Offset(offset)).expect("readable");
+                assert_eq!(cursor.next_place(), Some(offset + 1));
+                cursor.read_on(entries, stream, 1).expect("readable");
+
+                let verified = entries.verified;
+                assert!(verified <= VERIFIED_MAX, "{verified} entries for offset {offset} of {appends_per_entry:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_old_fork_keeps_its_records_when_the_log_is_trimmed_past_its_link() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        create(&mut node, "source", None);
+        append_together(&mut node, 3);
+        create(&mut node, "fork", Some(StreamSource { id: 1, offset: 3, bytes: 0, place: 1 }));
+
+        let reader = RecordReader::without_archive(node.wal.reader());
+        let source = node.replica.streams().named("source").expect("created");
+        let (last, _) = StreamCursor::open(&reader, source, 0, StreamStart::Offset(2)).expect("readable");
+        assert_eq!(last.next_place(), Some(3), "a new fork links to the append at its fork point");
+        let fork = node.replica.streams().named("fork").expect("created");
+        for first in 0..3 {
+            let (mut cursor, _) = StreamCursor::open(&reader, fork, first, StreamStart::Beginning).expect("readable");
+            assert_eq!(cursor.next_place(), Some(first + 1));
+            let step = cursor.read(&reader, fork, first, 1024).expect("readable");
+            let StreamStep::Frames(frames) = step else { panic!("{step:?} from {first}") };
+            let offsets: Vec<u64> = frames.iter().flat_map(Frame::records).flatten().map(|(at, _)| at).collect();
+            assert_eq!(offsets, Vec::from_iter(first..3));
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! A reader's position in a set of streams, such as a topic. The position is a single log offset.
+//!
+//! The reader gets the set's appends in the order of the log, as frames with log offsets and stream
+//! headers. A stream has a cursor only while it has unread records, so idle streams cost nothing.
+//!
+//! The caller passes in the streams that have changed, and a *horizon*: a log offset before which
+//! the caller has reported every append. A stream's state may be newer than the horizon, but
+//! nothing is read beyond the horizon. Otherwise an append to another stream of the set could be
+//! skipped.
+//!
+//! The position may lie before the log's first offset. Only the records of the set's own streams
+//! decide whether the reader has lost any: see `position.rs`.
+
+mod position;
+
+use std::collections::{BinaryHeap, VecDeque};
+use std::sync::Arc;
+
+use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::streams::{STREAM_BIT, StreamHead};
+
+use self::position::Position;
+pub use self::position::may_have_had_record;
+use super::archived::Run;
+use super::directory::Entries;
+use super::merge::{Merge, Merged};
+use super::part::Append;
+use super::reader::StreamCursor;
+use crate::features::streams::table::Stream;
+use crate::workers::archive::reader::RecordReadError;
+
+/// Minimum number of bytes that one read covers for each stream with unread records. Every read
+/// visits all those streams, so a smaller read would not be worth the overhead.
+const BYTES_A_STREAM: usize = 64;
+/// Maximum number of appends that one [`LastRecords::step`] counts. Each may need a disk read.
+const APPENDS_A_STEP: usize = 256;
+
+/// A reader's position in a set of streams.
+#[derive(Debug)]
+pub struct SetCursor {
+    /// The log offset before which all records were returned.
+    next: u64,
+    /// The streams that may have unread records.
+    members: Vec<Member>,
+    /// Ranges of records that were trimmed or dropped before the reader got them, and that are not
+    /// reported to the reader yet.
+    losses: VecDeque<Loss>,
+}
+
+/// A stream to add to a [`SetCursor`], with the offset at which the reader starts in that stream.
+#[derive(Debug, Clone)]
+pub struct Joined {
+    /// The stream's current state.
+    pub stream: Arc<Stream>,
+    /// The first stream offset that the reader wants.
+    pub floor: u64,
+    /// Which of the stream's already trimmed records are reported to the reader as lost.
+    pub misses: Misses,
+}
+
+/// Selects which of a stream's already trimmed records are reported to a reader as lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Misses {
+    /// No trimmed record counts as lost, because the reader starts at the oldest untrimmed record.
+    Nothing,
+    /// Trimmed records count as lost if they are at or after the log offset of the `SetCursor`.
+    FromPosition,
+    /// Trimmed records count as lost if they are at or after the stream offset [`Joined::floor`].
+    FromFloor,
+}
+
+#[derive(Debug)]
+struct Member {
+    joined: Joined,
+    /// The stream's cursor; opened lazily by the next read.
+    cursor: Option<StreamCursor>,
+}
+
+impl Member {
+    fn has_more(&self) -> bool {
+        self.cursor.as_ref().is_none_or(|cursor| cursor.next_offset() < self.joined.stream.info.next_offset)
+    }
+}
+
+/// Records of one stream that were trimmed or dropped before the reader got them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Loss {
+    /// The stream's name.
+    pub stream: String,
+    /// The stream offset after the lost records.
+    pub to: u64,
+}
+
+impl SetCursor {
+    /// A cursor at the log offset `next`, whose set of streams is still empty.
+    #[must_use]
+    pub fn new(next: u64) -> SetCursor {
+        SetCursor { next, members: Vec::new(), losses: VecDeque::new() }
+    }
+
+    /// The log offset before which all records were returned.
+    #[must_use]
+    pub fn next_offset(&self) -> u64 {
+        self.next
+    }
+
+    /// The number of streams that may have unread records.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Adds streams to the set, or updates their state. `horizon` is a log offset before which the
+    /// caller has reported every append; it may lag behind the latest such offset.
+    pub fn update(&mut self, streams: Vec<Joined>, horizon: u64) {
+        let known = self.members.len();
+        self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
+        for joined in streams {
+            let id = joined.stream.info.id;
+            match self.members[..known].binary_search_by_key(&id, |member| member.joined.stream.info.id) {
+                Ok(at) => self.members[at].joined.stream = joined.stream,
+                Err(_) if joined.floor >= joined.stream.info.next_offset => {}
+                // Skip a new stream that has nothing to read. This is safe only if the cursor has
+                // reached `horizon`; otherwise the cursor may be in the middle of the stream's
+                // newest append.
+                Err(_)
+                    if self.next == horizon
+                        && joined.stream.newest() <= horizon
+                        && joined.misses != Misses::FromFloor => {}
+                Err(_) => self.members.push(Member { joined, cursor: None }),
+            }
+        }
+    }
+
+    /// Removes the streams whose ids satisfy `is_dropped`. Their unread records are reported as
+    /// lost.
+    pub fn remove(&mut self, is_dropped: impl Fn(u64) -> bool) {
+        for member in self.members.extract_if(.., |member| is_dropped(member.joined.stream.info.id)) {
+            let stream = &member.joined.stream;
+            if member.cursor.is_some() || stream.newest() > self.next {
+                self.losses.push_back(Loss { stream: stream.info.name.clone(), to: stream.info.next_offset });
+            }
+        }
+    }
+
+    /// Queues a report that the reader missed records of a dropped stream, replacing any earlier
+    /// report for that stream.
+    pub fn add_loss(&mut self, loss: Loss) {
+        self.losses.retain(|known| known.stream != loss.stream);
+        self.losses.push_back(loss);
+    }
+
+    /// Whether any lost records have yet to be reported through [`SetCursor::take_loss`].
+    #[must_use]
+    pub fn has_losses(&self) -> bool {
+        !self.losses.is_empty()
+    }
+
+    /// The oldest unreported loss.
+    #[must_use]
+    pub fn first_loss(&self) -> Option<&Loss> {
+        self.losses.front()
+    }
+
+    /// Removes and returns the oldest unreported loss.
+    pub fn take_loss(&mut self) -> Option<Loss> {
+        self.losses.pop_front()
+    }
+
+    /// Finds the next record of each stream that was added to the set since the last read.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open(&mut self, entries: &mut Entries<'_>, horizon: u64) -> Result<(), RecordReadError> {
+        if self.next > horizon || self.members.iter().all(|member| member.cursor.is_some()) {
+            return Ok(());
+        }
+
+        let mut position = Position::new(entries, self.next, horizon)?;
+        for Member { joined, cursor } in self.members.iter_mut().filter(|member| member.cursor.is_none()) {
+            let (opened, loss) = position.open(entries, joined)?;
+            self.losses.extend(loss);
+            *cursor = Some(opened);
+        }
+
+        self.members.retain(Member::has_more);
+        Ok(())
+    }
+
+    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing until all losses
+    /// have been taken with [`SetCursor::take_loss`].
+    ///
+    /// # Errors
+    /// The log cannot be read. The cursor must not be used again.
+    pub fn read(
+        &mut self,
+        entries: &mut Entries<'_>,
+        horizon: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, RecordReadError> {
+        self.open(entries, horizon)?;
+        if self.next >= horizon || !self.losses.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let mut merge = Merge::default();
+        for (number, member) in self.members.iter().enumerate() {
+            if let Some(cursor) = &member.cursor {
+                merge.add(number, cursor, &member.joined.stream);
+            }
+        }
+
+        let max_bytes = max_bytes.max(self.members.len() * BYTES_A_STREAM);
+        let mut read = Vec::new();
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        // The log offset after the last record that was read. Appends of other streams may lie
+        // before `end`, and must be returned too.
+        let mut end = 0;
+        while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
+            && let Some((number, turn)) = merge.pop()
+            && let Member { joined: Joined { stream, .. }, cursor: Some(cursor) } = &mut self.members[number]
+        {
+            match merge.step(entries, turn, (cursor, stream), &mut read)? {
+                Merged::Read { from } => {
+                    for append in read.drain(..).filter_map(|append| labelled(append, stream, from)) {
+                        bytes += append.encoded_len();
+                        end = end.max(log_end(&append));
+                        found.push(append);
+                    }
+                }
+                Merged::Trimmed { to, .. } => self.losses.push_back(Loss { stream: stream.info.name.clone(), to }),
+                Merged::Nothing => continue,
+            }
+            merge.add(number, cursor, stream);
+        }
+
+        self.next = merge.next_log_offset().unwrap_or(horizon).min(horizon).max(self.next);
+        self.members.retain(Member::has_more);
+
+        found.sort_unstable_by_key(|append| append.log_offset);
+        let runs = found.chunk_by(|one, next| log_end(one) == next.log_offset && one.shares_entry(next));
+        Ok(runs.map(|run| run[0].seal(run[0].log_offset, run.iter().map(|append| append.group.clone()))).collect())
+    }
+}
+
+fn log_end(append: &Append) -> u64 {
+    append.log_offset + (append.end() - append.offset)
+}
+
+/// Copies the records of `append` from the stream offset `from` on, and writes the name of `stream`
+/// into their stream header. A fork's name is used even for records that it inherited. `None` if
+/// there are no such records.
+fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
+    let fence = Some(STREAM_BIT | stream.info.id);
+    if from <= append.offset && append.group.header().fence == fence {
+        return Some(append);
+    }
+
+    let number = from.max(append.offset);
+    let build = |name: &str| -> Option<Group> {
+        let mut builder = GroupBuilder::new();
+        let mut records = append.records_from(number);
+        let (meta, payload) = records.next()?;
+        let head = StreamHead { name: name.to_owned(), number, ..StreamHead::default() };
+        builder.push(&[&head.encode(), &meta[..]].concat(), &payload).ok()?;
+        records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
+        Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
+    };
+
+    // Fall back to an empty name if the fork's longer name would make the append too large.
+    append.group = build(&stream.info.name).or_else(|| build(""))?;
+    append.log_offset += number - append.offset;
+    append.offset = number;
+    Some(append)
+}
+
+/// Finds the log offset at which the last N records of a set of streams begin, by counting appends
+/// backwards.
+#[derive(Debug)]
+pub struct LastRecords {
+    streams: Vec<(Joined, StreamCursor)>,
+    /// For each stream: the log position of its newest uncounted append, and the stream's index in
+    /// the set.
+    newest: BinaryHeap<(u64, usize)>,
+    /// The number of records that are still to be counted.
+    left: u64,
+    horizon: u64,
+    found: u64,
+}
+
+impl LastRecords {
+    /// Starts a search for the last `count` records before the log offset `horizon`.
+    #[must_use]
+    pub fn new(streams: Vec<Joined>, count: u64, horizon: u64) -> LastRecords {
+        let newest = streams.iter().enumerate().map(|(at, joined)| (joined.stream.newest(), at)).collect();
+        let streams =
+            streams.into_iter().map(|joined| (joined.clone(), StreamCursor::new(&joined.stream, 0))).collect();
+        LastRecords { streams, newest, left: count, horizon, found: horizon }
+    }
+
+    /// Counts a bounded number of appends. Once enough records are counted, returns the log offset
+    /// at which they begin.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn step(&mut self, entries: &mut Entries<'_>) -> Result<Option<u64>, RecordReadError> {
+        for _ in 0..APPENDS_A_STEP {
+            let Some((place, at)) = self.newest.pop().filter(|_| self.left > 0) else { return Ok(Some(self.found)) };
+            let (Joined { stream, floor, .. }, cursor) = &mut self.streams[at];
+            let floor = stream.first_offset().max(*floor);
+            if floor >= stream.info.next_offset {
+                continue;
+            }
+
+            let Some(part) = cursor.part(entries, place)? else { continue };
+            let (runs, earlier) = part.append_at(entries, place, floor)?;
+            for Run { offsets, log_end } in runs.into_iter().rev().filter(|_| place <= self.horizon) {
+                let counted = self.left.min(offsets.end.saturating_sub(offsets.start));
+                if counted > 0 {
+                    self.found = log_end - counted;
+                    self.left -= counted;
+                }
+            }
+            if earlier > 0 {
+                self.newest.push((earlier, at));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests;

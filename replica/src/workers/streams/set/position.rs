@@ -1,0 +1,161 @@
+//! Finds a log offset in each stream of a set, and decides whether a trim has passed it there.
+//!
+//! A reader has lost records of a stream exactly if the stream's last trimmed record was at or
+//! after the reader's log offset. That record may be deleted, so its log offset comes from:
+//!
+//! | stream | source |
+//! |---|---|
+//! | keeps no record | its row: the position and the size of the newest append |
+//! | keeps records | the first kept append: the position and the size of the previous one |
+//! | is compacted | its mark, because the previous append may be compacted instead of trimmed |
+//!
+//! The size is unknown for an append from before feature level 14, or of more than 65,535 records.
+//! Such an append counts as unread unless the log shows that it ends before the reader's offset.
+
+use std::sync::Arc;
+
+use super::{Joined, Loss, Misses};
+use crate::features::streams::table::Stream;
+use crate::workers::archive::reader::RecordReadError;
+use crate::workers::streams::directory::Entries;
+use crate::workers::streams::part::{Before, Found, Start};
+use crate::workers::streams::reader::StreamCursor;
+
+/// A reader's log offset.
+pub(super) struct Position {
+    log_offset: u64,
+    horizon: u64,
+    /// A lower bound of the log offset at which the entry with the reader's next record begins.
+    entry_begins: u64,
+    /// Looked up lazily, because that may decode a block of every stream in an archive file.
+    within: Option<Within>,
+}
+
+/// The append to a stream that contains the record at a [`Position`].
+#[derive(Clone, Copy)]
+enum Within {
+    /// The append at this log position.
+    Append(u64),
+    /// No append that begins before the position.
+    Nothing,
+    /// Any earlier append, because the records at and just before the position are deleted.
+    Unknown,
+}
+
+impl Position {
+    pub(super) fn new(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Position, RecordReadError> {
+        let next = log_offset.max(entries.first_offset);
+        let entry_begins = if log_offset >= horizon {
+            log_offset
+        } else if entries.is_archived(next) {
+            entries.reader.file_begins(next)
+        } else {
+            match entries.directory(next)?.filter(|directory| !directory.is_archived()) {
+                Some(directory) => directory.header.base_offset,
+                None => entries.reader.file_begins(next),
+            }
+        };
+        Ok(Position { log_offset, horizon, entry_begins, within: None })
+    }
+
+    /// Opens a cursor at the reader's next record in one stream. Also returns the records that the
+    /// reader has lost there.
+    pub(super) fn open(
+        &mut self,
+        entries: &mut Entries<'_>,
+        Joined { stream, floor, misses }: &Joined,
+    ) -> Result<(StreamCursor, Option<Loss>), RecordReadError> {
+        let from = Start { offset: stream.first_offset().max(*floor), log_offset: self.log_offset };
+        let (cursor, found) = StreamCursor::open_at(entries, stream, from, self.entry_begins)?;
+        let to = cursor.next_offset();
+
+        let is_lost = match misses {
+            _ if to <= *floor => false,
+            Misses::Nothing => false,
+            Misses::FromFloor => true,
+            Misses::FromPosition => {
+                // Beyond the stream's own first offset, only a trim of the log removes records.
+                let trimmed_end =
+                    if to > stream.first_offset() { Some(entries.first_offset) } else { stream.trimmed_end() };
+                trimmed_end.is_none_or(|end| end > self.log_offset) && self.may_precede(entries, stream, found)?
+            }
+        };
+        Ok((cursor, is_lost.then(|| Loss { stream: stream.info.name.clone(), to })))
+    }
+
+    /// Whether the record before `found` may be at or after this position. Without `found`, the
+    /// stream's last record is checked.
+    fn may_precede(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        found: Option<Found>,
+    ) -> Result<bool, RecordReadError> {
+        let place = match found.map_or(Before::end_of(stream.newest(), stream.newest_count), |found| found.before) {
+            Before::Record(log_offset) => return Ok(log_offset >= self.log_offset),
+            Before::Append(0) => return Ok(false),
+            Before::Append(place) if place > self.log_offset => return Ok(true),
+            Before::Append(place) => place,
+        };
+
+        // The append has no more records than the stream had at its end.
+        let count_max = found.map_or(stream.info.next_offset, |found| found.next);
+        if (place - 1).saturating_add(count_max) <= self.log_offset {
+            return Ok(false);
+        }
+
+        let within = match self.within {
+            Some(within) => within,
+            None => *self.within.insert(Within::find(entries, self.log_offset, self.horizon)?),
+        };
+        Ok(match within {
+            Within::Append(containing) => containing == place,
+            Within::Nothing => false,
+            Within::Unknown => true,
+        })
+    }
+}
+
+impl Within {
+    fn find(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Within, RecordReadError> {
+        if log_offset >= horizon {
+            return Ok(Within::Nothing);
+        }
+
+        let mut directory = |offset: u64| {
+            let is_deleted = offset < entries.first_offset && entries.is_archived(offset);
+            if is_deleted { Ok(None) } else { entries.directory(offset) }
+        };
+        if let Some(directory) = directory(log_offset)? {
+            let append = directory.appends.iter().find(|append| append.log_offsets().contains(&log_offset));
+            return Ok(append.map_or(Within::Nothing, |append| Within::Append(append.place)));
+        }
+
+        // Appends that a trim has passed are deleted whole, so one that is left has ended here.
+        Ok(if directory(log_offset.saturating_sub(1))?.is_some() { Within::Nothing } else { Within::Unknown })
+    }
+}
+
+/// Whether one of `streams` may have had the record at `log_offset`, which is before `horizon`.
+/// Meant for a record that the streams do not return, because it may be trimmed or compacted.
+///
+/// # Errors
+/// The log cannot be read.
+pub fn may_have_had_record(
+    entries: &mut Entries<'_>,
+    streams: &[Arc<Stream>],
+    log_offset: u64,
+    horizon: u64,
+) -> Result<bool, RecordReadError> {
+    let mut position = Position::new(entries, log_offset, horizon)?;
+    for stream in streams {
+        let after = Start { offset: stream.first_offset(), log_offset: log_offset + 1 };
+        let (_, found) = StreamCursor::open_at(entries, stream, after, position.entry_begins)?;
+
+        let begins_later = found.is_some_and(|found| found.next == 0 && found.part_first > log_offset + 1);
+        if !begins_later && position.may_precede(entries, stream, found)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,415 @@
+//! Finds a record in a stream by timestamp. Producers may set timestamps in any order.
+//!
+//! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
+//! Bounds never decrease, so the links lead to the first append whose bound reaches a given time.
+//! That append usually has the record. Otherwise a scan continues from there. A scan is needed if
+//! the bound comes from a trimmed record, from a fork's source after the fork point, or from an
+//! append written before feature level
+//! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
+//! of its entry. The records of such an old append can exceed their bound; [`OldRecords`] measures
+//! by how much, and the search begins that much earlier.
+
+use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
+use graven_protocol::streams::{StreamHead, StreamStart};
+
+use super::directory::Entries;
+use super::part::{Append, Reach};
+use super::reader::{Peeked, StreamCursor};
+use crate::features::streams::table::Stream;
+use crate::workers::archive::reader::RecordReadError;
+
+/// A search by timestamp in a snapshot of a stream. It runs in steps, because a scan may be long.
+#[derive(Debug)]
+pub struct TimeSearch {
+    clock: Clock,
+    old: OldRecords,
+    goal: Goal,
+    cursor: StreamCursor,
+    /// The stream offset at which the current scan ends.
+    end: u64,
+    found: Option<TimedOffset>,
+}
+
+/// The record that a [`TimeSearch`] looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimeQuery {
+    /// The first record with this timestamp or a higher one.
+    Since(i64),
+    /// The first record with the highest timestamp, unless that timestamp is negative.
+    Highest,
+}
+
+/// The result of a [`TimeSearch`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimedOffset {
+    /// The record's stream offset.
+    pub offset: u64,
+    /// The record's timestamp.
+    pub timestamp_ms: i64,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Goal {
+    Since(i64),
+    /// The search looks for a record whose timestamp equals `bound`, the highest timestamp of the
+    /// stream. The scan began at the offset `from`.
+    Bound {
+        bound: i64,
+        from: u64,
+    },
+    /// No untrimmed record has the stream's highest timestamp, so a second scan checks the earlier
+    /// records.
+    Earlier,
+}
+
+/// A summary of the producers' timestamps in a stream's old appends, which store no bound. Old
+/// appends precede all others, so a complete summary stays valid.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OldRecords {
+    /// The stream offset at which the scan of old appends continues.
+    next: u64,
+    highest_ms: i64,
+    /// The largest amount by which a record's timestamp exceeds the time of its entry.
+    lead_ms: i64,
+    has_met_bound: bool,
+}
+
+impl OldRecords {
+    /// Whether all old records of `stream` have been scanned.
+    #[must_use]
+    pub fn is_complete(&self, stream: &Stream) -> bool {
+        self.has_met_bound || self.next >= stream.info.next_offset
+    }
+
+    /// Whether the scan has found an old record with a timestamp.
+    #[must_use]
+    pub fn exist(&self) -> bool {
+        self.highest_ms > 0
+    }
+
+    /// Scans about `max_bytes` of further records.
+    ///
+    /// # Errors
+    /// The log cannot be read. The progress so far is kept.
+    pub fn survey(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        max_bytes: usize,
+    ) -> Result<(), RecordReadError> {
+        self.next = self.next.max(StreamCursor::first_offset(entries, stream)?);
+        let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(self.next))?;
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+
+        while bytes < max_bytes && !self.is_complete(stream) {
+            match cursor.peek(entries, stream)? {
+                Peeked::Part(part) => cursor.take(entries, stream, part.as_ref(), &mut appends)?,
+                Peeked::Trimmed(to) => drop(cursor.skip_to(to)),
+                Peeked::End => self.next = stream.info.next_offset,
+            }
+            for append in appends.drain(..) {
+                bytes += append.encoded_len();
+                self.add(&append);
+            }
+            self.next = self.next.max(cursor.next_offset());
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, append: &Append) {
+        if StreamHead::highest_timestamp(&append.group.first_record().meta()).is_some() {
+            self.has_met_bound = true;
+            return;
+        }
+
+        for (meta, _) in append.records_from(self.next) {
+            let timestamp_ms = Clock::Producer.timestamp_of(&meta, append.timestamp_ms);
+            self.highest_ms = self.highest_ms.max(timestamp_ms);
+            self.lead_ms = self.lead_ms.max(timestamp_ms.saturating_sub_unsigned(append.timestamp_ms));
+        }
+    }
+
+    /// The lowest bound of an append that can have a timestamp of at least `since`.
+    fn lowest_bound(&self, since: i64) -> i64 {
+        if since <= self.highest_ms { since.saturating_sub(self.lead_ms) } else { since }
+    }
+}
+
+impl TimeSearch {
+    /// Like [`TimeSearch::open_with`], for a stream without old appends.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        clock: Clock,
+        query: TimeQuery,
+    ) -> Result<TimeSearch, RecordReadError> {
+        TimeSearch::open_with(entries, stream, clock, query, OldRecords::default())
+    }
+
+    /// Starts a search at the first append that may contain the wanted record.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open_with(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        clock: Clock,
+        query: TimeQuery,
+        old: OldRecords,
+    ) -> Result<TimeSearch, RecordReadError> {
+        let old = if clock == Clock::Producer { old } else { OldRecords::default() };
+        let end = stream.info.next_offset;
+        let (goal, cursor) = match query {
+            TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, old.lowest_bound(since))?),
+            TimeQuery::Highest => {
+                let (_, last) = StreamCursor::open_where(entries, stream, &|reach| reach.end >= end)?;
+                let bound = last.map_or(0, |last| bound_of(&last.reach, clock).max(old.highest_ms));
+                let cursor = seek(entries, stream, clock, old.lowest_bound(bound))?;
+                (Goal::Bound { bound, from: cursor.next_offset() }, cursor)
+            }
+        };
+        Ok(TimeSearch { clock, old, goal, cursor, end, found: None })
+    }
+
+    /// Scans about `max_bytes` of records. Returns whether the search has ended.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn step(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        max_bytes: usize,
+    ) -> Result<bool, RecordReadError> {
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+        while bytes < max_bytes {
+            let from = self.cursor.next_offset();
+            let peeked = if from < self.end { self.cursor.peek(entries, stream)? } else { Peeked::End };
+            match peeked {
+                Peeked::Part(part) => self.cursor.take(entries, stream, part.as_ref(), &mut appends)?,
+                Peeked::Trimmed(to) => drop(self.cursor.skip_to(to)),
+                Peeked::End => {
+                    let Goal::Bound { from: end, .. } = self.goal else { return Ok(true) };
+                    let highest = self.found.map_or(0, |found| found.timestamp_ms);
+                    self.cursor = seek(entries, stream, self.clock, self.old.lowest_bound(highest))?;
+                    self.goal = Goal::Earlier;
+                    self.end = end;
+                }
+            }
+
+            for append in appends.drain(..) {
+                bytes += append.encoded_len();
+                if self.scan(&append, from) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// The record that was found. Valid once the search has ended; `None` if no record matches.
+    #[must_use]
+    pub fn found(&self) -> Option<TimedOffset> {
+        self.found
+    }
+
+    /// Checks the timestamps in `append`, from the stream offset `from` on. Returns whether the
+    /// wanted record was found.
+    fn scan(&mut self, append: &Append, from: u64) -> bool {
+        for (offset, (meta, _)) in (from.max(append.offset)..).zip(append.records_from(from)) {
+            let timestamp_ms = self.clock.timestamp_of(&meta, append.timestamp_ms);
+            let is_highest = match self.found {
+                Some(best) => {
+                    timestamp_ms > best.timestamp_ms || timestamp_ms == best.timestamp_ms && offset < best.offset
+                }
+                None => timestamp_ms > NO_TIMESTAMP,
+            };
+            let (is_better, is_last) = match self.goal {
+                Goal::Since(since) => (timestamp_ms >= since, true),
+                Goal::Bound { bound, .. } => (is_highest, timestamp_ms == bound),
+                Goal::Earlier => (is_highest, false),
+            };
+
+            if is_better {
+                self.found = Some(TimedOffset { offset, timestamp_ms });
+                if is_last {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}
+
+/// Opens a cursor at the first untrimmed record of the first entry whose bound (see the module's
+/// documentation) is at least `since`.
+fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
+    let (cursor, _) = StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?;
+    Ok(cursor)
+}
+
+fn bound_of(reach: &Reach, clock: Clock) -> i64 {
+    match clock {
+        Clock::Producer => reach.highest_ms,
+        Clock::Append => reach.last_ms.cast_signed(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use graven_frame::{GroupBuilder, GroupHeaderSpec};
+    use graven_protocol::record_fields::RecordFields;
+    use graven_protocol::record_time::RECORD_TIME_LEVEL;
+    use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource, StreamStart};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::effect::{Now, RequestId};
+    use crate::features::streams::table::{NewStream, StreamCommand};
+    use crate::testing::{START, TestNode};
+    use crate::workers::archive::reader::RecordReader;
+
+    /// A record's log offset, and its timestamps by the producer's clock and by that of the append.
+    type Written = (u64, [i64; 2]);
+
+    struct Log {
+        node: TestNode,
+        reader: RecordReader,
+        end: u64,
+    }
+
+    impl Log {
+        fn at_level(level: u32) -> Log {
+            let node = TestNode::start_at_level(&SimDisk::new(1), 1, Now { wall_ms: 100, ..START }, level);
+            let mut log = Log { reader: RecordReader::without_archive(node.wal.reader()), node, end: 0 };
+            log.create("a", None);
+            log
+        }
+
+        fn create(&mut self, name: &str, source: Option<StreamSource>) {
+            self.submit(StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() }));
+        }
+
+        fn submit(&mut self, command: StreamCommand) {
+            self.node.replica.submit(self.node.now, RequestId(1), "", command);
+            self.node.settle();
+            self.node.pass(10);
+            assert!(matches!(self.node.answers.last(), Some(Ok(_))), "{:?}", self.node.answers.last());
+        }
+
+        fn row(&self, name: &str) -> Arc<Stream> {
+            Arc::clone(self.node.replica.streams().named(name).expect("created"))
+        }
+
+        /// Writes an entry with an append for each slice. 0 stands for a record without metadata.
+        fn append(&mut self, name: &str, appends: &[&[i64]]) -> Vec<Written> {
+            for timestamps in appends {
+                let mut builder = GroupBuilder::new();
+                let mut meta = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
+                // The leader must overwrite a highest timestamp that the client has set.
+                StreamHead::set_highest_timestamp(&mut meta, 3);
+                for ms in *timestamps {
+                    meta.extend(if *ms == 0 { Vec::new() } else { RecordFields::default().encode(*ms) });
+                    builder.push(&std::mem::take(&mut meta), b"value").expect("small");
+                }
+                let fence = Some(STREAM_BIT | self.row(name).info.id);
+                self.node.replica.append(RequestId(2), builder.finish(GroupHeaderSpec { fence, ..Default::default() }));
+            }
+            self.node.replica.flush(self.node.now);
+            self.node.settle();
+            self.node.pass(10);
+            let appended = self.node.written.last().expect("an entry").timestamp_ms.cast_signed();
+            let both = appends.concat().into_iter().map(|ms| [if ms == 0 { appended } else { ms }, appended]);
+            let written: Vec<Written> = (self.end..).zip(both).collect();
+            self.end += written.len() as u64;
+            written
+        }
+
+        /// Runs a search. Also returns the number of entries that were scanned without a match.
+        fn find(&self, row: &Stream, log_first: u64, clock: Clock, query: TimeQuery) -> (Option<TimedOffset>, usize) {
+            let entries = &mut Entries::new(&self.reader, log_first);
+            let mut old = OldRecords::default();
+            while !old.is_complete(row) {
+                old.survey(entries, row, 1).expect("readable");
+            }
+
+            let mut search = TimeSearch::open_with(entries, row, clock, query, old).expect("readable");
+            let steps = (0..100).position(|_| search.step(entries, row, 1).expect("readable")).expect("an end");
+            (search.found(), steps)
+        }
+
+        /// Compares searches with `written`, after each trim of the stream and of the log.
+        fn check(&self, name: &str, written: &[Written]) {
+            let own_trims = (0..=written.len() as u64).map(|first| (first, 0));
+            for (first, log_first) in own_trims.chain((1..=self.end).map(|log_first| (0, log_first))) {
+                let mut row = Stream::clone(&self.row(name));
+                row.trim(first);
+                for (nth, clock) in [Clock::Producer, Clock::Append].into_iter().enumerate() {
+                    let kept = (0..).zip(written).filter(|(own, (at, _))| *own >= first && *at >= log_first);
+                    let kept = kept.map(|(offset, (_, times))| TimedOffset { offset, timestamp_ms: times[nth] });
+                    let since = |ms: i64| kept.clone().find(|it| it.timestamp_ms >= ms.max(0));
+                    let highest = kept.clone().map(|it| it.timestamp_ms).max().and_then(since);
+                    let times = written.iter().flat_map(|(_, times)| [times[nth].max(0), times[nth] + 1]);
+                    let queries = times.map(|ms| (TimeQuery::Since(ms), since(ms)));
+                    for (query, expected) in queries.chain([(TimeQuery::Highest, highest)]) {
+                        let (found, _) = self.find(&row, log_first, clock, query);
+                        assert_eq!(found, expected, "{name} from {first}, log from {log_first}: {clock:?} {query:?}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn timestamps_in_any_order_are_found_after_any_trim_and_in_forks() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        let entries: [&[&[i64]]; 7] =
+            [&[&[-1]], &[&[20, 10], &[30]], &[&[25]], &[&[0, 40]], &[&[50, 900, 60]], &[&[70], &[70, 5]], &[&[-1]]];
+        let written: Vec<Written> = entries.iter().flat_map(|appends| log.append("a", appends)).collect();
+        log.check("a", &written);
+        for (name, offset) in [("early", 2), ("before the highest", 8)] {
+            let last = StreamStart::Offset(offset - 1);
+            let (cursor, _) = StreamCursor::open(&log.reader, &log.row("a"), 0, last).expect("readable");
+            log.create(name, Some(StreamSource { id: 1, offset, bytes: 0, place: cursor.next_place().expect("kept") }));
+            let mut inherited = written[..offset as usize].to_vec();
+            log.check(name, &inherited);
+            inherited.extend([7, 8, 35].into_iter().flat_map(|ms| log.append(name, &[&[ms]])));
+            log.check(name, &inherited);
+        }
+    }
+
+    #[test]
+    fn records_from_before_the_upgrade_are_found() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL - 1);
+        let mut written: Vec<Written> =
+            [30, 4000, 0, 90, 4500, 20].into_iter().flat_map(|ms| log.append("a", &[&[ms]])).collect();
+        assert_eq!(log.row("a").highest_ms, None, "an older node could not read the checkpoint");
+        log.check("a", &written);
+        log.node.replica.knows_level(RECORD_TIME_LEVEL);
+        (0..3).for_each(|_| log.node.pass(10));
+        assert_eq!(log.node.replica.feature_level(), RECORD_TIME_LEVEL);
+        for ms in [10, 11, 12, 90, 5000, 40] {
+            written.extend(log.append("a", &[&[ms]]));
+            log.check("a", &written);
+        }
+    }
+
+    #[test]
+    fn a_search_scans_one_entry_also_after_a_wrong_timestamp_was_trimmed_with_all_records() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        log.append("a", &[&[i64::MAX]]);
+        log.submit(StreamCommand::Trim { id: 1, before: 1 });
+        (1..=20).for_each(|ms| drop(log.append("a", &[&[ms]])));
+        for (query, offset) in [(TimeQuery::Since(13), 13), (TimeQuery::Highest, 20)] {
+            let expected = TimedOffset { offset, timestamp_ms: offset.cast_signed() };
+            assert_eq!(log.find(&log.row("a"), 0, Clock::Producer, query), (Some(expected), 0));
+        }
+    }
+}
