@@ -13,10 +13,10 @@ use graven_wal::sim::SimDisk;
 use self::fill::{HOUR_MS, Rows, add_other_tables, archive_file, filled, put, submit};
 use crate::context::ControlEntry;
 use crate::features::archive::table::{ArchiveCommand, PackedStep, Step};
+use crate::features::retention::stop::reach;
 use crate::features::streams::table::{StreamCommand, encode_excluded};
 use crate::features::work::slowest::Slowest;
 use crate::testing::{TestNode, Work};
-use crate::trims::stop::reach;
 use crate::{Now, RequestId};
 
 /// More rows than any input handles at once.

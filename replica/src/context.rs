@@ -13,7 +13,6 @@ use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
-use crate::features::scheduled::leader::Watermark;
 use crate::histories::ColdCopy;
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
@@ -50,11 +49,6 @@ pub(crate) struct Context {
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
-    /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
-    /// if it has made no such decision.
-    pub(crate) schedule_watermark: Option<Watermark>,
-    /// Due time and id of the next hidden stream that a round of deliveries checks for compaction.
-    pub(crate) schedule_check: (u64, u64),
 }
 
 /// A log entry that carries no client records, such as a trim or a membership change.

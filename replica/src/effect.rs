@@ -1,5 +1,7 @@
 //! Outputs of a replica, and the types of its inputs and answers.
 
+pub(crate) mod values;
+
 use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -9,10 +11,9 @@ use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{AppendHead, HardState, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
+use self::values::{SnapshotMeta, StreamRefusal};
 pub use crate::alarm::{Alarm, Standing};
 use crate::append::placed::Placed;
-use crate::features::snapshots::table::SnapshotMeta;
-use crate::features::streams::row::StreamRefusal;
 use crate::membership::change::ChangeRefused;
 
 /// The time at which an input arrives. The caller passes it in, because the replica reads no clock.

@@ -1,15 +1,12 @@
 //! Decodes the parts of a log entry that the Raft core and the session table need.
 
-use graven_frame::{Frame, FrameError, GroupHeader, Kind, RecordRef};
-use graven_protocol::streams::StreamHeadRef;
+use graven_frame::{Frame, FrameError, GroupHeader, Kind};
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
-use crate::features::streams::table::{excluded_ms, stream_of};
-use crate::features::transactions::entry::Stamp;
-use crate::idle_time::parts::OutagePart;
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 use crate::membership::{Members, voids_sessions};
-use crate::tables::Tables;
 
 /// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
 /// that an invalid entry is rejected before it is stored.
@@ -54,9 +51,9 @@ pub(crate) fn members_of(frame: &Frame) -> Result<Option<Members>, FrameError> {
 pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Result<(), FrameError> {
     let header = frame.header();
     if header.has_commands()
-        && let Some(stamp) = Stamp::of(frame)
+        && let Some((attempt, placed)) = Tables::attempt_in(frame)
     {
-        sessions.append(&stamp.attempt.as_group(), stamp.placed(header));
+        sessions.append(&attempt, placed);
     }
 
     match header.kind {
@@ -66,7 +63,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
             SessionEntry::Tokens => {}
         },
         Kind::COMMAND => {
-            if let Some(ms) = excluded_ms(&frame.body().concat()).or_else(|| OutagePart::of(frame)?.first_ms()) {
+            if let Some(ms) = Tables::outage_in(frame) {
                 sessions.exclude_time(header.index, ms, header.timestamp_ms);
             }
         }
@@ -77,7 +74,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
                 let (group, record) = start?;
                 // Look up the append's offset within its stream only if the append has a session or
                 // an idempotency key. The session table stores no result for other appends.
-                let offset = group.session.and_then(|_| stream_offset(&group, &record)).unwrap_or(first);
+                let offset = group.session.and_then(|_| Tables::own_offset(&group, &record)).unwrap_or(first);
                 sessions.append(&group, placed(&group, header.index, offset, header.term, header.timestamp_ms));
                 first += u64::from(group.count);
             }
@@ -85,13 +82,6 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
         _ => {}
     }
     Ok(())
-}
-
-/// The offset of an append's first record within its stream; `None` if the append does not go to a
-/// stream.
-fn stream_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64> {
-    stream_of(group.fence)?;
-    StreamHeadRef::decode(&first.borrowed_meta()).map(|head| head.number)
 }
 
 pub(crate) fn placed(group: &GroupHeader, index: u64, first: u64, term: u64, timestamp_ms: u64) -> Placed {

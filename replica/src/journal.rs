@@ -12,22 +12,15 @@ use std::sync::Arc;
 
 use graven_raft::Tick;
 
-use crate::features::cursors::table::Move;
-use crate::features::groups::table::{GroupBatch, GroupChange, GroupCommand};
-use crate::features::snapshots::table::SnapshotCommand;
-use crate::features::staged::table::IdsEntry;
-use crate::features::streams::table::Dropped;
-use crate::features::tokens::table::TokenCommand;
-use crate::features::work::table::{CursorChange, CursorEntry};
+use crate::features::list::Tables;
 use crate::membership::history::MemberHistory;
-use crate::tables::Tables;
 
 /// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
 /// so they can be dated to the minute.
-const WINDOW_US: u64 = 60_000_000;
+pub(crate) const WINDOW_US: u64 = 60_000_000;
 /// Maximum number of log messages per minute. Enough for changes made by hand, but not for a
 /// program that drops streams continuously.
-const LINES_MAX: usize = 200;
+pub(crate) const LINES_MAX: usize = 200;
 
 /// Rate-limited log messages about irreversible changes, such as trims and deletions.
 #[derive(Debug, Default)]
@@ -61,94 +54,23 @@ impl Journal {
         self.write(now, line.to_owned());
     }
 
-    /// Writes messages about the trims, access-token changes and deletions in the log entries up to
-    /// `index`. Call this method before `Tables::pass`, because `pass` discards the pending
-    /// commands that this method reads.
-    pub(crate) fn note(&mut self, tables: &Tables, index: u64, now: Tick) {
+    /// Notes the trims in the log entries up to `index`. Call this method before `Tables::pass`,
+    /// which discards the pending commands.
+    pub(crate) fn note_trims(&mut self, tables: &Tables, index: u64) {
         let first = tables.trims.visible().first_offset;
         if let Some(to) = tables.trims.pending_up_to(index).copied().max().filter(|to| *to > first) {
             self.note_trim(first, to);
         }
-
-        for command in tables.tokens.pending_up_to(index) {
-            match command {
-                TokenCommand::Add(name, token) => {
-                    let role = token.role.as_str();
-                    let scope = token.scope.as_ref().map(|scope| format!(" and {scope}")).unwrap_or_default();
-                    self.write(now, format!("access token {name:?} was created, with the role {role}{scope}"));
-                }
-                TokenCommand::Revoke(name) => self.write(now, format!("access token {name:?} was revoked")),
-                TokenCommand::Nothing => {}
-            }
-        }
-
-        for command in tables.snapshots.pending_up_to(index) {
-            if let SnapshotCommand::Drop(name) = command {
-                self.write(now, format!("the named snapshot {name:?} was deleted"));
-            }
-        }
-
-        for wanted in tables.cursors.pending_up_to(index).flat_map(|moves| &moves.moves) {
-            if let Move::Drop(name) = wanted {
-                self.write(now, format!("the cursor {name:?} was deleted"));
-            }
-        }
-
-        for entry in tables.stream_cursors.pending_up_to(index) {
-            self.note_stream_cursors(tables, entry, now);
-        }
-        for id in tables.transactional_ids.pending_up_to(index).flat_map(IdsEntry::timed_out) {
-            self.write(now, format!("the Kafka transaction of {id:?} was aborted: its timeout has passed"));
-        }
     }
 
-    /// Writes messages about deleted stream cursors, and about consumer groups that were deleted or
-    /// have expired.
-    fn note_stream_cursors(&mut self, tables: &Tables, entry: &CursorEntry, now: Tick) {
-        match entry {
-            CursorEntry::Batch(batch) => {
-                for command in batch.commands.iter().filter(|command| command.change == CursorChange::Drop) {
-                    let (id, name) = &command.key;
-                    let stream = tables.streams.latest(*id).map_or("", |stream| &stream.info.name);
-                    self.write(now, format!("the cursor {name:?} of the stream {stream:?} was deleted"));
-                }
-            }
-            CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
-                for GroupCommand { name, change, .. } in commands {
-                    let group = tables.stream_cursors.visible().groups().get(name);
-                    let what = match change {
-                        GroupChange::Delete if group.is_some_and(|group| group.is_expired(*time_ms)) => {
-                            "was deleted with its offsets: it has expired after seven days without members"
-                        }
-                        GroupChange::Delete => "was deleted with its offsets",
-                        GroupChange::Forget(streams) if !streams.is_empty() => "had some of its offsets deleted",
-                        _ => continue,
-                    };
-                    self.write(now, format!("the consumer group {name:?} {what}"));
-                }
-            }
-            CursorEntry::Dropped(_) | CursorEntry::Outage(_) => {}
-        }
+    /// Counts something that was dropped because it has expired, for the next summary.
+    pub(crate) fn note_expired(&mut self, name: Arc<str>) {
+        let before = self.expired.take().map_or(0, |(count, _)| count);
+        self.expired = Some((before + 1, name));
     }
 
     fn note_trim(&mut self, from: u64, to: u64) {
         self.trimmed = Some((self.trimmed.map_or(from, |(first, _)| first), to));
-    }
-
-    /// Writes a message for each stream that was dropped. Streams that had expired by `time_ms` get
-    /// no message of their own; they are counted for a periodic summary.
-    pub(crate) fn note_streams(&mut self, dropped: Dropped, time_ms: u64, now: Tick) {
-        for (name, end_ms) in dropped.streams {
-            if end_ms.is_some_and(|end| end <= time_ms) {
-                let before = self.expired.take().map_or(0, |(count, _)| count);
-                self.expired = Some((before + 1, name));
-            } else {
-                self.write(now, format!("the stream {name:?} was dropped"));
-            }
-        }
-        if dropped.more > 0 {
-            self.write(now, format!("{} more streams were dropped at the same time", dropped.more));
-        }
     }
 
     /// Writes a message for each member that was removed by the log entries up to `commit`. Call
@@ -191,7 +113,8 @@ impl Journal {
         }
     }
 
-    fn write(&mut self, now: Tick, line: String) {
+    /// Writes a message, unless the limit of messages is reached.
+    pub(crate) fn write(&mut self, now: Tick, line: String) {
         if now.since(self.since) >= WINDOW_US {
             self.since = now;
             self.written = 0;
@@ -206,38 +129,5 @@ impl Journal {
 
     pub(crate) fn take(&mut self) -> Vec<String> {
         std::mem::take(&mut self.lines)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn dropped(names: impl Iterator<Item = usize>, end_ms: Option<u64>) -> Dropped {
-        Dropped { streams: names.map(|name| (format!("s\n{name}").into(), end_ms)).collect(), more: 0 }
-    }
-
-    #[test]
-    fn thousands_of_streams_that_expire_take_a_line_a_minute() {
-        let mut journal = Journal::default();
-        let mut lines = Vec::new();
-        for second in 0..300 {
-            let now = Tick(second * 1_000_000);
-            journal.note_streams(dropped(0..1_000, Some(5)), 10, now);
-            journal.look(now);
-            lines.extend(journal.take());
-        }
-        assert_eq!(lines.len(), 5, "{lines:?}");
-        assert!(lines[1].starts_with("60000 streams were dropped") && lines[1].ends_with(r#""s\n999""#), "{lines:?}");
-    }
-
-    #[test]
-    fn a_stream_that_somebody_drops_is_named_and_a_flood_of_them_is_counted() {
-        let mut journal = Journal::default();
-        journal.note_streams(dropped(0..1_000, None), 10, Tick(1));
-        let lines = journal.take();
-        assert_eq!((lines.len(), &*lines[0]), (LINES_MAX, r#"the stream "s\n0" was dropped"#));
-        journal.look(Tick(WINDOW_US + 1));
-        assert!(journal.take()[0].starts_with("800 more"));
     }
 }

@@ -23,6 +23,7 @@ pub mod append;
 pub mod background;
 #[cfg(test)]
 mod bounded_work;
+pub(crate) mod clock;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;
@@ -32,8 +33,8 @@ pub mod effect;
 pub(crate) mod entry;
 mod features;
 pub mod histories;
+pub(crate) mod hooks;
 pub mod id_map;
-pub(crate) mod idle_time;
 pub(crate) mod journal;
 pub mod log_view;
 pub mod membership;
@@ -62,13 +63,13 @@ pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
+pub use features::reports::view::TableView;
 pub use features::{audit, cursors, groups, keys, locks, snapshots, staged, tokens, topics, transactions, work};
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use public::{archive, bucket, scheduled, streams};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
-pub use tables::view::TableView;
 pub use workers::log_reader;
 
 // Re-exports that keep older import paths working.

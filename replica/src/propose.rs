@@ -1,22 +1,18 @@
 //! Turns the leader's queued appends and commands into log entries.
 
 use graven_frame::Kind;
-use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL, OUTAGE_PARTS_LEVEL};
 use graven_raft::ProposeError;
 
 use crate::append::draft::AppendTables;
 use crate::append::pending_replies::Ready;
 use crate::append::proposals::Proposal;
+use crate::clock::{cluster_time, timestamp};
 use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
-use crate::features::streams::table::encode_excluded;
-use crate::features::topics::producers::ProducerValidator;
-use crate::features::work::table::encode_outage;
-use crate::idle_time::parts::OutagePart;
+use crate::features::list::AppendChecks;
+use crate::hooks::ReplicaHooks;
 use crate::replica::Replica;
-use crate::tables::Tables;
-use crate::trims::retention::{cluster_time, timestamp};
 
 impl Replica {
     /// Proposes entries for queued requests, if this node leads and its last disk write is
@@ -28,7 +24,7 @@ impl Replica {
             && self.ctx.no_room() == Some(Rejection::DiskFull)
             && let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now)
         {
-            self.idle_time.pause(time_ms);
+            self.on_disks_full(time_ms);
         }
 
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
@@ -43,26 +39,19 @@ impl Replica {
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
 
-        // First propose the entries that postpone expiry times by the outage before this leader's
-        // election. The requests below must be checked against the postponed expiry times.
-        let time_bytes = self.propose_outage_part(now, time_ms)
-            + self.propose_time(now, time_ms)
-            + self.propose_outage(now, time_ms);
+        let first_bytes = self.propose_first(now, time_ms);
 
         // Table commands share a disk write with the appends. Otherwise commands and appends would
         // have to wait for each other's writes.
-        let mut command_bytes = time_bytes;
-        if !self.tables.outages.latest().concerns_cursors() {
+        let mut command_bytes = first_bytes;
+        if self.takes_commands() {
             command_bytes += self.propose_commands(now, time_ms, |_| true);
         }
 
         let mut proposed = command_bytes;
         while self.proposals.is_next_due(&self.ctx, proposed, proposed - command_bytes) {
-            proposed += match self.proposals.next_transaction() {
-                Some(Proposal::Transaction(request, queued)) => {
-                    self.propose_transaction(now, time_ms, request, *queued)
-                }
-                Some(Proposal::Staged(request, queued)) => self.propose_staged(now, time_ms, request, *queued),
+            proposed += match self.proposals.next_alone() {
+                Some(Proposal::Alone(request, entry)) => self.propose_alone(now, time_ms, request, entry),
                 _ => self.propose_one(now),
             };
             self.drain_core(now);
@@ -91,13 +80,7 @@ impl Replica {
     /// in bytes; 0 if no request needed an entry.
     fn propose_one(&mut self, now: Now) -> usize {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        let mut tables = AppendTables {
-            sessions: &mut self.sessions,
-            streams: &mut self.tables.streams,
-            locks: self.tables.locks.latest(),
-            producers: ProducerValidator::new(self.tables.producers.latest()),
-            transactional_ids: self.tables.transactional_ids.latest(),
-        };
+        let mut tables = AppendTables { sessions: &mut self.sessions, rules: AppendChecks::new(&mut self.tables) };
         let mut draft = self.proposals.next_entry(&self.ctx, &mut tables, timestamp_ms);
 
         let last = self.ctx.log.last();
@@ -112,7 +95,7 @@ impl Replica {
             Ok(index) => index,
             Err(error) => {
                 self.sessions.truncate(draft.spec.index);
-                self.tables.streams.undo_from(draft.spec.index);
+                self.undo_appends(draft.spec.index);
                 self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.unlogged);
                 return 0;
             }
@@ -184,94 +167,10 @@ impl Replica {
     }
 
     fn queue(&mut self, at: usize, now: Now, time_ms: u64) -> (&mut dyn Queue, Leader<'_>) {
-        let Replica { ctx, tables, leases, idle_time, proposals, .. } = self;
-        let counts_idle_time = idle_time.is_counted(tables);
-        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
+        let counts_idle_time = self.counts_idle_time();
+        let Replica { ctx, tables, features, proposals, .. } = self;
+        let leader = Leader { ctx, tables, features, now, time_ms, counts_idle_time };
         (&mut *proposals.commands.0[at], leader)
-    }
-
-    /// Proposes the first or the next part of an outage that concerns many rows. Returns the
-    /// entry's size, or 0 if no part is due.
-    fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
-        let new = self.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
-        let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
-        let Some(part) = first.or_else(|| OutagePart::next(&self.tables, time_ms)) else { return 0 };
-        if self.ctx.no_room().is_some() {
-            return 0;
-        }
-
-        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        let body = part.encode();
-        let bytes = body.len();
-        let Ok(index) = self.propose(now, ControlEntry::new(Kind::COMMAND, body)) else { return 0 };
-
-        if let Some(ms) = part.first_ms() {
-            self.sessions.exclude_time(index, ms, timestamp_ms);
-            self.idle_time.counted();
-            self.idle_time.outage_since = None;
-        }
-        bytes
-    }
-
-    /// Proposes a log entry that postpones expiry times by the outage before this leader's
-    /// election, or an entry with only a timestamp; see [`crate::idle_time`]. Returns the entry's
-    /// size, or 0 if no entry is due.
-    fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
-        let last = self.ctx.log.last();
-        let has_keys = !self.sessions.keys().is_empty();
-        let due = self.idle_time.due(time_ms, last.timestamp_ms, self.next_end(last.timestamp_ms), has_keys);
-        let Some(excluded) = due.filter(|_| self.ctx.feature_level() >= IDLE_TIME_LEVEL) else {
-            self.idle_time.counted();
-            return 0;
-        };
-        if self.ctx.no_room().is_some() {
-            return 0;
-        }
-
-        let index = last.index + 1;
-        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        self.sessions.exclude_time(index, excluded, timestamp_ms);
-        let body = encode_excluded(excluded);
-        let bytes = body.len();
-        if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
-            self.sessions.truncate(index);
-            return 0;
-        }
-        self.idle_time.counted();
-        bytes
-    }
-
-    /// The earliest expiry time that an outage would postpone: that of a stream, a consumer group,
-    /// a replay or a transactional id. `last_ms` is the log's last timestamp.
-    fn next_end(&self, last_ms: u64) -> Option<u64> {
-        let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
-        let others =
-            [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
-        let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
-        others.chain(streams.next_end()).min()
-    }
-
-    /// Proposes a log entry that postpones the expiry of consumer groups, replays and workers'
-    /// leases by the length of the last outage. Returns the entry's size, or 0 if no entry is due.
-    fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
-        if self.ctx.feature_level() < OUTAGE_LEVEL {
-            // The cluster's feature level is too low to record outages, so treat all time until the
-            // level is raised as one outage.
-            self.idle_time.outage_since = Some(0);
-            return 0;
-        }
-
-        let Some(since) = self.idle_time.outage_since.filter(|_| self.ctx.no_room().is_none()) else { return 0 };
-        let mut bytes = 0;
-        if time_ms > since && self.tables.needs_outage(since) {
-            let body = encode_outage(time_ms - since, time_ms);
-            bytes = body.len();
-            if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
-                return 0;
-            }
-        }
-        self.idle_time.outage_since = None;
-        bytes
     }
 
     /// Refuses the client requests in a log entry that the Raft core did not accept. `unlogged`

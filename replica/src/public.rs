@@ -7,7 +7,7 @@ pub mod archive {
     pub use crate::features::archive::holders::{ArchiveReport, ArchiveTask};
     pub use crate::features::archive::table;
     pub use crate::features::archive::timing::{Demand, Timing};
-    pub use crate::trims::survey::{Excess, SizeSurvey};
+    pub use crate::features::retention::survey::{Excess, SizeSurvey};
     pub use crate::workers::archive::archiver::{Archiver, Peers, Placement, Round};
     pub use crate::workers::archive::reader::{RecordReadError, RecordReader};
     pub use crate::workers::archive::size_survey::SizeSurveyor;

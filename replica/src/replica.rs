@@ -2,7 +2,8 @@
 //!
 //! This file only wires the components together; they make the decisions. Client requests are
 //! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
-//! accessors are in [`crate::status`], and the constructor is in [`startup`].
+//! accessors are in [`crate::status`], and the constructor is in [`startup`]. Features act through
+//! [`crate::hooks`], and add their own requests and accessors in their folders.
 
 mod startup;
 
@@ -15,20 +16,17 @@ use graven_snapshot::Checkpoint;
 use crate::append::proposals::ProposalQueue;
 use crate::append::sessions::Sessions;
 use crate::append::stage_times::StageTimer;
+use crate::clock::timestamp;
 use crate::context::{Context, ControlEntry};
 use crate::disk::checkpoint::{Checkpoints, State};
-use crate::disk::found::StatesKept;
 use crate::disk::jobs::{DiskReport, Saved};
 use crate::disk::queue::After;
 use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
-use crate::features::archive::holders::next_completion;
-use crate::features::locks::leases::LeaseTimers;
-use crate::features::snapshots::files::{SnapshotFiles, trim_behind_states};
-use crate::features::staged::deadlines::Deadlines;
-use crate::idle_time::IdleTime;
+use crate::features::list::{FeatureState, Tables};
+use crate::hooks::{ReplicaHooks, TableHooks};
 use crate::journal::Journal;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
@@ -43,8 +41,6 @@ use crate::replicate::install_checkpoint::{Installing, Installs, base_of};
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{BadEntries, check_append};
-use crate::tables::Tables;
-use crate::trims::retention::{RetentionMarks, timestamp};
 
 /// Size of the cache of recent frames. It equals the bytes that may be in flight to a follower, so
 /// a follower that pauses briefly is served without disk reads.
@@ -59,10 +55,8 @@ pub struct Replica {
     pub(crate) ctx: Context,
     pub(crate) sessions: Sessions,
     pub(crate) tables: Tables,
+    pub(crate) features: FeatureState,
     pub(crate) proposals: ProposalQueue,
-    pub(crate) leases: LeaseTimers,
-    pub(crate) idle_time: IdleTime,
-    pub(crate) deadlines: Deadlines,
     pub(crate) journal: Journal,
     pub(crate) stage_timer: StageTimer,
     /// Frames just received or proposed. The Raft core sees only their metadata, so the frames wait
@@ -70,8 +64,6 @@ pub struct Replica {
     pub(crate) stash: VecDeque<Frame>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) recovery: Recovery,
-    pub(crate) retention: Option<RetentionMarks>,
-    pub(crate) snapshot_files: SnapshotFiles,
     pub(crate) reports: FollowerReports,
     pub(crate) lags: FollowerLags,
     full_followers: FullFollowers,
@@ -96,8 +88,7 @@ impl Replica {
         }
         self.lags.look(&self.ctx, now.tick);
         self.full_followers.look(&mut self.ctx, &mut self.checkpoints, now);
-        self.leases.look(now.tick);
-        self.tables.free_dropped_cursors();
+        self.on_tick(now.tick);
         self.watch_space(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
         self.settle(now);
@@ -114,12 +105,10 @@ impl Replica {
     pub fn next_deadline(&self) -> Option<graven_raft::Tick> {
         let own = [
             self.proposals.deadline(),
-            self.leases.deadline(),
             self.membership_change.deadline(),
             self.installs.deadline(),
             self.reports.deadline(&self.ctx),
-            self.snapshot_files.deadline(),
-            self.retention.as_ref().and_then(|retention| retention.deadline(&self.ctx)),
+            self.feature_deadline(),
         ];
         self.ctx.core.next_deadline().into_iter().chain(own.into_iter().flatten()).min()
     }
@@ -299,27 +288,6 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Handles the end of [`Effect::FetchSnapshot`]. `fetched` tells whether the file is now
-    /// durable on this node.
-    pub fn snapshot_fetched(&mut self, now: Now, id: u64, fetched: bool) {
-        self.snapshot_files.fetched(&mut self.reports, now.tick, id, fetched);
-        self.settle(now);
-    }
-
-    /// Reports that the file of a named snapshot is missing or damaged. The replica then fetches
-    /// the file from a peer again.
-    pub fn snapshot_lost(&mut self, now: Now, id: u64) {
-        self.snapshot_files.lost(&mut self.reports, id);
-        self.settle(now);
-    }
-
-    /// Reports which snapshots of the embedded state machine are durable. They determine how far
-    /// the log may be trimmed.
-    pub fn states_kept(&mut self, now: Now, kept: StatesKept) {
-        self.snapshot_files.states_kept(&mut self.reports, kept);
-        self.settle(now);
-    }
-
     /// Log lines about irreversible changes that were applied since the last call.
     #[must_use]
     pub fn take_journal(&mut self) -> Vec<String> {
@@ -397,11 +365,11 @@ impl Replica {
 
             Output::ReadReady { id, index } => {
                 ctx.replies.round_confirmed(id, index.0, ctx.committed);
-                self.leases.round_confirmed(ctx, self.tables.locks.latest(), now.tick, id);
+                self.on_round_confirmed(now.tick, id);
             }
             Output::ReadFailed { id } => {
                 ctx.replies.round_failed(id);
-                self.leases.round_failed(ctx, id);
+                self.on_round_failed(id);
             }
             // Nothing to do: the new leader's no-op frame is built when its `Persist` output
             // arrives.
@@ -447,10 +415,9 @@ impl Replica {
         if role != Role::Leader {
             let lost = Rejection::LostLeadership { leader };
             self.membership_change.deposed(&mut self.ctx, &lost);
-            self.snapshot_files.deposed(&mut self.ctx, &lost);
+            self.on_deposed(&lost);
             self.ctx.replies.deposed(&lost);
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
-            self.leases.forget(&mut self.ctx);
             self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
             self.sender.forget();
@@ -461,7 +428,7 @@ impl Replica {
             self.feature_levels.forget_wait();
         } else {
             self.membership_change.growth.forget();
-            self.idle_time.begins(self.ctx.log.last().timestamp_ms);
+            self.on_elected();
         }
 
         self.reports.forget();
@@ -474,9 +441,7 @@ impl Replica {
         self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
         self.tables.truncate(from, &mut self.ctx.background);
         self.sessions.truncate(from);
-        // Keep the snapshot files that the truncated entries refer to. Those entries can return to
-        // this log: the new leader may fail, and a node that still has the entries may be elected.
-        self.snapshot_files.doubt();
+        self.on_truncated();
     }
 
     /// Turns a write request of the Raft core into a disk job. Also applies the new entries to the
@@ -577,8 +542,8 @@ impl Replica {
     }
 
     /// Proposes at most one log entry on the leader's own initiative. The entry completes a joint
-    /// membership, raises the feature level, commits or withdraws a snapshot, commits an archive
-    /// file, trims the log, or aborts transactions. Returns whether an entry was proposed.
+    /// membership, begins a history, raises the feature level, or belongs to a feature. Returns
+    /// whether an entry was proposed.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -598,21 +563,7 @@ impl Replica {
             return self.propose_members(now, &members).is_ok();
         }
 
-        if let Some((snapshot, entry)) = self.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables) {
-            let Ok(index) = self.propose(now, entry) else { return false };
-            self.snapshot_files.committed(&mut self.ctx, index, snapshot);
-            return true;
-        }
-
-        let released = self.checkpoints.released;
-        let entry = next_completion(&self.ctx, &self.reports, &self.tables)
-            .or_else(|| self.snapshot_files.next_withdrawal(&self.ctx, &self.tables, now.tick))
-            .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
-            .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
-            .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, released, now))
-            .or_else(|| self.next_timeouts(now));
-        let Some(entry) = entry else { return false };
-        self.propose(now, entry).is_ok()
+        self.propose_for_features(now)
     }
 
     /// Proposes a membership entry, which takes effect as soon as it is in the log.
@@ -624,7 +575,7 @@ impl Replica {
     fn advance_readable(&mut self, now: Now) {
         let ctx = &mut self.ctx;
         let readable = ctx.core.commit().0.min(ctx.disk.durable);
-        RetentionMarks::passes(self.retention.as_mut(), &ctx.log, readable);
+        self.features.pass(&ctx.log, readable);
         if ctx.log.advance_readable(readable) && !ctx.config.state_machine {
             ctx.applied = readable;
             ctx.core.applied(now.tick, Index(readable));
@@ -637,26 +588,27 @@ impl Replica {
         // to roll the session table back to that entry.
         self.sessions.commit(at.index);
 
-        self.journal.note(&self.tables, at.index, now.tick);
+        self.journal.note_trims(&self.tables, at.index);
+        self.before_visible(now.tick, at.index);
         self.tables.pass(at.index);
-        ctx.cold_copy.take_if(|copy| copy.is_over(&self.tables));
-        self.checkpoints.first_staged = self.tables.transactional_ids.visible().first_needed();
-        self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
+        self.ctx.cold_copy.take_if(|copy| copy.is_over(&self.tables));
+        self.checkpoints.first_staged = self.tables.first_staged();
+        self.after_visible(now.tick);
         self.journal.look(now.tick);
 
-        if ctx.config.state_machine {
+        if self.ctx.config.state_machine {
             self.reports.set_log_front((!self.installs.is_busy()).then(|| self.checkpoints.log_front()));
         }
-        self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
+        self.fetch_files(now.tick);
         if !self.installs.is_installing() {
-            self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);
+            self.checkpoints.maybe_make(&mut self.ctx, &self.sessions, &self.tables, now.tick);
 
             let first_offset = self.tables.first_offset(self.checkpoints.first_at_start);
-            let state_needs = self.snapshot_files.needed_by_state_machine(ctx);
-            self.checkpoints.maybe_release(ctx, &mut self.pins, first_offset, state_needs, now.tick);
+            let state_needs = self.needed_by_state_machine();
+            self.checkpoints.maybe_release(&mut self.ctx, &mut self.pins, first_offset, state_needs, now.tick);
         }
 
-        ctx.replies.readable(at.index, at.next_offset);
+        self.ctx.replies.readable(at.index, at.next_offset);
     }
 
     fn make_offers(&mut self, now: Now) {
@@ -710,8 +662,7 @@ impl Replica {
         let old_sessions = std::mem::replace(&mut self.sessions, state.sessions);
         self.ctx.background.free((old_tables, old_sessions));
 
-        self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
-        self.snapshot_files.doubt();
+        self.on_replaced(mark);
         self.checkpoints.installed(checkpoint);
         self.checkpoints.note_size(checkpoint.state.len(), &self.tables);
         self.stash.clear();

@@ -5,39 +5,24 @@
 //! [`Context::hold`](crate::context::Context::hold).
 
 use graven_frame::{Group, GroupHeader, Kind};
-use graven_protocol::ErrorCode;
-use graven_protocol::levels::{FENCE_LEVEL, IDEMPOTENCY_KEYS_LEVEL, OUTAGE_LEVEL, SCOPES_LEVEL, SHARES_LEVEL};
+use graven_protocol::levels::{FENCE_LEVEL, IDEMPOTENCY_KEYS_LEVEL, SCOPES_LEVEL, SHARES_LEVEL};
 use graven_protocol::record_meta::check_large_meta;
-use graven_protocol::topics::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
 use crate::append::idempotency_keys::has_key;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{Verdict, encode_fence};
-use crate::background::Outcome;
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::disk::log_hold::LogHold;
-use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
-use crate::features::archive::holders::{self, ArchiveReport};
-use crate::features::archive::uploads::BucketCommand;
-use crate::features::scheduled::leader::trim_refusal;
-use crate::features::snapshots::files::needed_by_snapshot;
-use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
-use crate::features::streams::trim::DueStreams;
-use crate::features::tokens::table::{TOKENS_MAX, Token, TokenCommand};
-use crate::features::topics::producers::ProducerBatch;
-use crate::features::work::slowest::Slowest;
-use crate::idle_time::parts::Outages;
+use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::membership::inventory::OnLoss;
 use crate::replica::Replica;
 use crate::shares::{Owner, Submitter};
-use crate::space::reserve::largest_expired;
-use crate::trims::expiry::has_expired;
-use crate::trims::retention::trim_time;
-use crate::trims::table::encode_trim;
 
 impl Replica {
     /// Queues an append from the embedding program; see [`Replica::append_of`].
@@ -63,8 +48,8 @@ impl Replica {
         if has_key(header) && self.ctx.feature_level() < IDEMPOTENCY_KEYS_LEVEL {
             return self.ctx.answer(request, Err(Rejection::Level { needed: IDEMPOTENCY_KEYS_LEVEL }));
         }
-        if self.ctx.feature_level() < KAFKA_LEVEL && ProducerBatch::of_record(header, &group.first_record()).is_some() {
-            return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
+        if let Some(needed) = Tables::missing_level(&group, self.ctx.feature_level()) {
+            return self.ctx.answer(request, Err(Rejection::Level { needed }));
         }
         if group.has_large_meta()
             && let Err(failure) = check_large_meta(self.ctx.feature_level())
@@ -231,78 +216,6 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to add an access token. The request is answered when the change is committed.
-    pub fn add_token(&mut self, now: Now, request: RequestId, name: String, token: Token) {
-        let tokens = self.tables.tokens.latest();
-        let rejection = match tokens.get(&name) {
-            // The same token exists already, so this is a retry of a request whose answer was lost.
-            Some(found) if *found == token && self.ctx.leads() => {
-                self.ctx.hold_one(now, request, Ok(Answer::TokenChanged));
-                return self.settle(now);
-            }
-            Some(_) => Some(
-                "a token of that name exists; revoke it first, or choose another name: `graven certs token list`"
-                    .to_owned(),
-            ),
-            None if !is_name(&name) => {
-                Some("a token's name has 1 to 64 letters, digits, dots, dashes and underscores".to_owned())
-            }
-            None => {
-                tokens.is_full().then(|| format!("there may be {TOKENS_MAX} tokens; revoke those that nobody needs"))
-            }
-        };
-
-        let rejection = rejection.map(|message| Rejection::refused(ErrorCode::Conflict, message));
-        self.change_tokens(now, request, rejection, &TokenCommand::Add(name, token));
-    }
-
-    /// Requests to revoke an access token. The request is answered when the revocation is
-    /// committed.
-    pub fn revoke_token(&mut self, now: Now, request: RequestId, name: String) {
-        let unknown = || Rejection::refused(ErrorCode::Usage, "no token has that name; see `graven certs token list`");
-        let rejection = self.tables.tokens.latest().get(&name).is_none().then(unknown);
-        self.change_tokens(now, request, rejection, &TokenCommand::Revoke(name));
-    }
-
-    fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        // Allow revoking an access token on a full disk, because a leaked token may have been used
-        // to fill the disk. The reserved disk space is enough to revoke all tokens.
-        let is_revocation = matches!(command, TokenCommand::Revoke(_));
-        let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
-        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
-            self.ctx.answer(request, Err(refusal));
-        } else if let Some(rejection) = rejection {
-            self.ctx.hold_one(now, request, Err(rejection));
-        } else {
-            self.propose_for(now, request, ControlEntry::new(Kind::Session, command.encode()), Answer::TokenChanged);
-        }
-        self.settle(now);
-    }
-
-    /// Requests to trim all records before offset `before`. The answer contains the log's new first
-    /// offset, and is sent when the trim is committed.
-    pub fn trim(&mut self, now: Now, request: RequestId, before: u64) {
-        if let Some(rejection) = self.ctx.not_serving() {
-            return self.ctx.answer(request, Err(rejection));
-        }
-
-        let next_offset = self.ctx.log.last().next_offset;
-        let first_offset = self.tables.trims.latest().first_offset;
-        if before > next_offset {
-            self.ctx.hold_one(now, request, Err(Rejection::TrimBeyond { next_offset }));
-        } else if let Some((name, offset)) = needed_by_snapshot(&self.tables).filter(|(_, offset)| before > *offset) {
-            self.ctx.hold_one(now, request, Err(Rejection::NeededBySnapshot { name, offset }));
-        } else if before <= first_offset {
-            self.ctx.hold_one(now, request, Ok(Answer::Trimmed { first_offset }));
-        } else if let Some(rejection) = trim_refusal(&self.tables.streams, before) {
-            self.ctx.hold_one(now, request, Err(rejection));
-        } else {
-            let entry = ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before));
-            self.propose_for(now, request, entry, Answer::Trimmed { first_offset: before });
-        }
-        self.settle(now);
-    }
-
     /// Submits a client's command for a replicated table; see [`crate::commands`]. The request is
     /// answered when the command is committed.
     pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, by: impl Into<Submitter>, command: C) {
@@ -335,67 +248,6 @@ impl Replica {
         command.enqueue(self.proposals.commands.of::<C>(), request, by)
     }
 
-    /// Requests a list of up to `max_streams` streams that hold more records than their retention
-    /// policy allows. The answer is a [`DueStreams`], based on this node's clock and tables.
-    /// [`crate::streams::trim`] then plans the trims of those streams.
-    pub fn due_streams(&mut self, now: Now, request: RequestId, max_streams: usize) {
-        let time_ms = trim_time(&self.ctx, &self.reports, now);
-        let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
-        let unfinished = [self.tables.outages.visible(), self.tables.outages.latest()].map(Outages::unfinished_since);
-        let outages = outage_since.into_iter().chain(unfinished.into_iter().flatten());
-        let replay_ms = outages.fold(time_ms.unwrap_or(0), u64::min);
-        let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
-
-        let tables = self.tables.share();
-        self.ctx.background.push(move || {
-            let log_first = tables.trims.visible().first_offset;
-            let expired_before = tables.expiry.visible().before;
-            let slowest = Slowest::new(&tables.streams, tables.stream_cursors.visible());
-
-            let mut streams = tables.streams.due(time_ms.unwrap_or(0), log_first, &slowest, max_streams);
-            if expired_before > log_first {
-                let room = max_streams - streams.len();
-                streams.extend(tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());
-            }
-
-            let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
-            let full_ms = time_ms.filter(|_| is_full);
-            let expired = full_ms.map(|time_ms| largest_expired(&tables.streams, time_ms)).unwrap_or_default();
-            let due = DueStreams { streams, read, time_ms, replay_ms, log_first, expired, expired_before };
-            Outcome::Answer(request, Answer::of(due))
-        });
-        self.maybe_run_jobs(now);
-    }
-
-    /// Handles the result of [`Archiver::round`](crate::archive::Archiver::round).
-    pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
-        self.reports.set_archive(std::mem::take(&mut report.held));
-        self.checkpoints.needs_no_log_before(report.front);
-        self.ctx.space.archive_bytes = report.local_bytes;
-
-        let removals = holders::removals(&self.ctx, &self.tables, &report);
-        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
-            let are_removals_logged = match removals {
-                Some(removals) => self.propose(now, removals).is_ok(),
-                None => true,
-            };
-            if are_removals_logged {
-                // If the proposal fails, the next leader will plan the same change to the archive
-                // again.
-                let _ = self.propose(now, entry);
-            }
-        }
-        self.settle(now);
-    }
-
-    /// Proposes a command of the bucket's uploader, if this node still leads in `term`.
-    pub fn bucket_kept(&mut self, now: Now, term: u64, command: BucketCommand) {
-        if let Some(entry) = command.entry(&self.ctx, &self.tables, term) {
-            let _ = self.propose(now, entry);
-        }
-        self.settle(now);
-    }
-
     /// Keeps the entries after the index `after` until they are uploaded to the bucket. The hold
     /// gives way if the disk is full, or if it would keep more than `checkpoints_max` checkpoints
     /// from being deleted.
@@ -410,64 +262,8 @@ impl Replica {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
     }
 
-    /// Requests to renew leases of the client `owner`; see `crate::locks::leases`.
-    pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
-        if let Some(rejection) = self.ctx.not_serving() {
-            return self.ctx.answer(request, Err(rejection));
-        }
-        let round = self.ctx.next_round();
-        match self.ctx.core.read(now.tick, round) {
-            Ok(()) => self.leases.on_round(round, request, owner.to_owned(), leases),
-            Err(_) => self.ctx.answer(request, Err(Rejection::ReadFailed)),
-        }
-        self.settle(now);
-    }
-
-    /// Checks whether a snapshot of `name` at `offset` may be uploaded. Call this method both
-    /// before and after the upload.
-    ///
-    /// # Errors
-    /// The rejection to send to the client.
-    pub fn may_offer(&self, name: &str, offset: u64) -> Result<(), Rejection> {
-        self.snapshot_files.may_offer(&self.ctx, &self.tables, name, offset)
-    }
-
-    /// Proposes an uploaded snapshot as the new version of `name`. The snapshot's file must be
-    /// durable on this node. The request is answered once a majority of the voters stores the file
-    /// and the change is committed.
-    pub fn offer(&mut self, now: Now, request: RequestId, name: String, snapshot: SnapshotMeta) {
-        let command = SnapshotCommand::Offer(name.clone(), snapshot).encode();
-        let offered = self.may_offer(&name, snapshot.offset).and_then(|()| {
-            let entry = ControlEntry::new(Kind::Snapshot, command);
-            self.propose(now, entry).map_err(|error| self.ctx.not_proposed(&error))
-        });
-
-        match offered {
-            Ok(_) => self.snapshot_files.offered(&mut self.reports, snapshot.id, name, request),
-            Err(rejection) => {
-                self.ctx.effects.push_back(Effect::DeleteSnapshot(snapshot.id));
-                self.ctx.answer(request, Err(rejection));
-            }
-        }
-        self.settle(now);
-    }
-
-    /// Requests to delete a named snapshot. The request is answered when the deletion is committed.
-    pub fn drop_snapshot(&mut self, now: Now, request: RequestId, name: &str) {
-        if let Some(rejection) = self.ctx.not_serving() {
-            return self.ctx.answer(request, Err(rejection));
-        }
-        if self.tables.snapshots.latest().get(name).is_none() {
-            self.ctx.hold_one(now, request, Err(Rejection::NoSuchSnapshot));
-        } else {
-            let entry = ControlEntry::new(Kind::Snapshot, SnapshotCommand::Drop(name.to_owned()).encode());
-            self.propose_for(now, request, entry, Answer::SnapshotDropped);
-        }
-        self.settle(now);
-    }
-
     /// Proposes an entry for one request, which is answered when the entry is committed.
-    fn propose_for(&mut self, now: Now, request: RequestId, entry: ControlEntry, answer: Answer) {
+    pub(crate) fn propose_for(&mut self, now: Now, request: RequestId, entry: ControlEntry, answer: Answer) {
         match self.propose(now, entry) {
             Ok(index) => self.ctx.replies.on_commit(index, request, answer),
             Err(error) => self.ctx.answer(request, Err(self.ctx.not_proposed(&error))),

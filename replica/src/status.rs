@@ -1,28 +1,17 @@
 //! Read-only accessors of a replica.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use graven_raft::{Core, NodeId, Tick};
 
 use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
-use crate::background::Deferred;
 use crate::effect::{Alarm, DiskJob, View};
-use crate::features::archive::holders::ArchiveTask;
-use crate::features::archive::table::FileList;
-use crate::features::bucket::task::BucketTask;
-use crate::features::keys::table::Keys;
-use crate::features::locks::table::Locks;
-use crate::features::snapshots::table::SnapshotCatalogue;
-use crate::features::streams::table::Streams;
-use crate::features::tokens::table::Tokens;
-use crate::features::topics::producers::KafkaProducer;
+use crate::hooks::ReplicaHooks;
 use crate::log_view::Mark;
-use crate::membership::{Member, Members};
+use crate::membership::Members;
 use crate::replica::Replica;
 use crate::replicate::follower_lag::Lag;
-use crate::tables::table::LogTable;
 
 /// The sizes of all of a replica's collections that can grow. Tests use them to check that memory
 /// use is bounded.
@@ -157,146 +146,10 @@ impl Replica {
         self.lags.iter()
     }
 
-    /// The audit log, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn audit(&self) -> &crate::features::audit::table::Audit {
-        self.tables.audit.visible()
-    }
-
-    /// The list of archive files, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn archive(&self) -> &Arc<FileList> {
-        self.tables.archive.visible().list()
-    }
-
-    /// The next task for the thread that maintains the archive's files. If `until` is given, a
-    /// leader may plan to archive the log up to that offset. Building the task then takes time
-    /// linear in the number of streams.
-    #[must_use]
-    pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
-        self.deferred_archive_task(until)()
-    }
-
-    /// Like [`Replica::archive_task`], but leaves the work that grows with the streams to the
-    /// caller.
-    #[must_use]
-    pub fn deferred_archive_task(&self, until: Option<u64>) -> Deferred<ArchiveTask> {
-        ArchiveTask::deferred(&self.ctx, &self.tables, until)
-    }
-
-    /// The next task for the bucket's uploader; `None` unless this node leads and may upload.
-    #[must_use]
-    pub fn bucket_task(&self) -> Option<BucketTask> {
-        BucketTask::of(&self.ctx, &self.tables, &self.checkpoints.kept)
-    }
-
-    /// The table of streams, in two versions: the committed state, and the state that includes
-    /// uncommitted entries.
-    #[must_use]
-    pub fn streams(&self) -> &Streams {
-        &self.tables.streams
-    }
-
-    /// The state of the idempotent Kafka producers that write to the given `streams`, grouped by
-    /// stream id.
-    #[must_use]
-    pub fn kafka_producers(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
-        self.tables.producers.visible().of_streams(streams)
-    }
-
     /// The digest of the records that were last stored under an idempotency key.
     #[must_use]
     pub fn keyed_digest(&self, key: u64) -> Option<u64> {
         self.sessions.keys().digest(key)
-    }
-
-    /// Ids of the streams with changes that became visible to readers since the last call; `None`
-    /// if any stream may have changed.
-    pub fn take_changed_streams(&mut self) -> Option<std::collections::HashSet<u64>> {
-        self.tables.streams.take_changed()
-    }
-
-    /// Leases and locks, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn locks(&self) -> &Locks {
-        self.tables.locks.visible()
-    }
-
-    /// The committed offset of the cursor `name`; `None` if there is no such cursor.
-    #[must_use]
-    pub fn cursor(&self, name: &str) -> Option<u64> {
-        self.tables.cursors.visible().get(name)
-    }
-
-    /// The committed cursors whose names sort after `name`, in ascending order; all cursors if
-    /// `name` is empty.
-    pub fn cursors_after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
-        self.tables.cursors.visible().after(name)
-    }
-
-    /// The cursors of streams, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn stream_cursors(&self) -> &crate::features::work::table::StreamCursors {
-        self.tables.stream_cursors.visible()
-    }
-
-    /// A counter that increases whenever the committed cursors change.
-    #[must_use]
-    pub fn cursors_version(&self) -> u64 {
-        self.tables.cursors.version()
-    }
-
-    /// Named snapshots, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn names(&self) -> &SnapshotCatalogue {
-        self.tables.snapshots.visible()
-    }
-
-    /// Access tokens, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn tokens(&self) -> &Tokens {
-        self.tables.tokens.visible()
-    }
-
-    /// The key-value table, as of the last entry that is committed and durable on this node.
-    #[must_use]
-    pub fn keys(&self) -> &Keys {
-        self.tables.keys.visible()
-    }
-
-    /// A counter that increases whenever the result of [`Replica::names`] changes.
-    #[must_use]
-    pub fn names_version(&self) -> u64 {
-        self.tables.snapshots.version()
-    }
-
-    /// Ids of the named snapshots whose files are durable on this node.
-    #[must_use]
-    pub fn held(&self) -> &BTreeSet<u64> {
-        self.snapshot_files.held()
-    }
-
-    /// Ids of all named snapshots in this node's log, committed or not.
-    #[must_use]
-    pub fn named_snapshots(&self) -> BTreeSet<u64> {
-        self.tables.snapshots.all_ids()
-    }
-
-    /// For each member, its name and the ids of the named snapshots that it stores durably. Members
-    /// that have not reported to this leader yet are left out. Members report after every change,
-    /// and to every new leader.
-    #[must_use]
-    pub fn snapshot_holders(&self) -> Vec<(String, Vec<u64>)> {
-        let named = self.names().ids();
-        let held = |member: &Member| match NodeId(member.id) {
-            id if id == self.id() => Some(self.held().iter().copied().collect()),
-            id => self.reports.heard().get(&id).map(|heard| heard.report.held.clone()),
-        };
-        let members = self.members().into_iter().flat_map(Members::present);
-        let holders = members.filter_map(|member| Some((member.name.clone(), held(member)?)));
-        holders
-            .map(|(name, ids): (_, Vec<u64>)| (name, ids.into_iter().filter(|id| named.contains(id)).collect()))
-            .collect()
     }
 
     /// Latency histograms for each stage of an append, which other threads may read.
@@ -361,7 +214,7 @@ impl Replica {
         let (jobs, held) = ctx.disk.len();
         Footprint {
             intake: self.proposals.len(),
-            waiting: ctx.replies.waiting() + self.leases.waiting(),
+            waiting: ctx.replies.waiting() + self.waiting_for_rounds(),
             jobs,
             held,
             loads: self.sender.loads(),
@@ -376,7 +229,7 @@ impl Replica {
             keys: self.sessions.keys().len(),
             undo,
             offers: self.installs.offers(),
-            names: self.tables.snapshots.pending().count() + self.snapshot_files.waiting(),
+            names: self.file_tasks(),
         }
     }
 

@@ -1,14 +1,12 @@
 //! The log entry that the leader is building, and the validation of each append that joins it.
 //!
-//! An accepted append changes the sessions and streams at once, so that the next append is
+//! An accepted append changes the sessions and tables at once, so that the next append is
 //! validated against it. If the Raft core refuses the entry, the caller must undo those changes.
 
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
 };
 use graven_protocol::ErrorCode;
-use graven_protocol::group_header::Fence;
-use graven_protocol::work::is_dead_letter_stream;
 
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
@@ -17,13 +15,8 @@ use super::sessions::{Opening, Placed, Sessions, Verdict};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
-use crate::features::locks::table::Locks;
-use crate::features::staged;
-use crate::features::staged::table::TransactionalIds;
-use crate::features::streams::table::{StreamAppend, Streams, stream_of};
-use crate::features::topics::producers::{ProducerBatch, ProducerValidator};
-use crate::space::Demand;
-use crate::space::tombstones::deletes_keys;
+use crate::features::list::AppendChecks;
+use crate::hooks::{AppendRules, Target};
 
 /// A log entry under construction, with the answers to its requests.
 pub(crate) struct EntryDraft {
@@ -100,7 +93,7 @@ impl EntryDraft {
         let header = group.header();
         let record = group.first_record();
         let meta = record.borrowed_meta();
-        let mut target = self.resolve(tables.streams, header, StreamAppend::decode(header, &record, &meta));
+        let mut target = tables.rules.resolve(header, &record, &meta, self.next_offset());
 
         // A retry gets its first answer, even if a new append would be refused now.
         if let Some(placed) = self.check_sequence(tables, header, &target)? {
@@ -108,13 +101,13 @@ impl EntryDraft {
         }
 
         let now_ms = self.spec.timestamp_ms;
-        self.validate(ctx, tables, group, &target)?;
+        tables.rules.validate(ctx, group, &target.route, HEADER_BYTES + self.bytes + group.body().len())?;
         if has_key(header) {
             key_shares.check(client, tables.sessions.keys().held(now_ms), now_ms)?;
         }
-        let linked = self.link_into_stream(tables, group, &mut target)?;
+        let rewritten = tables.rules.rewrite(group, &mut target.route, self.feature_level, now_ms)?;
 
-        let group = linked.as_ref().unwrap_or(group);
+        let group = rewritten.as_ref().unwrap_or(group);
         let placed = self.accept(tables, group, &target);
         if has_key(group.header()) {
             key_shares.add(client, now_ms);
@@ -129,29 +122,16 @@ impl EntryDraft {
         Frame::seal_requiring(self.features, self.spec, chain, body, self.crc)
     }
 
-    fn resolve<'a>(&self, streams: &Streams, header: &GroupHeader, append: Option<StreamAppend<'a>>) -> Target<'a> {
-        let Some(stream) = stream_of(header.fence).and_then(|id| streams.latest(id)) else {
-            return Target { append, offset: self.next_offset(), batch: None, is_misnamed: false, is_hidden: false };
-        };
-
-        let is_misnamed = append.is_none_or(|append| append.head.name != stream.info.name);
-        let has_producers = !is_misnamed && !stream.info.is_dropped;
-        let batch = append.as_ref().filter(|_| has_producers).and_then(ProducerBatch::of);
-        Target { append, offset: stream.info.next_offset, batch, is_misnamed, is_hidden: stream.is_hidden() }
-    }
-
     /// Checks that the append comes next, by its sequence number, idempotency key, expected offset
     /// and fencing token. For a retry, returns the result of the earlier attempt.
     fn check_sequence(
         &self,
         tables: &AppendTables<'_>,
         header: &GroupHeader,
-        target: &Target<'_>,
+        target: &AppendTarget<'_>,
     ) -> Result<Option<Placed>, Rejection> {
         let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
-        if let Some(batch) = &target.batch
-            && let Some(stored_at) = tables.producers.validate(batch)?
-        {
+        if let Some(stored_at) = tables.rules.stored_at(&target.route)? {
             return Ok(Some(placed(header, index, stored_at, term, timestamp_ms)));
         }
 
@@ -169,63 +149,13 @@ impl EntryDraft {
         }
     }
 
-    /// Checks the conditions that only a new append has to meet.
-    fn validate(
-        &self,
-        ctx: &Context,
-        tables: &AppendTables<'_>,
-        group: &Group,
-        target: &Target<'_>,
-    ) -> Result<(), Rejection> {
-        check_space(
-            ctx,
-            tables.streams,
-            group,
-            target.append.as_ref(),
-            HEADER_BYTES + self.bytes + group.body().len(),
-        )?;
-        if target.is_hidden {
-            return Err(Rejection::StreamGone);
-        }
-        if !is_held(group.header(), tables.locks) {
-            return Err(Rejection::LockLost);
-        }
-        if let Some(append) = &target.append
-            && append.head.closes
-            && tables.transactional_ids.has_batches_for(append.id)
-        {
-            return Err(staged::keeps_open());
-        }
-        Ok(())
-    }
-
-    /// The group to log for an append to a stream; see [`Streams::admit`]. `None` for any other
-    /// append, which is logged unchanged.
-    fn link_into_stream(
-        &self,
-        tables: &AppendTables<'_>,
-        group: &Group,
-        target: &mut Target<'_>,
-    ) -> Result<Option<Group>, Rejection> {
-        if stream_of(group.header().fence).is_none() {
-            return Ok(None);
-        }
-        let append = target.append.as_mut().ok_or(Rejection::Malformed)?;
-        tables.streams.admit(append, group, tables.locks, self.feature_level, self.spec.timestamp_ms).map(Some)
-    }
-
     /// Puts a valid append into the tables and the entry.
-    fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &Target<'_>) -> Placed {
+    fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &AppendTarget<'_>) -> Placed {
         let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
         let placed = placed(group.header(), index, target.offset, term, timestamp_ms);
 
-        if let Some(append) = &target.append {
-            tables.streams.append(index, append, self.next_offset(), timestamp_ms);
-        }
+        tables.rules.accept(target, &self.spec);
         tables.sessions.append(group.header(), placed);
-        if let Some(batch) = target.batch {
-            tables.producers.accept(batch, target.offset);
-        }
 
         self.push(group);
         placed
@@ -250,33 +180,16 @@ impl EntryDraft {
 /// The tables that appends are validated against. They include the effects of uncommitted entries.
 pub(crate) struct AppendTables<'a> {
     pub(crate) sessions: &'a mut Sessions,
-    pub(crate) streams: &'a mut Streams,
-    pub(crate) locks: &'a Locks,
-    pub(crate) producers: ProducerValidator<'a>,
-    pub(crate) transactional_ids: &'a TransactionalIds,
+    pub(crate) rules: AppendChecks<'a>,
 }
+
+type AppendTarget<'a> = Target<<AppendChecks<'a> as AppendRules>::Route<'a>>;
 
 /// The result of [`EntryDraft::add`].
 pub(super) enum Added {
     New(Placed),
     /// An earlier attempt of the append is in the log or in this entry.
     Duplicate(Placed),
-}
-
-/// The destination of an append: a stream, or the plain log.
-struct Target<'a> {
-    /// `None` if the append goes to no stream, or lacks a stream header.
-    append: Option<StreamAppend<'a>>,
-    /// The offset that the first record would get. An append to a stream uses offsets within that
-    /// stream, both for its expected offset and in the answer to the client.
-    offset: u64,
-    /// The append's sequence numbers, if it comes from a Kafka producer.
-    batch: Option<ProducerBatch>,
-    /// Whether the append's stream name does not match its stream id. The answer must then reveal
-    /// nothing about that stream's length or producers.
-    is_misnamed: bool,
-    /// Whether the stream holds scheduled records. Clients cannot append to such a stream.
-    is_hidden: bool,
 }
 
 /// The refusal of an append whose sequence number belongs to a transaction of the same session.
@@ -286,32 +199,4 @@ pub(crate) fn used_by_transaction(sequence: u64) -> Rejection {
          records were not stored; use the next number"
     );
     Rejection::refused(ErrorCode::Conflict, message)
-}
-
-/// Checks the disk space for an append that would make its entry `frame_len` bytes long.
-#[inline]
-fn check_space(
-    ctx: &Context,
-    streams: &Streams,
-    group: &Group,
-    append: Option<&StreamAppend<'_>>,
-    frame_len: usize,
-) -> Result<(), Rejection> {
-    let is_dead_letter =
-        |append: &StreamAppend<'_>| append.head.producer.is_some() && is_dead_letter_stream(append.head.name);
-    match ctx.admit(Demand::Data(frame_len), frame_len) {
-        // A work queue cannot move past a failed record until the dead letter is stored.
-        Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),
-        Err(_) if deletes_keys(streams, group) => ctx.admit(Demand::Tombstones(frame_len), frame_len),
-        verdict => verdict,
-    }
-}
-
-/// Whether the lock that the append depends on is still held. The append names that lock by its
-/// fencing token. Returns `true` if the append names no lock.
-fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
-    match Fence::decode(group.fence) {
-        Fence::Lock(token) => locks.is_held(token),
-        Fence::None | Fence::Token(_) | Fence::Stream(_) => true,
-    }
 }

@@ -7,16 +7,16 @@
 //! The table of keys is a deterministic function of the log, and the leader checks appends against
 //! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are
 //! valid, new keys are refused; no key expires early. Outages of the cluster do not count towards a
-//! key's lifetime (`crate::idle_time`).
+//! key's lifetime (`crate::features::idle_time`).
 
 use std::collections::{HashMap, VecDeque};
 
 use graven_frame::GroupHeader;
 use graven_protocol::group_header::Dedup;
-pub use graven_protocol::group_header::KEY_BIT;
 
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
+pub use graven_protocol::group_header::KEY_BIT;
 
 /// How long an idempotency key stays valid. This is longer than any client's timeout.
 pub const KEY_MS: u64 = 5 * 60 * 1000;

@@ -15,8 +15,7 @@ use super::pipeline::{Pipeline, WINDOW_BYTES_MAX};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
-use crate::features::staged;
-use crate::features::transactions::validate::QueuedTransaction;
+use crate::features::list::OwnEntry;
 
 /// Size limit of an entry that batches several appends. It is the size of one message to a
 /// follower, which can sync one entry while the next ones arrive.
@@ -33,16 +32,12 @@ pub(crate) enum Proposal {
     /// A request to open a session. The number is the client's tag, which becomes part of the
     /// session id.
     Session(RequestId, u32),
-    Transaction(RequestId, Box<QueuedTransaction>),
-    Staged(RequestId, Box<staged::validate::QueuedAction>),
+    Alone(RequestId, OwnEntry),
 }
 
 impl Proposal {
     fn request(self) -> RequestId {
-        let (Proposal::Append(request, _)
-        | Proposal::Session(request, _)
-        | Proposal::Transaction(request, _)
-        | Proposal::Staged(request, _)) = self;
+        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Alone(request, _)) = self;
         request
     }
 }
@@ -64,8 +59,7 @@ impl ProposalQueue {
         let bytes = match &proposal {
             Proposal::Append(_, group) => group.body().len(),
             Proposal::Session(..) => 0,
-            Proposal::Transaction(_, queued) => queued.transaction.len_bytes(),
-            Proposal::Staged(_, queued) => queued.len_bytes(),
+            Proposal::Alone(_, entry) => entry.len_bytes(),
         };
         self.queue.push(client, proposal, bytes);
     }
@@ -122,16 +116,14 @@ impl ProposalQueue {
         ctx.leads() && !is_writing && keeps_pace && self.pipeline.has_room() && ctx.log.tail_bytes() < tail_max
     }
 
-    /// Removes and returns the next queued request if it is a transaction or a staged batch. Such a
-    /// request gets a log entry of its own.
-    pub(crate) fn next_transaction(&mut self) -> Option<Proposal> {
-        let (Proposal::Transaction(..) | Proposal::Staged(..)) = self.queue.front()? else { return None };
+    /// Removes and returns the next queued request if it gets a log entry of its own.
+    pub(crate) fn next_alone(&mut self) -> Option<Proposal> {
+        let Proposal::Alone(..) = self.queue.front()? else { return None };
         self.queue.pop()
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
-    /// appends against the sessions, streams and locks, including uncommitted changes, and updates
-    /// the sessions and streams.
+    /// appends against `tables`, including uncommitted changes, and updates them.
     pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> EntryDraft {
         let mut draft = EntryDraft::new(ctx, timestamp_ms);
 

@@ -3,7 +3,7 @@
 //!
 //! Commands of one feature that arrive while the leader's last write is in flight share one entry.
 //! To add a feature, implement [`Command`] and `Queue` in its folder, and list the queue in
-//! `Queues::default`. Wrap results of any type with [`Answer::of`](crate::Answer::of), and build
+//! `features/list`. Wrap results of any type with [`Answer::of`](crate::Answer::of), and build
 //! errors with [`Rejection::refused`](crate::Rejection::refused).
 
 pub(crate) mod queue;
@@ -12,14 +12,7 @@ use std::any::Any;
 
 use self::queue::{Command, Queue};
 use crate::effect::RequestId;
-use crate::features::audit::commands::AuditQueue;
-use crate::features::cursors::commands::CursorQueue;
-use crate::features::groups::commands::GroupQueue;
-use crate::features::keys::commands::KeyQueue;
-use crate::features::locks::commands::LockQueue;
-use crate::features::streams::commands::StreamQueue;
-use crate::features::work::commands::StreamCursorQueue;
-// Re-exports that keep older import paths working.
+// Re-exports that keep released paths working.
 #[doc(hidden)]
 pub use crate::{
     features::audit::commands as audit, features::cursors::commands as cursors,
@@ -32,22 +25,6 @@ pub use crate::{
 /// the order of this list.
 #[derive(Debug)]
 pub(crate) struct Queues(pub(crate) Vec<Box<dyn Queue>>);
-
-impl Default for Queues {
-    fn default() -> Queues {
-        Queues(vec![
-            Box::<CursorQueue>::default(),
-            // The lock queue comes before the key queue, so that one disk write both ends a lease
-            // and deletes the keys that are bound to that lease.
-            Box::<LockQueue>::default(),
-            Box::<KeyQueue>::default(),
-            Box::<StreamQueue>::default(),
-            Box::<StreamCursorQueue>::default(),
-            Box::<GroupQueue>::default(),
-            Box::<AuditQueue>::default(),
-        ])
-    }
-}
 
 impl Queues {
     pub(crate) fn of<C: Command>(&mut self) -> &mut C::Queue {

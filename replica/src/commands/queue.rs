@@ -9,10 +9,9 @@ use graven_protocol::ErrorCode;
 use crate::append::pending_replies::Ready;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::features::locks::leases::LeaseTimers;
+use crate::features::list::{FeatureState, Tables};
 use crate::shares::Submitter;
 use crate::space::Demand;
-use crate::tables::Tables;
 
 /// A client's request to change a replicated table; see [`crate::Replica::submit`].
 pub trait Command: Send + 'static {
@@ -74,7 +73,7 @@ pub(crate) trait Queue: Any + Debug + Send {
 pub(crate) struct Leader<'a> {
     pub(crate) ctx: &'a mut Context,
     pub(crate) tables: &'a Tables,
-    pub(crate) leases: &'a mut LeaseTimers,
+    pub(crate) features: &'a mut FeatureState,
     pub(crate) now: Now,
     /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
     /// the clocks of a majority of the nodes have reached.

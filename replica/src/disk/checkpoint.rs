@@ -26,10 +26,11 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
-use crate::tables::Tables;
 
 /// The oldest checkpoint format, which has no sections for tables. Software that supports only
 /// feature level 1 can read no other format.
@@ -56,8 +57,6 @@ const CAPACITY_PARTS: u64 = 32;
 /// The recent changes of keys take at most a segment's size divided by this number in a checkpoint,
 /// so that they cannot crowd a small disk. With segments of the default size, all of them fit.
 const KEY_HISTORY_PARTS: u64 = 8;
-/// Typical number of bytes that a checkpoint needs to describe one archive file.
-const ARCHIVE_FILE_BYTES: usize = 350;
 
 #[derive(Debug)]
 pub(crate) struct State {
@@ -154,12 +153,6 @@ pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
     encode_state(members_index, &members, &sessions, &tables, usize::MAX)
 }
 
-/// The size of the tables that are usually the largest in a checkpoint.
-fn table_bytes(tables: &Tables) -> u64 {
-    let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
-    (tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes) as u64
-}
-
 /// A replica's checkpoints, and when to make the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
@@ -170,7 +163,7 @@ pub(crate) struct Checkpoints {
     pub(crate) grown: u64,
     /// The size of the newest checkpoint.
     last_bytes: u64,
-    /// The part of `last_bytes` that [`table_bytes`] does not count.
+    /// The part of `last_bytes` that [`TableHooks::large_bytes`] does not count.
     other_bytes: u64,
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
@@ -209,7 +202,7 @@ pub(crate) struct Checkpoints {
 pub(crate) struct Encoded {
     /// `None` if the membership exceeds its size limit.
     checkpoint: Option<Checkpoint>,
-    /// [`table_bytes`] of the encoded tables.
+    /// [`TableHooks::large_bytes`] of the encoded tables.
     table_bytes: u64,
     /// The log growth in bytes that this checkpoint covers.
     grown: u64,
@@ -277,19 +270,19 @@ impl Checkpoints {
 
     /// An estimate of the next checkpoint's size.
     pub(crate) fn next_bytes(&self, tables: &Tables) -> u64 {
-        self.other_bytes + table_bytes(tables)
+        self.other_bytes + tables.large_bytes()
     }
 
     /// Notes the size of the newest checkpoint, which has about the state of `tables`.
     pub(crate) fn note_size(&mut self, bytes: usize, tables: &Tables) {
         self.last_bytes = bytes as u64;
-        self.other_bytes = self.last_bytes.saturating_sub(table_bytes(tables));
+        self.other_bytes = self.last_bytes.saturating_sub(tables.large_bytes());
     }
 
     /// The usual size of the log between two checkpoints. The log is freed in steps of this size,
     /// so it must stay well below the disk's capacity, and below what retention keeps.
     pub(crate) fn spacing(&self, ctx: &Context, tables: &Tables) -> u64 {
-        let wide = TABLES_SPACING * table_bytes(tables);
+        let wide = TABLES_SPACING * tables.large_bytes();
         let Some(capacity) = ctx.space.capacity else { return wide.max(ctx.config.checkpoint_bytes) };
 
         let affordable = (capacity / CAPACITY_PARTS).min(ctx.config.retention.bytes.unwrap_or(u64::MAX));
@@ -371,7 +364,7 @@ impl Checkpoints {
             sessions.truncate(at.index + 1);
             let state = encode_state(members_index, &members, &sessions, &tables, key_history_bytes);
             let checkpoint = state.map(|state| Checkpoint { cluster, base: at.into(), state });
-            Outcome::Encoded(Encoded { checkpoint, table_bytes: table_bytes(&tables), grown })
+            Outcome::Encoded(Encoded { checkpoint, table_bytes: tables.large_bytes(), grown })
         });
 
         self.grown -= grown;
@@ -437,7 +430,7 @@ impl Checkpoints {
         let base = ctx.core.base().index.0;
         let oldest = self.kept.iter().find(|kept| kept.index >= base).copied()?;
 
-        let first_needed = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
+        let first_needed = tables.trims.visible().first_offset.max(tables.archived_before());
         let spares_records = oldest.index == base || oldest.next_offset <= first_needed.max(self.log_begins);
         // The follower may become leader, and then needs the entries of unfinished transactions.
         let spares_staged = self.first_staged.is_none_or(|first| oldest.index < first);
@@ -500,9 +493,9 @@ mod tests {
     use crate::append::sessions::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, Sessions, Verdict};
     use crate::effect::RequestId;
     use crate::features::cursors::table::CURSORS_MAX;
+    use crate::features::list::Tables;
     use crate::features::snapshots::table::NAME_BYTES_MAX;
     use crate::membership::{Members, NEWEST_LEVEL};
-    use crate::tables::Tables;
     use crate::testing::{START, TestNode};
 
     fn group(session: u64, sequence: u64, fence: Option<u64>) -> GroupHeader {

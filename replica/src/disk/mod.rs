@@ -6,15 +6,18 @@
 //! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
 //!   `wal/src/repair.rs`; at start `node/src/transfer/startup_repair.rs`, while running
 //!   `node/src/threads/scrub.rs`.
-//! - **Deleted files**: `needed_files.rs`. Elsewhere: the roll call in `node/src/threads/scrub.rs`.
+//! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the roll call in
+//!   `node/src/threads/scrub.rs`.
 
 pub(crate) mod checkpoint;
 pub mod found;
 pub mod jobs;
 pub(crate) mod log_hold;
-pub mod needed_files;
 pub(crate) mod queue;
 pub(crate) mod recovery_mode;
-pub mod replay;
 pub mod restore;
 pub(crate) mod slow_leader;
+
+// Re-exports that keep released paths working.
+pub use crate::features::replay;
+pub use crate::features::reports::needed_files;

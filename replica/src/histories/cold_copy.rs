@@ -8,12 +8,11 @@
 use graven_frame::Kind;
 
 use crate::Replica;
+use crate::clock::{cluster_time, timestamp};
 use crate::context::ControlEntry;
-use crate::disk::replay::group_dismissals;
 use crate::effect::Now;
-use crate::features::tokens::table::TokenCommand;
-use crate::tables::Tables;
-use crate::trims::retention::{cluster_time, timestamp};
+use crate::features::list::Tables;
+use crate::hooks::ReplicaHooks;
 
 /// The base of the numbers that stand for marks in a follower's report. Any large number would do.
 const REPORTED_MARK: u64 = 0xC01D_C0B1_0000_0000;
@@ -82,24 +81,7 @@ impl Replica {
         }
         let Ok(index) = self.propose(now, beginning) else { return false };
         self.sessions.void(index);
-        self.leases.forget(&mut self.ctx);
+        self.on_new_history();
         true
-    }
-
-    /// The entries that revoke the tokens, and remove the members of consumer groups.
-    fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
-        let mut entries = Vec::new();
-        if !copy.keeps_tokens {
-            let revocation = |name: &str| TokenCommand::Revoke(name.to_owned()).encode();
-            let tokens = self.tables.tokens.latest().iter();
-            entries.extend(tokens.map(|(name, _)| ControlEntry::new(Kind::Session, revocation(name))));
-        }
-
-        // These entries may not use the log's reserve, so on a full disk they would block the log.
-        if self.ctx.no_room().is_none() {
-            let bodies = group_dismissals(self.tables.stream_cursors.latest().groups(), time_ms);
-            entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::COMMAND, body)));
-        }
-        entries
     }
 }

@@ -18,9 +18,9 @@ use super::change::ChangeRefused;
 use super::{Member, MemberRole, Members};
 use crate::Replica;
 use crate::context::Context;
-use crate::features::archive::holders::missing_files;
-use crate::replicate::follower_report::{FollowerReports, MachineState};
-use crate::tables::Tables;
+use crate::features::list::Tables;
+use crate::hooks::{KeptFiles, TableHooks};
+use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 
 /// What a change of voters does about items that no running member has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,8 +139,7 @@ impl<'a> Inventory<'a> {
 
     /// All items, as of the end of the log.
     fn items(self, ctx: &Context) -> Vec<Item<'a>> {
-        let catalogue = self.tables.snapshots.latest().iter();
-        let snapshots = catalogue.filter_map(|(name, named)| Some(Item::Snapshot { name, id: named.current?.id }));
+        let snapshots = self.tables.kept_snapshots().map(|(name, id)| Item::Snapshot { name, id });
         let mut items: Vec<Item<'a>> = snapshots.collect();
 
         let has_machine = |node: &NodeId| self.reports.machine_of(ctx, *node).is_some();
@@ -149,9 +148,8 @@ impl<'a> Inventory<'a> {
             items.push(Item::MachineState);
         }
 
-        let list = self.tables.archive.latest().list();
-        if !list.files.is_empty() {
-            items.push(Item::Archive { fingerprint: list.fingerprint(), files: list.files.len() as u64 });
+        if let Some(KeptFiles { fingerprint, files }) = self.tables.kept_files() {
+            items.push(Item::Archive { fingerprint, files });
         }
         items
     }

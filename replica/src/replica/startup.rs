@@ -19,10 +19,8 @@ use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::Now;
 use crate::entry::{apply_to_sessions, members_of};
-use crate::features::locks::leases::LeaseTimers;
-use crate::features::snapshots::files::SnapshotFiles;
-use crate::features::staged::deadlines::Deadlines;
-use crate::idle_time::IdleTime;
+use crate::features::list::FeatureState;
+use crate::hooks::TableHooks;
 use crate::journal::Journal;
 use crate::log_view::LogView;
 use crate::membership::change_members::MembershipChange;
@@ -38,7 +36,6 @@ use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::EntrySender;
 use crate::space::account::Account;
 use crate::space::reserve::ReserveBudget;
-use crate::trims::retention::RetentionMarks;
 
 impl Replica {
     /// Restores a replica from `restored` and `frames`. `frames` are all entries after the
@@ -60,7 +57,7 @@ impl Replica {
             None => Default::default(),
         };
         let mut members = MemberHistory::new(members);
-        let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
+        let mut features = FeatureState::found(&config, restored, start);
 
         let mut grown = 0;
         for frame in frames {
@@ -75,7 +72,7 @@ impl Replica {
             grown += frame.encoded_len() as u64;
             log.push(frame);
             if index <= restored.known_commit {
-                RetentionMarks::passes(retention.as_mut(), &log, index);
+                features.pass(&log, index);
                 log.advance_readable(index);
                 log.shrink(index);
             }
@@ -84,11 +81,9 @@ impl Replica {
         let commit = log.readable().index;
         tables.pass(commit);
         let log_begins = restored.base.next_offset;
-        let archive_end = tables.archive.latest().list().front;
+        let archive_end = tables.latest_archived_before();
         let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { 0 });
-        // Discard the list of dropped streams that the replay of the log has produced. The node
-        // already reported those streams to the operator before it restarted.
-        drop(tables.streams.take_dropped());
+        tables.on_replayed();
         sessions.commit(commit);
         members.commit(commit);
 
@@ -100,16 +95,12 @@ impl Replica {
             sessions,
             tables,
             proposals: ProposalQueue::default(),
-            leases: LeaseTimers::default(),
-            idle_time: IdleTime::default(),
-            deadlines: Deadlines::default(),
+            features,
             journal: Journal::default(),
             stage_timer: StageTimer::default(),
             stash: VecDeque::new(),
             checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
             recovery: Recovery::new(config.recovering),
-            retention,
-            snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
             reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
             lags: FollowerLags::default(),
             full_followers: FullFollowers::default(),
@@ -136,8 +127,6 @@ impl Replica {
                 background: Background::default(),
                 last_token: 0,
                 last_round: 0,
-                schedule_watermark: None,
-                schedule_check: (0, 0),
                 log,
                 config,
             },

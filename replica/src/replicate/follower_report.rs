@@ -218,3 +218,9 @@ impl FollowerReports {
         self.sent = None;
     }
 }
+
+/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
+/// in its report. `None` if the node has not reported on that list.
+pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
+    reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
+}

@@ -16,8 +16,8 @@ use graven_wal::{FreeSpace, Quota};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed, with_padding};
 use super::written::Written;
 use crate::effect::Rejection;
+use crate::features::list::Tables;
 use crate::shares::Submitter;
-use crate::tables::Tables;
 
 /// What a request wants disk space for, with its size in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

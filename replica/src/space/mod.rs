@@ -20,14 +20,13 @@
 pub(crate) mod account;
 pub(crate) mod obligations;
 pub(crate) mod reserve;
-pub(crate) mod tombstones;
 mod watch;
 mod written;
 
 pub use account::{Balance, Demand};
 pub use obligations::Measurement;
-pub use tombstones::has_only_tombstones;
 
 // Re-exports that keep released paths working.
-pub use crate::trims::stop::{RetentionStop, StopCause};
+pub use crate::features::retention::stop::{RetentionStop, StopCause};
+pub use crate::features::streams::tombstones::has_only_tombstones;
 pub use crate::workers::holds::{HoldInputs, HoldSurvey};

@@ -2,12 +2,10 @@
 //!
 //! Sizes are signed, because room is a difference of sizes and can be negative.
 
-use graven_frame::RECORD_HEADER_BYTES;
 use graven_wal::{AppendError, Disk, Quota, Wal};
 
-use crate::features::archive::table::FILE_BYTES_MAX;
-use crate::features::staged::copy::PART_BYTES;
-use crate::tables::Tables;
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 
 /// A node's disk usage, as measured by the thread that writes the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,7 +62,7 @@ impl Obligations {
     /// `capacity` is the node's free space plus its data, and `spacing` the size of the log between
     /// two checkpoints.
     pub(super) fn new(capacity: i64, segment: i64, checkpoint: i64, spacing: i64) -> Obligations {
-        let file = segment.min(signed(FILE_BYTES_MAX));
+        let file = segment.min(signed(Tables::FILE_BYTES_MAX));
         let margin = (capacity / MARGIN_PARTS).clamp(MARGIN_MIN.min(4 * segment), MARGIN_MAX);
 
         // Archived records also stay in the log until a later checkpoint allows their whole segment
@@ -89,12 +87,9 @@ impl Obligations {
     }
 }
 
-/// The obligations that all nodes share: staged batches are copied when their transaction commits,
-/// and scheduled records when they are due.
+/// The obligations that all nodes share: the copies that features will append to the log.
 pub(super) fn copies(tables: &Tables, segment: i64) -> i64 {
-    let schedules = &tables.streams.summary.schedules;
-    let scheduled = schedules.bytes + (schedules.records * RECORD_HEADER_BYTES) as u64;
-    with_padding(signed(tables.transactional_ids.latest().staged_bytes() + scheduled), segment)
+    with_padding(signed(tables.owed_bytes()), segment)
 }
 
 /// Adds the unused ends of segments to the size of a copy. An entry cannot span segments, which
@@ -104,7 +99,7 @@ pub(super) fn with_padding(bytes: i64, segment: i64) -> i64 {
         return 0;
     }
 
-    let part = signed(PART_BYTES);
+    let part = signed(Tables::COPY_BYTES);
     bytes + bytes.saturating_mul(part.min(segment)) / part.max(segment)
 }
 

@@ -98,7 +98,7 @@ impl<T: Table> Replicated<T> {
     }
 }
 
-/// The operations that [`Tables`](super::Tables) performs on all of its tables.
+/// The operations that [`Tables`](crate::features::list::Tables) performs on all of its tables.
 pub(crate) trait LogTable {
     /// Fails if the entry belongs to this table and cannot be decoded.
     fn check(&self, frame: &Frame) -> Result<(), FrameError>;

@@ -1,15 +1,9 @@
-//! Trims of the log, and the retention policy that triggers automatic trims.
+//! Trims of the log.
 //!
-//! # Where the code is
-//!
-//! - **Trim, retention**: `table.rs`, `retention.rs`, `stop.rs`, `expiry.rs`. Elsewhere:
-//!   `disk/checkpoint.rs` releases the log after a checkpoint, and `archive/size_survey.rs`
-//!   measures the log.
-//! - **Expiry of streams, groups and idempotency keys**: `idle_time.rs` (time with a leader),
-//!   `retention.rs` (clocks).
+//! `table.rs` has the log's first offset, and `disk/checkpoint.rs` releases the log after a
+//! checkpoint. What to trim is decided in `features/retention`.
 
-pub(crate) mod expiry;
-pub mod retention;
-pub(crate) mod stop;
-pub(crate) mod survey;
 pub(crate) mod table;
+
+// Re-exports that keep released paths working.
+pub use crate::features::retention::marks as retention;

@@ -9,16 +9,12 @@
 
 use graven_frame::{Frame, Kind};
 
-use super::expiry::is_expiry;
 use crate::codec::Fields;
-use crate::features::staged::entry::changes_transactional_ids;
-use crate::features::streams::entry::changes_streams;
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
-/// The version field that marks a `Trim` entry as a command for the
-/// [archive](crate::archive::table).
-pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 /// The offset of the oldest record that is not trimmed. This offset is stored in the checkpoint's
 /// header, not in a section.
@@ -34,13 +30,7 @@ impl Table for Trims {
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| {
-            is_expiry(body)
-                || changes_streams(body)
-                || changes_transactional_ids(body)
-                || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
-        };
-        frame.header().kind == Kind::RESERVE_COMMAND && !is_other(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && !Tables::is_feature_command(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<u64> {

@@ -17,13 +17,13 @@ use super::table::{Archive, ArchiveCommand, Step};
 use super::timing::Timing;
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
+use crate::features::list::Tables;
 use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::removals::Removals;
 use crate::features::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::id_map::IdMap;
 use crate::replicate::follower_report::FollowerReports;
 use crate::space::account::Pressure;
-use crate::tables::Tables;
 
 /// The input of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round): committed state of a
 /// replica.
@@ -208,10 +208,4 @@ pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: 
     let complete = ArchiveCommand::Complete(archive.list().serial);
     quorum::agreed(ctx.core.membership(), |node| reports.archive_of(ctx, node).contains(&fingerprint))
         .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, complete.encode()))
-}
-
-/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
-/// in its report. `None` if the node has not reported on that list.
-pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
-    reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
 }

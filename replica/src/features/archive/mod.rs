@@ -42,6 +42,7 @@ pub(crate) mod encoding;
 pub(crate) mod findings;
 pub(crate) mod holders;
 pub(crate) mod object_names;
+mod requests;
 pub mod table;
 pub(crate) mod timing;
 pub(crate) mod uploads;

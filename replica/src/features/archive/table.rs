@@ -14,11 +14,11 @@ use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, enc
 use super::findings::Findings;
 use super::uploads::{BucketCommand, Claims};
 use crate::codec::Fields;
+use crate::features::expiry::is_expiry;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::tables::table::Table;
-use crate::trims::expiry::is_expiry;
-use crate::trims::table::{ARCHIVE_VERSION, Trims};
+use crate::trims::table::Trims;
 pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
@@ -603,6 +603,10 @@ impl Table for Archive {
 /// The former name of [`FileClass`].
 #[deprecated = "renamed to `FileClass`"]
 pub type Lane = FileClass;
+
+/// The version field that marks a `Trim` entry as a command for the
+/// [archive](crate::archive::table).
+pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 #[cfg(test)]
 mod tests {

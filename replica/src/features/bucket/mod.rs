@@ -25,4 +25,5 @@
 //!   positions of readers outlast a restore). Elsewhere: `node/src/bucket/restore.rs` fetches them
 //!   into a temporary backup; `bin/cli/src/restore/bucket.rs`.
 
+mod requests;
 pub(crate) mod task;

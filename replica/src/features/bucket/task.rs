@@ -10,15 +10,14 @@ use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_protocol::levels::FINDINGS_LEVEL;
 
-use crate::Replica;
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
+use crate::effect::values::SnapshotMeta;
 use crate::features::archive::findings::Findings;
 use crate::features::archive::table::{Archive, ArchiveCommand};
 use crate::features::archive::uploads::BucketCommand;
-use crate::features::snapshots::table::SnapshotMeta;
+use crate::features::list::Tables;
 use crate::log_view::Mark;
-use crate::tables::Tables;
 
 /// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds: a leader's committed state.
 #[derive(Debug)]
@@ -101,19 +100,6 @@ impl RepairTask {
     #[must_use]
     pub fn findings(&self) -> Findings {
         Findings::new(self.cluster, self.archive.findings.of(self.cluster))
-    }
-}
-
-impl Replica {
-    /// The work for the task that scrubs and repairs the bucket.
-    #[must_use]
-    pub fn repair_task(&self) -> RepairTask {
-        RepairTask {
-            cluster: self.ctx.config.cluster,
-            committed: self.ctx.log.readable().index,
-            archive: self.tables.archive.visible().clone(),
-            leading: self.bucket_task(),
-        }
     }
 }
 

@@ -22,13 +22,13 @@ use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
 use crate::features::audit::table::changes_audit;
+use crate::features::idle_time::parts::is_outage_part;
 use crate::features::keys::table::changes_keys;
 use crate::features::locks::table::changes_locks;
 use crate::features::snapshots::table::is_name;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::features::work::table::changes_stream_cursors;
-use crate::idle_time::parts::is_outage_part;
 use crate::shares::Owner;
 use crate::tables::table::Table;
 

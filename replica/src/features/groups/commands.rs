@@ -12,12 +12,12 @@ use super::table::{
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::list::Tables;
 use crate::features::work::commands::Room;
 use crate::features::work::slowest::check_consumer;
 use crate::features::work::table::CURSOR_BYTES;
 use crate::shares::{Owner, Submitter};
 use crate::space::Demand;
-use crate::tables::Tables;
 
 /// No further commands are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;

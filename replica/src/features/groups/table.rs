@@ -13,8 +13,8 @@ use graven_protocol::levels::STALE_COMMITS_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
+use crate::features::idle_time::parts::{OutagePart, Position};
 use crate::features::work::table::CursorKey;
-use crate::idle_time::parts::{OutagePart, Position};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 
@@ -231,4 +231,14 @@ impl ConsumerGroups {
         }
         self.rows.insert(name, Arc::new(group));
     }
+}
+
+/// Bodies of the `Cursor` entries that remove the members of all `groups`.
+pub(crate) fn group_dismissals(groups: &ConsumerGroups, time_ms: u64) -> Vec<Vec<u8>> {
+    let commands = groups.iter().filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
+        name: name.clone(),
+        change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
+        owner: group.owner,
+    });
+    commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
 }

@@ -11,11 +11,11 @@ use super::table::{
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::list::Tables;
 use crate::features::locks::commands::foreign_lease;
 use crate::features::locks::table::Locks;
 use crate::shares::{Capacity, Submitter, Usage};
 use crate::space::account::{Account, Demand};
-use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
@@ -136,7 +136,7 @@ impl Queue for KeyQueue {
         let keys = leader.tables.keys.latest();
         let mut entry = Entry::after(keys);
 
-        let ended = &mut leader.leases.ended_with_keys;
+        let ended = &mut leader.features.leases.ended_with_keys;
         if !ended.is_empty() && leader.ctx.no_room().is_none() {
             ended.retain(|lease| keys.leased_to(*lease).next().is_some());
             entry.delete_orphans(ended.iter().copied());

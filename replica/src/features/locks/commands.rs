@@ -81,12 +81,12 @@ impl Queue for LockQueue {
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let locks = leader.tables.locks.latest();
         let now = leader.now.tick;
-        leader.leases.maybe_begin(leader.ctx, locks, leader.tables.keys.latest(), now);
+        leader.features.leases.maybe_begin(leader.ctx, locks, leader.tables.keys.latest(), now);
 
         let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
         if leader.ctx.no_room().is_none() {
             let mut claims = 0;
-            for lease in leader.leases.due(now) {
+            for lease in leader.features.leases.due(now) {
                 draft.commands.push(LockCommand::End { lease });
                 claims += locks.lease(lease).map_or(0, Lease::claim_count);
                 if claims >= ENDED_CLAIMS_MAX {
@@ -202,11 +202,11 @@ impl LockQueue {
             let answer = match command {
                 LockCommand::Open { ttl_ms, .. } => {
                     let Some(lease) = opened.next() else { continue };
-                    leader.leases.renew(lease, *ttl_ms, leader.now.tick);
+                    leader.features.leases.renew(lease, *ttl_ms, leader.now.tick);
                     Answer::LeaseOpened { lease }
                 }
                 LockCommand::End { lease } => {
-                    leader.leases.ended(*lease);
+                    leader.features.leases.ended(*lease);
                     Answer::LeaseEnded
                 }
                 LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {

@@ -16,8 +16,9 @@ use graven_raft::Tick;
 
 use super::table::Locks;
 use crate::context::Context;
-use crate::effect::{Answer, Rejection, RequestId};
+use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::keys::table::Keys;
+use crate::replica::Replica;
 
 /// Expiry times of all leases, kept by the leader.
 #[derive(Debug, Default)]
@@ -159,3 +160,18 @@ const ENDED_AT_ONCE: usize = 512;
 /// Starting this many timers takes about two milliseconds.
 const STARTED_AT_ONCE: usize = 2048;
 const LOOK_AGAIN_US: u64 = 10_000;
+
+impl Replica {
+    /// Requests to renew leases of the client `owner`; see `crate::locks::leases`.
+    pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
+        if let Some(rejection) = self.ctx.not_serving() {
+            return self.ctx.answer(request, Err(rejection));
+        }
+        let round = self.ctx.next_round();
+        match self.ctx.core.read(now.tick, round) {
+            Ok(()) => self.features.leases.on_round(round, request, owner.to_owned(), leases),
+            Err(_) => self.ctx.answer(request, Err(Rejection::ReadFailed)),
+        }
+        self.settle(now);
+    }
+}

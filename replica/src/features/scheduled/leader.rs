@@ -12,8 +12,8 @@ use graven_raft::Tick;
 
 use super::batch::{OVERHEAD_BYTES, ScheduledBatch};
 use super::{Key, Schedule, hidden_name, target_of};
+use crate::clock::cluster_time;
 use crate::commands::queue::{Command, Leader};
-use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::streams::commands::StreamQueue;
 use crate::features::streams::front::Mark;
@@ -22,7 +22,6 @@ use crate::features::topics::commands::others;
 use crate::features::transactions::{Extension, Step, Transaction};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
-use crate::trims::retention::cluster_time;
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
 /// The latest allowed due time: the end of the year 9999, which is the latest time that a timestamp
@@ -104,8 +103,9 @@ pub(crate) struct Watermark {
     until: Tick,
 }
 
-fn watermark_in_force(ctx: &Context, now: Now) -> Option<Watermark> {
-    ctx.schedule_watermark.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
+fn watermark_in_force(leader: &Leader<'_>) -> Option<Watermark> {
+    let Leader { ctx, features, now, .. } = leader;
+    features.schedule_watermark.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
 }
 
 /// Validates a request to schedule records. Returns the append that stores the records in the
@@ -130,7 +130,7 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     };
     let before = hidden.schedule();
 
-    let watermark_ms = watermark_in_force(leader.ctx, now).map_or(0, |watermark| watermark.time_ms);
+    let watermark_ms = watermark_in_force(leader).map_or(0, |watermark| watermark.time_ms);
     let due_ms = wanted_ms.max(time_ms).max(watermark_ms).max(before.moved.due_ms).max(1);
     let key = Key { due_ms, serial: hidden.info.next_offset };
     let batch = ScheduledBatch { key, placement: new.placement, bytes_before: hidden.info.bytes, records: new.records };
@@ -293,7 +293,7 @@ impl Replica {
             return self.ctx.answer(request, Ok(Answer::of(input)));
         };
 
-        self.ctx.schedule_watermark = Some(*watermark);
+        self.features.schedule_watermark = Some(*watermark);
         let end = self.ctx.log.last();
         let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, streams, tasks };
         self.ctx.hold_one(now, request, Ok(Answer::of(input)));
@@ -306,12 +306,12 @@ impl Replica {
         let Some(time_ms) = cluster_time(ctx, &self.reports, now).filter(|_| ctx.refusal().is_none()) else {
             return Vec::new();
         };
-        let token = ctx.schedule_watermark.map_or(0, |last| last.token + 1);
+        let token = self.features.schedule_watermark.map_or(0, |last| last.token + 1);
         let watermark = Watermark { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
 
         // The streams that are not due take turns at being checked for compaction.
         let due = streams.waiting().take_while(|hidden| hidden.schedule().next_due_ms <= time_ms);
-        let mut later = streams.waiting_from(ctx.schedule_check.max((time_ms.saturating_add(1), 0)));
+        let mut later = streams.waiting_from(self.features.schedule_check.max((time_ms.saturating_add(1), 0)));
 
         let mut tasks = Vec::new();
         let mut targets = 0;
@@ -329,7 +329,7 @@ impl Replica {
         }
 
         let next = later.next().map(|hidden| (hidden.schedule().next_due_ms, hidden.info.id));
-        self.ctx.schedule_check = next.unwrap_or_default();
+        self.features.schedule_check = next.unwrap_or_default();
         tasks
     }
 
@@ -339,7 +339,7 @@ impl Replica {
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
         let offset = hidden.mark().place.saturating_sub(1);
-        let held = self.retention.as_ref().map_or(0, |retention| retention.held_back_from(offset));
+        let held = self.features.retention.as_ref().map_or(0, |retention| retention.held_back_from(offset));
         kept > 2 * hidden.schedule().bytes + self.ctx.config.checkpoint_bytes / SLACK_PARTS
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
@@ -383,7 +383,7 @@ impl Extension for Move {
         let hidden = leader.tables.streams.latest(id).ok_or(Rejection::StreamGone)?;
         let current = hidden.schedule();
         let has_moved = (current.moved, hidden.first_offset()) != (planned.moved, from.first_offset());
-        if has_moved || watermark_in_force(leader.ctx, leader.now) != Some(watermark) {
+        if has_moved || watermark_in_force(leader) != Some(watermark) {
             return Err(Rejection::refused(ErrorCode::Unavailable, "the survey of scheduled records is outdated"));
         }
 

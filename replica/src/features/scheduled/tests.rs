@@ -13,12 +13,12 @@ use graven_wal::sim::SimDisk;
 use super::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
 use super::*;
 use crate::config::Retention;
+use crate::features::retention::marks::RetentionMarks;
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::transactions::{Step, Transaction};
 use crate::shares::Submitter;
 use crate::testing::{START, TestNode};
-use crate::trims::retention::RetentionMarks;
 use crate::workers::archive::reader::RecordReader;
 use crate::workers::mover::Mover;
 use crate::workers::streams::reader::{StreamCursor, StreamStep};
@@ -208,7 +208,8 @@ fn distant_records_are_copied_so_that_they_keep_no_moved_ones_and_stay_in_order(
 fn a_distant_record_does_not_hold_back_the_retention_of_the_log() {
     let mut office = Office::new();
     let retention = Retention { bytes: Some(64 << 10), ..Retention::default() };
-    office.node.replica.retention = RetentionMarks::found(retention, &[], office.node.replica.ctx.log.readable());
+    office.node.replica.features.retention =
+        RetentionMarks::found(retention, &[], office.node.replica.ctx.log.readable());
     office.schedule(Due::InMs(DAY_MS), &["distant"]);
     assert!((0..40).all(|_| office.node.append()));
     assert_eq!(office.node.replica.view().first_offset, 0);

@@ -18,12 +18,13 @@ use graven_protocol::levels::{NAMES_LEVEL, WITHDRAWAL_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{NodeId, Tick, quorum};
 
-use super::table::{SnapshotCommand, SnapshotMeta, is_name};
+use super::table::{SnapshotCommand, is_name};
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::StatesKept;
+use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Rejection, RequestId};
+use crate::features::list::Tables;
 use crate::replicate::follower_report::FollowerReports;
-use crate::tables::Tables;
 use crate::tables::table::LogTable;
 use crate::trims::table::encode_trim;
 

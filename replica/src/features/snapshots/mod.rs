@@ -6,4 +6,5 @@
 //!   `node/src/transfer/snapshot_files.rs`.
 
 pub mod files;
+mod requests;
 pub mod table;

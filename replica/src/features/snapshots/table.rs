@@ -11,6 +11,7 @@
 //! are zero: a commit and a withdrawal use only id and name, a drop only the name. Checkpoint
 //! format: `snapshot/FORMAT.md`.
 
+pub use crate::effect::values::SnapshotMeta;
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::{Frame, Kind};
@@ -35,23 +36,6 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub fn is_name(name: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
-}
-
-/// Metadata of a snapshot of an application's state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct SnapshotMeta {
-    /// The snapshot's random id, which is never 0. The node that received the upload chooses the
-    /// id, and the id is part of the snapshot's file name.
-    pub id: u64,
-    /// The snapshot contains the effects of all records before this offset.
-    pub offset: u64,
-    /// Size of the application's data in the snapshot.
-    pub bytes: u64,
-    /// Digest of the snapshot's file, by which a copy can be verified.
-    pub digest: u128,
-    /// When the snapshot was announced in the log, by the leader's clock, in milliseconds since the
-    /// epoch.
-    pub timestamp_ms: u64,
 }
 
 /// What a snapshot name refers to: the current snapshot, and possibly a replacement in progress.

@@ -6,10 +6,11 @@ use graven_raft::Tick;
 
 use super::entry::{Change, Changes};
 use super::row::Row;
+use crate::clock::cluster_time;
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection};
+use crate::features::list::FeatureState;
 use crate::replica::Replica;
-use crate::trims::retention::cluster_time;
 
 /// Minimum delay before the next check for expired transactions, after a check that found none.
 const CHECK_EVERY_US: u64 = 50_000;
@@ -51,12 +52,13 @@ impl Replica {
     /// nothing is due.
     #[inline]
     pub(crate) fn next_timeouts(&mut self, now: Now) -> Option<ControlEntry> {
-        let is_early = || self.deadlines.next_check.is_some_and(|next| now.tick < next);
+        let is_early = || self.features.deadlines.next_check.is_some_and(|next| now.tick < next);
         if self.tables.transactional_ids.latest().is_empty() || is_early() { None } else { self.timeouts(now) }
     }
 
     fn timeouts(&mut self, now: Now) -> Option<ControlEntry> {
-        let Replica { ctx, tables, reports, idle_time, deadlines, .. } = self;
+        let Replica { ctx, tables, reports, features, .. } = self;
+        let FeatureState { idle_time, deadlines, .. } = features;
         deadlines.next_check = Some(now.tick.after(CHECK_EVERY_US));
         if ctx.not_serving().is_some() || !ctx.knows_its_term() {
             return None;

@@ -1,6 +1,6 @@
 //! The table of transactional ids.
 //!
-//! The table's clock stops during outages (`crate::idle_time`), so that an outage neither times
+//! The table's clock stops during outages (`crate::features::idle_time`), so that an outage neither times
 //! out a transaction nor expires an unused id.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,10 @@ use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
 use crate::features::groups::table::{Committed, GroupBatch, GroupChange};
+use crate::features::idle_time::parts::{OutagePart, is_outage_part};
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::topics::producers::ProducerBatch;
 use crate::features::work::table::outage_ms;
-use crate::idle_time::parts::{OutagePart, is_outage_part};
 use crate::membership::voids_sessions;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Submitter, Usage};

@@ -14,19 +14,19 @@ use super::row::{Creator, EXHAUSTED_EPOCH, Open, Row, STREAM_BYTES, State, offse
 use super::table::{OPEN_BYTES_MAX, TransactionalIds};
 use super::{Action, Claim, ID_BYTES_MAX, ProducerEpoch, Refusal, STAGE_BYTES_MAX, StagedBatches};
 use crate::append::proposals::Proposal;
+use crate::clock::{cluster_time, timestamp};
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::groups::commands::{check_commit, is_group_name};
 use crate::features::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
+use crate::features::list::{OwnEntry, Tables};
 use crate::features::streams::table::{Stream, StreamAppend, StreamRefusal};
+use crate::features::streams::tombstones::deletes_keys;
 use crate::features::topics::producers::{self, ProducerBatch, validate_sequence};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
-use crate::space::tombstones::deletes_keys;
-use crate::tables::Tables;
-use crate::trims::retention::{cluster_time, timestamp};
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
 /// Limit on a transaction's [`Open::offsets_cost`]. The consumer offsets of a transaction must fit
@@ -89,7 +89,9 @@ impl Replica {
         match (self.ctx.refusal(), invalid) {
             (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
             (Some(rejection), _) | (None, Some(rejection)) => self.ctx.answer(request, Err(rejection)),
-            (None, None) => self.proposals.push(flow_id(&queued.claim.by), Proposal::Staged(request, Box::new(queued))),
+            (None, None) => self
+                .proposals
+                .push(flow_id(&queued.claim.by), Proposal::Alone(request, OwnEntry::Staged(Box::new(queued)))),
         }
         self.settle(now);
     }

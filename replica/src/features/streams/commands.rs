@@ -21,18 +21,17 @@ use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::list::Tables;
 use crate::features::scheduled::leader::check_close;
 use crate::features::scheduled::target_of;
 use crate::features::staged::keeps_open;
-use crate::features::topics::commands as topics;
-use crate::features::topics::commands::TopicCommand;
+use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
 use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
-use crate::tables::Tables;
 
 /// No further requests, or expiries, are added to an entry that has this many commands for them.
 /// That makes 400 KiB with the longest names. A topic has a command for each partition.

@@ -74,7 +74,7 @@ pub enum StreamCommand {
     /// Restart a stream's time to live.
     Touch(u64),
     /// Exclude this many milliseconds from the idle time of streams and idempotency keys, because
-    /// the cluster was unavailable. Only the leader proposes this command (`crate::idle_time`).
+    /// the cluster was unavailable. Only the leader proposes this command (`crate::features::idle_time`).
     Exclude(u64),
     Set {
         id: u64,
@@ -248,7 +248,7 @@ pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
 }
 
 /// Encodes a log entry that subtracts an outage of `ms` milliseconds from the idle time of all
-/// streams, so that they do not expire because of it (`crate::idle_time`).
+/// streams, so that they do not expire because of it (`crate::features::idle_time`).
 #[must_use]
 pub fn encode_excluded(ms: u64) -> Vec<u8> {
     encode_commands(&[StreamCommand::Exclude(ms)])

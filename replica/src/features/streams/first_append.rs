@@ -11,13 +11,13 @@ use super::table::{NewStream, StreamCommand};
 use crate::append::draft::used_by_transaction;
 use crate::append::idempotency_keys::KEY_BIT;
 use crate::append::sessions::Verdict;
+use crate::clock::timestamp;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::features::scheduled::leader as scheduled;
 use crate::features::transactions::entry::Attempt;
 use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
-use crate::trims::retention::timestamp;
 
 /// The request of [`Replica::create_for_append`].
 #[derive(Debug)]

@@ -23,6 +23,8 @@ pub(crate) mod entry;
 pub mod first_append;
 pub(crate) mod front;
 pub mod removals;
+pub(crate) mod reserve;
 pub(crate) mod row;
 pub mod table;
+pub(crate) mod tombstones;
 pub mod trim;

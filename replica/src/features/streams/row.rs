@@ -17,6 +17,7 @@ use graven_protocol::topics::Settings;
 use super::entry::Topic;
 use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
+use crate::effect::values::StreamRefusal;
 use crate::features::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
@@ -606,34 +607,6 @@ impl Stream {
         }
         Ok(())
     }
-}
-
-/// Why a stream rejects an append.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamRefusal {
-    /// The stream was closed, and takes no more records.
-    Closed,
-    /// The producer has already started a later epoch.
-    OldEpoch {
-        /// The producer's current epoch.
-        epoch: u64,
-    },
-    /// The producer's append is already in the stream.
-    Repeated {
-        /// The producer's last accepted sequence number in its current epoch.
-        sequence: u64,
-    },
-    /// An earlier append of the producer is missing.
-    Gap {
-        /// The sequence number that the producer must send next.
-        expected: u64,
-    },
-    /// A new epoch must start with sequence number 0.
-    EpochBegins,
-    /// The limit of producers per stream is reached.
-    TooManyProducers,
-    /// The append's ordering key is not greater than that of the previous append.
-    Order,
 }
 
 #[cfg(test)]

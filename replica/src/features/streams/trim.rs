@@ -84,3 +84,9 @@ impl DueStreams {
         &self.expired
     }
 }
+
+/// Whether `stream` follows the log's retention, and may have records before the offset `before`.
+pub(crate) fn has_expired(stream: &Stream, before: u64) -> bool {
+    let has_records = !stream.info.is_dropped && stream.mark().offset < stream.info.next_offset;
+    has_records && stream.retention() == StreamRetention::default() && stream.mark().place <= before
+}

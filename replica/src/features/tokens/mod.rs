@@ -1,3 +1,4 @@
 //! Access tokens.
 
+mod requests;
 pub mod table;

@@ -29,9 +29,9 @@ use crate::effect::Rejection;
 use crate::features::keys::commands::KeyRequest;
 use crate::features::scheduled::leader::Scheduling;
 use crate::features::streams::table::Streams;
+use crate::features::streams::tombstones::deletes_keys;
 use crate::features::work::table::CursorKey;
 use crate::space::Demand;
-use crate::space::tombstones::deletes_keys;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
 /// [`Transacted`].

@@ -16,16 +16,16 @@ use super::{Effects, Step, Transacted, Transaction};
 use crate::append::idempotency_keys::has_key;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::Verdict;
+use crate::clock::timestamp;
 use crate::commands::queue::Leader;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::keys::commands as keys;
+use crate::features::list::{OwnEntry, Tables};
 use crate::features::scheduled::leader as scheduled;
 use crate::features::streams::table::{StreamAppend, stream_of};
 use crate::features::work::transaction::{self as cursors, CursorSteps};
 use crate::replica::Replica;
 use crate::shares::Submitter;
-use crate::tables::Tables;
-use crate::trims::retention::timestamp;
 
 /// A transaction in the leader's queue.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Replica {
         match (checked, transaction.attempt) {
             (Ok(()), _) => {
                 let queued = Box::new(QueuedTransaction { client, by, transaction });
-                self.proposals.push(client, Proposal::Transaction(request, queued));
+                self.proposals.push(client, Proposal::Alone(request, OwnEntry::Transaction(queued)));
             }
             (Err(Rejection::DiskFull), Some(attempt)) => {
                 let answer = self.answer_without_room(&attempt.as_group()).map(repeated);
@@ -133,9 +133,9 @@ impl Replica {
         }
 
         let demand = transaction.demand(&self.tables.streams);
-        let Replica { ctx, tables, leases, idle_time, .. } = self;
-        let counts_idle_time = idle_time.is_counted(tables);
-        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
+        let Replica { ctx, tables, features, .. } = self;
+        let counts_idle_time = features.idle_time.is_counted(tables);
+        let leader = Leader { ctx, tables, features, now, time_ms, counts_idle_time };
         let Validated { appends, mut commands, revision } = validate(&leader, &by, transaction)?;
         if let Some(attempt) = attempt {
             commands.insert(0, Stamp { attempt, revision, steps }.encode());

@@ -21,8 +21,8 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::cursors::commands::check_name;
 use crate::features::groups::commands::is_group_name;
+use crate::features::list::Tables;
 use crate::shares::{Capacity, Owner, Submitter, Usage};
-use crate::tables::Tables;
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
 /// No further request is added to a log entry that has this many cursor commands. That keeps the

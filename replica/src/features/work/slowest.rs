@@ -17,9 +17,9 @@ use graven_protocol::work::is_dead_letter_stream;
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::effect::Rejection;
+use crate::features::list::Tables;
 use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
-use crate::tables::Tables;
 
 /// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
 pub(crate) struct Slowest<'a> {

@@ -18,10 +18,11 @@ use serde::{Deserialize, Serialize};
 use super::order::Order;
 use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
 use crate::codec::Fields;
-use crate::features::groups::table as consumer_groups;
-use crate::features::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::features::groups::table::{
+    self as consumer_groups, CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand,
+};
+use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
 use crate::features::streams::entry::{changes_streams, dropped_by};
-use crate::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;

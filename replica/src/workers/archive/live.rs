@@ -8,10 +8,10 @@ use graven_frame::{Frame, Group};
 use graven_protocol::streams::StreamHead;
 
 use super::packed::{PLAIN, Row};
+use crate::features::expiry::Expiry;
 use crate::features::streams::entry::commands_of;
 use crate::features::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
-use crate::trims::expiry::Expiry;
 use crate::trims::table::Trims;
 
 /// The set of live records as of one committed entry.

@@ -18,7 +18,7 @@ use super::live::LiveRecords;
 use super::plan::positions;
 use super::reader::RecordReader;
 use crate::features::archive::table::{ArchiveFile, FileId};
-use crate::trims::survey::{Excess, SizeSurvey};
+use crate::features::retention::survey::{Excess, SizeSurvey};
 
 /// The number of samples in the newest `bytes` of the log. The distance between samples doubles
 /// after this many, so that their number is logarithmic in the size of the log.

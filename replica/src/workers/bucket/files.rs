@@ -14,12 +14,12 @@ use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store};
 use super::sweep::Sweeps;
 use super::uploader::{BucketUploader, KnownObjects, Settings, Time};
+use crate::effect::values::SnapshotMeta;
 use crate::features::archive::findings::Problem;
 use crate::features::archive::object_names::{BaseName, Name, folder};
 use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 use crate::features::archive::uploads::BucketCommand;
 use crate::features::bucket::task::BucketTask;
-use crate::features::snapshots::table::SnapshotMeta;
 use crate::log_view::Mark;
 use crate::workers::archive::file::assemble;
 

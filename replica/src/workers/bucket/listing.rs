@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::objects::Base;
 use super::store::{BucketError, Store};
+use crate::effect::values::SnapshotMeta;
 use crate::features::archive::object_names::{BaseName, LogName, Name, folder};
 use crate::features::archive::table::{ArchiveFile, FileList};
-use crate::features::snapshots::table::SnapshotMeta;
 
 /// The objects of one cluster, with their sizes. Keys that do not parse as a [`Name`] are left out,
 /// and so are never deleted.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::disk::replay::ReplayedState;
 use crate::features::archive::table::ArchiveFile;
+use crate::features::replay::ReplayedState;
 use crate::workers::archive::remote::rows_in;
 
 /// Consecutive records of a stream that a restore lacks.

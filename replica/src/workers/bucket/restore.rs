@@ -11,10 +11,10 @@ use xxhash_rust::xxh3::Xxh3;
 use super::listing::Listing;
 use super::objects::{Base, log_in, read_file};
 use super::store::{BucketError, Store};
-use crate::disk::replay::ReplayedState;
+use crate::effect::values::SnapshotMeta;
 use crate::features::archive::object_names::{BaseName, LogName, Name, log_keys};
 use crate::features::archive::table::FileList;
-use crate::features::snapshots::table::SnapshotMeta;
+use crate::features::replay::ReplayedState;
 
 /// Maximum number of log objects that are fetched at once.
 const AHEAD_MAX: usize = 16;

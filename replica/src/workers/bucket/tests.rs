@@ -3,7 +3,6 @@
 mod findings;
 mod sweeps;
 
-use super::objects;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,19 +14,19 @@ use graven_wal::sim::SimDisk;
 
 use super::files::FileUploads;
 use super::listing::Listing;
-use super::objects::Base;
+use super::objects::{self, Base};
 use super::repair::Repairs;
 use super::restore::verify;
 use super::store::{BucketError, Pending, Store};
 use super::uploader::{BucketUploader, Progress, Settings, Time};
 use crate::effect::RequestId;
+use crate::effect::values::SnapshotMeta;
 use crate::features::archive::findings::{Findings, Problem};
 use crate::features::archive::object_names::{BaseName, LogName, Name, folder};
 use crate::features::archive::table::{FileId, FileList};
 use crate::features::archive::timing::Demand;
 use crate::features::archive::uploads::BucketCommand;
 use crate::features::bucket::task::{BucketTask, RepairTask};
-use crate::features::snapshots::table::SnapshotMeta;
 use crate::testing::{START, TestNode};
 use crate::workers::archive::archiver::{Archiver, Peers};
 use crate::workers::archive::file::assemble;

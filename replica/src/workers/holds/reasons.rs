@@ -3,7 +3,7 @@
 use graven_protocol::space::{Hold, RETENTION_HOLD};
 
 use super::HoldInputs;
-use crate::trims::stop::StopCause;
+use crate::features::retention::stop::StopCause;
 
 /// Why some bytes are not freed. Among holds of equal size, the earlier variant is listed first, so
 /// the variants whose remedies delete no records come first.

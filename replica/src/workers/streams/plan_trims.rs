@@ -9,8 +9,7 @@ use super::part::Start;
 use super::reader::{StreamCursor, StreamStep};
 use crate::features::streams::front::{Mark, Reading, age_ms};
 use crate::features::streams::table::Stream;
-use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
-use crate::trims::expiry::has_expired;
+use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims, has_expired};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
 use crate::workers::archive::remote::ObjectFault;
 

@@ -1,4 +1,4 @@
-//! Excludes [outages](crate::idle_time) from the idle time of streams.
+//! Excludes [outages](crate::features::idle_time) from the idle time of streams.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use graven_protocol::topics::split_partition;
 
 use super::{Stream, Streams};
+use crate::features::idle_time::parts::{OutagePart, Position};
 use crate::features::topics::commands::expiring_partitions;
-use crate::idle_time::parts::{OutagePart, Position};
 
 impl Streams {
     /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.

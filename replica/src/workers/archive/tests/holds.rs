@@ -4,7 +4,7 @@ use graven_protocol::FEATURE_LEVEL;
 use graven_protocol::stream_retention::Keep;
 
 use super::*;
-use crate::space::StopCause;
+use crate::features::retention::stop::StopCause;
 use crate::workers::streams::usage::Tally;
 
 const RECORD_BYTES: u64 = 4096;

@@ -5,7 +5,7 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 
 use super::*;
 use crate::config::Retention;
-use crate::trims::retention::RetentionMarks;
+use crate::features::retention::marks::RetentionMarks;
 
 const KEEP_BYTES: u64 = 256 << 10;
 const RECORD_BYTES: u64 = 4096;
@@ -17,7 +17,7 @@ impl Fixture {
         let mut fixture = Fixture::at_level(FEATURE_LEVEL);
         let retention = Retention { bytes: Some(KEEP_BYTES), ..Retention::default() };
         let replica = &mut fixture.node.replica;
-        replica.retention = RetentionMarks::found(retention, &[], replica.ctx.log.readable());
+        replica.features.retention = RetentionMarks::found(retention, &[], replica.ctx.log.readable());
 
         for (name, keep) in [("hold", Keep::Forever), ("orders", Keep::AsLog)] {
             fixture.create_keeping(name, keep);

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::Tables;
 use crate::effect::View;
 use crate::features::archive::table::FileList;
+use crate::features::list::Tables;
 use crate::features::locks::table::Locks;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::Streams;

@@ -14,10 +14,8 @@
 //! the first offset that has not expired (`u64`).
 
 use graven_frame::{Frame, Kind};
-use graven_protocol::stream_retention::StreamRetention;
 
 use crate::codec::Fields;
-use crate::features::streams::table::Stream;
 use crate::replica::Replica;
 use crate::tables::table::Table;
 
@@ -69,12 +67,6 @@ pub(crate) fn is_expiry(body: &[u8]) -> bool {
 
 pub(super) fn encode_expiry(before: u64) -> Vec<u8> {
     [HEAD, before.to_le_bytes()].concat()
-}
-
-/// Whether `stream` follows the log's retention, and may have records before the offset `before`.
-pub(crate) fn has_expired(stream: &Stream, before: u64) -> bool {
-    let has_records = !stream.info.is_dropped && stream.mark().offset < stream.info.next_offset;
-    has_records && stream.retention() == StreamRetention::default() && stream.mark().place <= before
 }
 
 const HEAD: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];

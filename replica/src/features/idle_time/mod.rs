@@ -23,7 +23,7 @@
 pub(crate) mod parts;
 
 use self::parts::Outage;
-use crate::tables::Tables;
+use crate::features::list::Tables;
 
 /// An idle leader writes a log entry with only a timestamp when 1/`TIME_PARTS` of the time until
 /// the next stream expiry has passed. For a stream with a time to live of a week, that makes about

@@ -17,16 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
 use crate::features::work::table::CursorKey;
-use crate::tables::Tables;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 12;
-/// The number of rows in one part. A large row counts several times.
-const PART_ROWS: usize = 1024;
-/// A row counts once more for every this many bytes, because changing it may copy it.
-const ROW_BYTES: usize = 1024;
 /// Maximum number of unfinished outages. A further outage is logged in one piece.
-const UNFINISHED_MAX: usize = 8;
+pub(crate) const UNFINISHED_MAX: usize = 8;
 /// Upper bound of the table's size in a checkpoint. A position has a name of at most 255 bytes.
 pub(crate) const OUTAGES_BYTES_MAX: usize = UNFINISHED_MAX * 512;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
@@ -56,7 +51,7 @@ pub(crate) enum Position {
 }
 
 /// No cursor has this key, so only the first part of an outage begins here.
-const START: Position = Position::Cursor((0, String::new()));
+pub(crate) const START: Position = Position::Cursor((0, String::new()));
 
 /// The log entry that excludes `outage` from the idle time of the rows in `from..to`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,45 +61,10 @@ pub(crate) struct OutagePart {
     /// outage may have reached the row first.
     pub(crate) now_ms: u64,
     from: Position,
-    to: Position,
+    pub(crate) to: Position,
 }
 
 impl OutagePart {
-    /// The first part of `outage`; `None` if the outage is to be logged in one piece.
-    pub(crate) fn first(tables: &Tables, outage: Outage) -> Option<OutagePart> {
-        if tables.outages.latest().0.len() >= UNFINISHED_MAX {
-            return None;
-        }
-        Some(OutagePart::plan(tables, outage, START, outage.until_ms)).filter(|part| part.to != Position::End)
-    }
-
-    /// The next part of the oldest unfinished outage; `None` while a part is not committed.
-    pub(crate) fn next(tables: &Tables, now_ms: u64) -> Option<OutagePart> {
-        let (outage, from) = tables.outages.latest().0.front()?;
-        tables.outages.pending().next().is_none().then(|| OutagePart::plan(tables, *outage, from.clone(), now_ms))
-    }
-
-    fn plan(tables: &Tables, outage: Outage, from: Position, now_ms: u64) -> OutagePart {
-        let mut part = OutagePart { outage, now_ms, from, to: Position::End };
-
-        let table = tables.stream_cursors.latest();
-        let cursors = table.busy_in(&part).map(|(key, row)| (Position::Cursor(key.clone()), row.cost()));
-        let streams = tables.streams.rows_in(&part).map(|row| (Position::Stream(row.info.id), row.cost()));
-        let groups = table.groups().rows_in(&part).map(|(name, row)| (Position::Group(name.clone()), row.cost(name)));
-
-        let mut rows = 0;
-        let mut to = Position::End;
-        for (position, bytes) in cursors.chain(streams).chain(groups) {
-            if rows >= PART_ROWS {
-                to = position;
-                break;
-            }
-            rows += 1 + bytes / ROW_BYTES;
-        }
-        part.to = to;
-        part
-    }
-
     /// Decodes the part in a log entry; `None` if the entry is of another type, or is malformed.
     pub(crate) fn of(frame: &Frame) -> Option<OutagePart> {
         if !Outages::concerns(frame) {
@@ -159,7 +119,7 @@ pub(crate) fn is_outage_part(body: &[u8]) -> bool {
 
 /// The unfinished outages, oldest first, each with the position at which its next part begins.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Outages(VecDeque<(Outage, Position)>);
+pub(crate) struct Outages(pub(crate) VecDeque<(Outage, Position)>);
 
 impl Outages {
     /// The start of the oldest outage that some rows still count as idle time.

@@ -12,15 +12,16 @@ use graven_wal::LogBase;
 
 use crate::append::sessions::Sessions;
 use crate::disk::checkpoint::{State, StateError, encode_state};
+use crate::effect::values::SnapshotMeta;
 use crate::entry::{apply_to_sessions, members_of};
 use crate::features::archive::findings::Findings;
 use crate::features::archive::table::{ArchiveCommand, FileList};
-use crate::features::groups::table::{ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
-use crate::features::snapshots::table::{SnapshotCommand, SnapshotMeta};
+use crate::features::groups::table::group_dismissals;
+use crate::features::list::Tables;
+use crate::features::snapshots::table::SnapshotCommand;
 use crate::features::streams::table::encode_excluded;
 use crate::features::work::table::encode_outage;
 use crate::membership::Members;
-use crate::tables::Tables;
 pub use undone::Undone;
 
 /// The replicated state that results from replaying the log up to some entry. All replayed entries
@@ -228,16 +229,6 @@ impl ReplayedState {
         let state = encode_state(*index, members, &sessions, &self.tables, 0)?;
         Some(Checkpoint { cluster, base: self.at, state })
     }
-}
-
-/// Bodies of the `Cursor` entries that remove the members of all `groups`.
-pub(crate) fn group_dismissals(groups: &ConsumerGroups, time_ms: u64) -> Vec<Vec<u8>> {
-    let commands = groups.iter().filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
-        name: name.clone(),
-        change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
-        owner: group.owner,
-    });
-    commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
 }
 
 #[cfg(test)]

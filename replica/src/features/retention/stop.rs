@@ -2,10 +2,10 @@
 //!
 //! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
 
+use crate::features::list::Tables;
 use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::table::Stream;
 use crate::features::work::slowest::topic_of;
-use crate::tables::Tables;
 
 /// Something that keeps the log's retention from deleting records that exceed its limits.
 #[derive(Debug, Clone, PartialEq, Eq)]

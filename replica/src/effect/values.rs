@@ -1,0 +1,46 @@
+//! Plain values that effects and rejections carry for a feature.
+
+/// Metadata of a snapshot of an application's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct SnapshotMeta {
+    /// The snapshot's random id, which is never 0. The node that received the upload chooses the
+    /// id, and the id is part of the snapshot's file name.
+    pub id: u64,
+    /// The snapshot contains the effects of all records before this offset.
+    pub offset: u64,
+    /// Size of the application's data in the snapshot.
+    pub bytes: u64,
+    /// Digest of the snapshot's file, by which a copy can be verified.
+    pub digest: u128,
+    /// When the snapshot was announced in the log, by the leader's clock, in milliseconds since the
+    /// epoch.
+    pub timestamp_ms: u64,
+}
+
+/// Why a stream rejects an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamRefusal {
+    /// The stream was closed, and takes no more records.
+    Closed,
+    /// The producer has already started a later epoch.
+    OldEpoch {
+        /// The producer's current epoch.
+        epoch: u64,
+    },
+    /// The producer's append is already in the stream.
+    Repeated {
+        /// The producer's last accepted sequence number in its current epoch.
+        sequence: u64,
+    },
+    /// An earlier append of the producer is missing.
+    Gap {
+        /// The sequence number that the producer must send next.
+        expected: u64,
+    },
+    /// A new epoch must start with sequence number 0.
+    EpochBegins,
+    /// The limit of producers per stream is reached.
+    TooManyProducers,
+    /// The append's ordering key is not greater than that of the previous append.
+    Order,
+}

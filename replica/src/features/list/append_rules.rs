@@ -1,0 +1,151 @@
+//! The features' rules for appends: streams, locks, Kafka's producers and transactions.
+
+use graven_frame::{Group, GroupHeader, HeaderSpec, RecordRef};
+use graven_protocol::group_header::Fence;
+use graven_protocol::work::is_dead_letter_stream;
+
+use super::Tables;
+use crate::context::Context;
+use crate::effect::Rejection;
+use crate::features::locks::table::Locks;
+use crate::features::staged;
+use crate::features::staged::table::TransactionalIds;
+use crate::features::streams::table::{StreamAppend, Streams, stream_of};
+use crate::features::streams::tombstones::deletes_keys;
+use crate::features::topics::producers::{ProducerBatch, ProducerValidator};
+use crate::hooks::{AppendRules, Target};
+use crate::space::Demand;
+
+/// The tables that appends are validated against. They include the effects of uncommitted entries.
+pub(crate) struct AppendChecks<'t> {
+    streams: &'t mut Streams,
+    locks: &'t Locks,
+    producers: ProducerValidator<'t>,
+    transactional_ids: &'t TransactionalIds,
+}
+
+impl<'t> AppendChecks<'t> {
+    #[inline]
+    pub(crate) fn new(tables: &'t mut Tables) -> AppendChecks<'t> {
+        AppendChecks {
+            streams: &mut tables.streams,
+            locks: tables.locks.latest(),
+            producers: ProducerValidator::new(tables.producers.latest()),
+            transactional_ids: tables.transactional_ids.latest(),
+        }
+    }
+}
+
+impl AppendRules for AppendChecks<'_> {
+    type Route<'a> = Route<'a>;
+
+    #[inline]
+    fn resolve<'a>(
+        &self,
+        header: &GroupHeader,
+        first: &RecordRef<'_>,
+        meta: &'a [u8],
+        log_offset: u64,
+    ) -> Target<Route<'a>> {
+        let append = StreamAppend::decode(header, first, meta);
+        let Some(stream) = stream_of(header.fence).and_then(|id| self.streams.latest(id)) else {
+            let route = Route { append, batch: None, is_hidden: false };
+            return Target { offset: log_offset, is_misnamed: false, route };
+        };
+
+        let is_misnamed = append.is_none_or(|append| append.head.name != stream.info.name);
+        let has_producers = !is_misnamed && !stream.info.is_dropped;
+        let batch = append.as_ref().filter(|_| has_producers).and_then(ProducerBatch::of);
+        let route = Route { append, batch, is_hidden: stream.is_hidden() };
+        Target { offset: stream.info.next_offset, is_misnamed, route }
+    }
+
+    #[inline]
+    fn stored_at(&self, route: &Route<'_>) -> Result<Option<u64>, Rejection> {
+        let Some(batch) = &route.batch else { return Ok(None) };
+        Ok(self.producers.validate(batch)?)
+    }
+
+    #[inline]
+    fn validate(&self, ctx: &Context, group: &Group, route: &Route<'_>, frame_len: usize) -> Result<(), Rejection> {
+        check_space(ctx, self.streams, group, route.append.as_ref(), frame_len)?;
+        if route.is_hidden {
+            return Err(Rejection::StreamGone);
+        }
+        if !is_held(group.header(), self.locks) {
+            return Err(Rejection::LockLost);
+        }
+        if let Some(append) = &route.append
+            && append.head.closes
+            && self.transactional_ids.has_batches_for(append.id)
+        {
+            return Err(staged::keeps_open());
+        }
+        Ok(())
+    }
+
+    /// Links an append into its stream; see [`Streams::admit`].
+    #[inline]
+    fn rewrite(
+        &self,
+        group: &Group,
+        route: &mut Route<'_>,
+        level: u32,
+        timestamp_ms: u64,
+    ) -> Result<Option<Group>, Rejection> {
+        if stream_of(group.header().fence).is_none() {
+            return Ok(None);
+        }
+        let append = route.append.as_mut().ok_or(Rejection::Malformed)?;
+        self.streams.admit(append, group, self.locks, level, timestamp_ms).map(Some)
+    }
+
+    #[inline]
+    fn accept(&mut self, target: &Target<Route<'_>>, entry: &HeaderSpec) {
+        if let Some(append) = &target.route.append {
+            let log_offset = entry.base_offset + u64::from(entry.count);
+            self.streams.append(entry.index, append, log_offset, entry.timestamp_ms);
+        }
+        if let Some(batch) = target.route.batch {
+            self.producers.accept(batch, target.offset);
+        }
+    }
+}
+
+/// What an append says about its stream.
+pub(crate) struct Route<'a> {
+    /// `None` if the append goes to no stream, or lacks a stream header.
+    append: Option<StreamAppend<'a>>,
+    /// The append's sequence numbers, if it comes from a Kafka producer.
+    batch: Option<ProducerBatch>,
+    /// Whether the stream holds scheduled records. Clients cannot append to such a stream.
+    is_hidden: bool,
+}
+
+/// Checks the disk space for an append that would make its entry `frame_len` bytes long.
+#[inline]
+fn check_space(
+    ctx: &Context,
+    streams: &Streams,
+    group: &Group,
+    append: Option<&StreamAppend<'_>>,
+    frame_len: usize,
+) -> Result<(), Rejection> {
+    let is_dead_letter =
+        |append: &StreamAppend<'_>| append.head.producer.is_some() && is_dead_letter_stream(append.head.name);
+    match ctx.admit(Demand::Data(frame_len), frame_len) {
+        // A work queue cannot move past a failed record until the dead letter is stored.
+        Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),
+        Err(_) if deletes_keys(streams, group) => ctx.admit(Demand::Tombstones(frame_len), frame_len),
+        verdict => verdict,
+    }
+}
+
+/// Whether the lock that the append depends on is still held. The append names that lock by its
+/// fencing token. Returns `true` if the append names no lock.
+fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
+    match Fence::decode(group.fence) {
+        Fence::Lock(token) => locks.is_held(token),
+        Fence::None | Fence::Token(_) | Fence::Stream(_) => true,
+    }
+}

@@ -1,0 +1,174 @@
+//! Hands the replica's events to the features that act on them.
+
+use graven_frame::Kind;
+use graven_raft::Tick;
+
+use super::OwnEntry;
+use crate::context::ControlEntry;
+use crate::effect::{Now, Rejection, RequestId};
+use crate::features::archive::holders::next_completion;
+use crate::features::groups::table::group_dismissals;
+use crate::features::retention::marks::RetentionMarks;
+use crate::features::snapshots::files::trim_behind_states;
+use crate::features::tokens::table::TokenCommand;
+use crate::features::work::table::StreamCursors;
+use crate::histories::ColdCopy;
+use crate::hooks::ReplicaHooks;
+use crate::log_view::Mark;
+use crate::replica::Replica;
+
+impl ReplicaHooks for Replica {
+    #[inline]
+    fn on_tick(&mut self, now: Tick) {
+        self.features.leases.look(now);
+
+        // Takes a step in freeing the cursors of dropped streams, if any are left.
+        let cursors = &mut self.tables.stream_cursors;
+        if cursors.latest().has_dropped() || cursors.visible().has_dropped() {
+            cursors.change(StreamCursors::free_dropped);
+        }
+    }
+
+    #[inline]
+    fn feature_deadline(&self) -> Option<Tick> {
+        let retention = self.features.retention.as_ref().and_then(|retention| retention.deadline(&self.ctx));
+        [self.features.leases.deadline(), self.features.snapshot_files.deadline(), retention]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    fn on_elected(&mut self) {
+        self.features.idle_time.begins(self.ctx.log.last().timestamp_ms);
+    }
+
+    fn on_deposed(&mut self, lost: &Rejection) {
+        self.features.snapshot_files.deposed(&mut self.ctx, lost);
+        self.features.leases.forget(&mut self.ctx);
+    }
+
+    fn on_round_confirmed(&mut self, now: Tick, round: u64) {
+        self.features.leases.round_confirmed(&mut self.ctx, self.tables.locks.latest(), now, round);
+    }
+
+    fn on_round_failed(&mut self, round: u64) {
+        self.features.leases.round_failed(&mut self.ctx, round);
+    }
+
+    fn on_truncated(&mut self) {
+        // Keep the snapshot files that the truncated entries refer to. Those entries can return to
+        // this log: the new leader may fail, and a node that still has the entries may be elected.
+        self.features.snapshot_files.doubt();
+    }
+
+    fn on_replaced(&mut self, base: Mark) {
+        self.features.retention = RetentionMarks::found(self.ctx.config.retention, &[], base);
+        self.features.snapshot_files.doubt();
+    }
+
+    #[inline]
+    fn before_visible(&mut self, now: Tick, index: u64) {
+        self.journal.note_commands(&self.tables, index, now);
+    }
+
+    #[inline]
+    fn after_visible(&mut self, now: Tick) {
+        self.journal.note_streams(self.tables.streams.take_dropped(), self.ctx.log.last().timestamp_ms, now);
+    }
+
+    #[inline]
+    fn fetch_files(&mut self, now: Tick) {
+        self.features.snapshot_files.maybe_fetch(&mut self.ctx, &mut self.reports, &self.tables, now);
+    }
+
+    #[inline]
+    fn needed_by_state_machine(&self) -> u64 {
+        self.features.snapshot_files.needed_by_state_machine(&self.ctx)
+    }
+
+    fn on_disks_full(&mut self, time_ms: u64) {
+        self.features.idle_time.pause(time_ms);
+    }
+
+    /// Postpones expiry times by the outage before this leader's election. Requests must be checked
+    /// against the postponed times.
+    #[inline]
+    fn propose_first(&mut self, now: Now, time_ms: u64) -> usize {
+        self.propose_outage_part(now, time_ms) + self.propose_time(now, time_ms) + self.propose_outage(now, time_ms)
+    }
+
+    #[inline]
+    fn takes_commands(&self) -> bool {
+        !self.tables.outages.latest().concerns_cursors()
+    }
+
+    #[inline]
+    fn counts_idle_time(&self) -> bool {
+        self.features.idle_time.is_counted(&self.tables)
+    }
+
+    fn propose_alone(&mut self, now: Now, time_ms: u64, request: RequestId, entry: OwnEntry) -> usize {
+        match entry {
+            OwnEntry::Transaction(queued) => self.propose_transaction(now, time_ms, request, *queued),
+            OwnEntry::Staged(queued) => self.propose_staged(now, time_ms, request, *queued),
+        }
+    }
+
+    /// Commits or withdraws a snapshot, completes a step of the archive, trims the log, or aborts
+    /// transactions.
+    #[inline]
+    fn propose_for_features(&mut self, now: Now) -> bool {
+        if let Some((snapshot, entry)) =
+            self.features.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables)
+        {
+            let Ok(index) = self.propose(now, entry) else { return false };
+            self.features.snapshot_files.committed(&mut self.ctx, index, snapshot);
+            return true;
+        }
+
+        let released = self.checkpoints.released;
+        let entry = next_completion(&self.ctx, &self.reports, &self.tables)
+            .or_else(|| self.features.snapshot_files.next_withdrawal(&self.ctx, &self.tables, now.tick))
+            .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
+            .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
+            .or_else(|| {
+                self.features.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, released, now)
+            })
+            .or_else(|| self.next_timeouts(now));
+        let Some(entry) = entry else { return false };
+        self.propose(now, entry).is_ok()
+    }
+
+    fn undo_appends(&mut self, index: u64) {
+        self.tables.streams.undo_from(index);
+    }
+
+    /// The entries that revoke the tokens, and remove the members of consumer groups.
+    fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
+        let mut entries = Vec::new();
+        if !copy.keeps_tokens {
+            let revocation = |name: &str| TokenCommand::Revoke(name.to_owned()).encode();
+            let tokens = self.tables.tokens.latest().iter();
+            entries.extend(tokens.map(|(name, _)| ControlEntry::new(Kind::Session, revocation(name))));
+        }
+
+        // These entries may not use the log's reserve, so on a full disk they would block the log.
+        if self.ctx.no_room().is_none() {
+            let bodies = group_dismissals(self.tables.stream_cursors.latest().groups(), time_ms);
+            entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::COMMAND, body)));
+        }
+        entries
+    }
+
+    fn on_new_history(&mut self) {
+        self.features.leases.forget(&mut self.ctx);
+    }
+
+    fn waiting_for_rounds(&self) -> usize {
+        self.features.leases.waiting()
+    }
+
+    fn file_tasks(&self) -> usize {
+        self.tables.snapshots.pending().count() + self.features.snapshot_files.waiting()
+    }
+}

@@ -1,0 +1,156 @@
+//! Proposes the entries that keep an outage from counting as [idle time](super::idle_time).
+
+use graven_frame::Kind;
+use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL, OUTAGE_PARTS_LEVEL};
+
+use crate::clock::timestamp;
+use crate::context::ControlEntry;
+use crate::effect::Now;
+use crate::features::idle_time::parts::{Outage, OutagePart, Position, START, UNFINISHED_MAX};
+use crate::features::list::Tables;
+use crate::features::streams::table::encode_excluded;
+use crate::features::work::table::encode_outage;
+use crate::replica::Replica;
+
+impl Replica {
+    /// Proposes the first or the next part of an outage that concerns many rows. Returns the
+    /// entry's size, or 0 if no part is due.
+    pub(crate) fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
+        let new = self.features.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
+        let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
+        let Some(part) = first.or_else(|| OutagePart::next(&self.tables, time_ms)) else { return 0 };
+        if self.ctx.no_room().is_some() {
+            return 0;
+        }
+
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
+        let body = part.encode();
+        let bytes = body.len();
+        let Ok(index) = self.propose(now, ControlEntry::new(Kind::COMMAND, body)) else { return 0 };
+
+        if let Some(ms) = part.first_ms() {
+            self.sessions.exclude_time(index, ms, timestamp_ms);
+            self.features.idle_time.counted();
+            self.features.idle_time.outage_since = None;
+        }
+        bytes
+    }
+
+    /// Proposes a log entry that postpones expiry times by the outage before this leader's
+    /// election, or an entry with only a timestamp; see [`crate::features::idle_time`]. Returns the entry's
+    /// size, or 0 if no entry is due.
+    pub(crate) fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
+        let last = self.ctx.log.last();
+        let has_keys = !self.sessions.keys().is_empty();
+        let due = self.features.idle_time.due(time_ms, last.timestamp_ms, self.next_end(last.timestamp_ms), has_keys);
+        let Some(excluded) = due.filter(|_| self.ctx.feature_level() >= IDLE_TIME_LEVEL) else {
+            self.features.idle_time.counted();
+            return 0;
+        };
+        if self.ctx.no_room().is_some() {
+            return 0;
+        }
+
+        let index = last.index + 1;
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
+        self.sessions.exclude_time(index, excluded, timestamp_ms);
+        let body = encode_excluded(excluded);
+        let bytes = body.len();
+        if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
+            self.sessions.truncate(index);
+            return 0;
+        }
+        self.features.idle_time.counted();
+        bytes
+    }
+
+    /// The earliest expiry time that an outage would postpone: that of a stream, a consumer group,
+    /// a replay or a transactional id. `last_ms` is the log's last timestamp.
+    fn next_end(&self, last_ms: u64) -> Option<u64> {
+        let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
+        let others =
+            [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
+        let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
+        others.chain(streams.next_end()).min()
+    }
+
+    /// Proposes a log entry that postpones the expiry of consumer groups, replays and workers'
+    /// leases by the length of the last outage. Returns the entry's size, or 0 if no entry is due.
+    pub(crate) fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
+        if self.ctx.feature_level() < OUTAGE_LEVEL {
+            // The cluster's feature level is too low to record outages, so treat all time until the
+            // level is raised as one outage.
+            self.features.idle_time.outage_since = Some(0);
+            return 0;
+        }
+
+        let Some(since) = self.features.idle_time.outage_since.filter(|_| self.ctx.no_room().is_none()) else {
+            return 0;
+        };
+        let mut bytes = 0;
+        if time_ms > since && self.tables.needs_outage(since) {
+            let body = encode_outage(time_ms - since, time_ms);
+            bytes = body.len();
+            if self.propose(now, ControlEntry::new(Kind::COMMAND, body)).is_err() {
+                return 0;
+            }
+        }
+        self.features.idle_time.outage_since = None;
+        bytes
+    }
+}
+
+impl Tables {
+    /// Whether an outage that began at `since_ms` must be recorded in the log, because the outage
+    /// would otherwise count towards the timeout of a topic, consumer group, replay, transaction or
+    /// worker lease. See [`crate::features::idle_time`].
+    pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
+        crate::features::topics::commands::expiring_partitions(&self.streams).next().is_some()
+            || self.streams.next_replay_end(since_ms).is_some()
+            || self.stream_cursors.latest().has_timeouts()
+            || !self.transactional_ids.latest().is_empty()
+    }
+}
+
+impl OutagePart {
+    /// The first part of `outage`; `None` if the outage is to be logged in one piece.
+    pub(crate) fn first(tables: &Tables, outage: Outage) -> Option<OutagePart> {
+        if tables.outages.latest().0.len() >= UNFINISHED_MAX {
+            return None;
+        }
+        Some(OutagePart::plan(tables, outage, START, outage.until_ms)).filter(|part| part.to != Position::End)
+    }
+
+    /// The next part of the oldest unfinished outage; `None` while a part is not committed.
+    pub(crate) fn next(tables: &Tables, now_ms: u64) -> Option<OutagePart> {
+        let (outage, from) = tables.outages.latest().0.front()?;
+        tables.outages.pending().next().is_none().then(|| OutagePart::plan(tables, *outage, from.clone(), now_ms))
+    }
+
+    fn plan(tables: &Tables, outage: Outage, from: Position, now_ms: u64) -> OutagePart {
+        let mut part = OutagePart { outage, now_ms, from, to: Position::End };
+
+        let table = tables.stream_cursors.latest();
+        let cursors = table.busy_in(&part).map(|(key, row)| (Position::Cursor(key.clone()), row.cost()));
+        let streams = tables.streams.rows_in(&part).map(|row| (Position::Stream(row.info.id), row.cost()));
+        let groups = table.groups().rows_in(&part).map(|(name, row)| (Position::Group(name.clone()), row.cost(name)));
+
+        let mut rows = 0;
+        let mut to = Position::End;
+        for (position, bytes) in cursors.chain(streams).chain(groups) {
+            if rows >= PART_ROWS {
+                to = position;
+                break;
+            }
+            rows += 1 + bytes / ROW_BYTES;
+        }
+        part.to = to;
+        part
+    }
+}
+
+/// The number of rows in one part. A large row counts several times.
+const PART_ROWS: usize = 1024;
+
+/// A row counts once more for every this many bytes, because changing it may copy it.
+const ROW_BYTES: usize = 1024;

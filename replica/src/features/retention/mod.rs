@@ -1,0 +1,14 @@
+//! Retention: what the leader trims by itself, and what keeps it from trimming.
+//!
+//! # Where the code is
+//!
+//! - **Retention of the log**: `marks.rs` (when and how far), `stop.rs` (what is in the way),
+//!   `survey.rs` (which bytes count), `requests.rs` (trims on request, and the streams that are
+//!   due). Elsewhere: `features/expiry.rs`; `workers/archive/size_survey.rs` measures the log, and
+//!   `disk/checkpoint.rs` releases it after a checkpoint.
+
+mod lost;
+pub mod marks;
+mod requests;
+pub(crate) mod stop;
+pub(crate) mod survey;
