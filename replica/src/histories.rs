@@ -8,13 +8,14 @@
 mod cold_copy;
 
 use graven_frame::{Frame, Kind};
-pub use graven_protocol::levels::HISTORIES_LEVEL;
 
-pub use self::cold_copy::ColdCopy;
 use crate::Replica;
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
 use crate::tables::table::Table;
+pub use graven_protocol::levels::HISTORIES_LEVEL;
+
+pub use self::cold_copy::ColdCopy;
 
 /// Maximum number of remembered histories. Beyond that, the oldest are forgotten, except for the
 /// history of the first restore.
@@ -96,6 +97,12 @@ impl Replica {
     pub fn histories(&self) -> &Histories {
         self.tables.histories.latest()
     }
+}
+
+/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
+/// revisions, unless the cluster made over two million changes a second.
+pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
+    (at_ms / 1000) << 21
 }
 
 #[cfg(test)]

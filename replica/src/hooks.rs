@@ -17,7 +17,8 @@ use crate::log_view::Mark;
 pub(crate) trait TableHooks {
     /// The size limit of a file into which a feature copies a part of the log.
     const FILE_BYTES_MAX: u64;
-    /// The size of the entries in which a feature appends the bytes that it [owes](Self::owed_bytes).
+    /// The size of the entries in which a feature appends the bytes that it
+    /// [owes](Self::owed_bytes).
     const COPY_BYTES: u64;
 
     /// The commands for tables in an entry with a command section.
@@ -122,7 +123,8 @@ pub(crate) trait ReplicaHooks {
     fn feature_deadline(&self) -> Option<Tick>;
 
     fn on_elected(&mut self);
-    /// Called whenever this node's role changes to another than leader. Waiting requests get `lost`.
+    /// Called whenever this node's role changes to another than leader. Waiting requests get
+    /// `lost`.
     fn on_deposed(&mut self, lost: &Rejection);
     /// A majority has confirmed this leader in the heartbeat `round`.
     fn on_round_confirmed(&mut self, now: Tick, round: u64);

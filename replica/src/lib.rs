@@ -16,7 +16,8 @@
 //! - readers see an entry once it is committed and durable on this node.
 //!
 //! The folder `features` has what is built on the replicated log, such as [`streams`], [`locks`]
-//! and the [`archive`]. Everything beside that folder is the replicated log itself.
+//! and the [`archive`]. The folder `workers` has the code that blocks on a disk or a bucket, which
+//! the host runs on other threads. Everything else is the replicated log itself.
 
 pub(crate) mod alarm;
 pub mod append;
@@ -64,14 +65,14 @@ pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
 pub use features::reports::view::TableView;
-pub use features::{audit, cursors, groups, keys, locks, snapshots, staged, tokens, topics, transactions, work};
+pub use features::{audit, cursors, keys, locks, snapshots, staged, tokens, transactions};
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
-pub use public::{archive, bucket, scheduled, streams};
+pub use public::{archive, bucket, groups, scheduled, streams, topics, work};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
 pub use workers::log_reader;
 
-// Re-exports that keep older import paths working.
+// Re-exports that keep released paths working.
 #[doc(hidden)]
 pub use crate::{log_reader as read_cursor, streams::reader as stream_cursor, streams::trim as stream_trim};

@@ -1,4 +1,4 @@
-//! The public modules that join a feature with its workers. Code in this crate names the folders
+//! The public modules whose parts lie in several folders. Code in this crate names the folders
 //! instead.
 
 /// The archive: files that hold the live records of the oldest part of the log, so that the oldest
@@ -43,18 +43,44 @@ pub mod bucket {
     pub type FilesLane = FileUploads;
 }
 
+/// Kafka's consumer groups. Their committed offsets are stored as [stream cursors](work).
+pub mod groups {
+    pub use crate::features::groups::{members, stored, table};
+    pub use crate::features::work::group_commands as commands;
+}
+
 /// Scheduled records, which are appended to their stream when they are due.
 pub mod scheduled {
-    pub use crate::features::scheduled::{Schedule, leader};
+    pub use crate::features::streams::schedule::Schedule;
     pub use crate::workers::mover;
+
+    /// The leader's handling of scheduled records: it accepts them, and moves those that are due.
+    pub mod leader {
+        #[allow(deprecated)]
+        pub use crate::features::deliveries::Survey;
+        pub use crate::features::deliveries::{DeliveryInput, Move};
+        pub use crate::features::scheduled::leader::{CreateHidden, Scheduling};
+    }
 
     // A former name.
     #[doc(hidden)]
-    pub use crate::features::scheduled::leader as judge;
+    pub use leader as judge;
 }
 
 /// Streams: named, independently numbered sequences of records within the log.
 pub mod streams {
-    pub use crate::features::streams::{commands, first_append, removals, table, trim};
+    pub use crate::features::streams::{removals, table, trim};
+    pub use crate::features::topics::{first_append, stream_commands as commands};
     pub use crate::workers::streams::{directory, merge, part, reader, set, time_search, usage};
+}
+
+/// Topics, which are streams with partitions, and Kafka's idempotent producers.
+pub mod topics {
+    pub use crate::features::producers;
+    pub use crate::features::topics::commands;
+}
+
+/// Work queues: the cursors of streams, with their leases, retries and dead letters.
+pub mod work {
+    pub use crate::features::work::{commands, order, queue, table, topic};
 }

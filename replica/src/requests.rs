@@ -1,7 +1,7 @@
 //! Requests from clients and from the program that embeds the node.
 //!
-//! Each request is answered by an [`Effect::Answer`] with its id. An answer that depends on
-//! uncommitted entries waits until they are committed; see
+//! Each request is answered by an [`Effect::Answer`](crate::Effect::Answer) with its id. An answer
+//! that depends on uncommitted entries waits until they are committed; see
 //! [`Context::hold`](crate::context::Context::hold).
 
 use graven_frame::{Group, GroupHeader, Kind};

@@ -112,7 +112,7 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// Maps a failed append to a Kafka error. `replica/src/features/topics/producers.rs` lists the
+    /// Maps a failed append to a Kafka error. `replica/src/features/producers.rs` lists the
     /// reasons for which a batch is refused.
     pub(crate) fn of_append(failure: Failure) -> Error {
         if failure.outcome == Outcome::Unknown {

@@ -14,11 +14,10 @@ use self::queue::{Command, Queue};
 use crate::effect::RequestId;
 // Re-exports that keep released paths working.
 #[doc(hidden)]
-pub use crate::{
-    features::audit::commands as audit, features::cursors::commands as cursors,
-    features::groups::commands as consumer_groups, features::keys::commands as keys,
-    features::locks::commands as locks, features::streams::commands as streams, features::topics::commands as topics,
-    features::work::commands as stream_cursors,
+pub use crate::features::{
+    audit::commands as audit, cursors::commands as cursors, keys::commands as keys, locks::commands as locks,
+    topics::commands as topics, topics::stream_commands as streams, work::commands as stream_cursors,
+    work::group_commands as consumer_groups,
 };
 
 /// The leader's command queues, one per replicated table. The leader proposes their log entries in

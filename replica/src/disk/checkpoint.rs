@@ -494,7 +494,7 @@ mod tests {
     use crate::effect::RequestId;
     use crate::features::cursors::table::CURSORS_MAX;
     use crate::features::list::Tables;
-    use crate::features::snapshots::table::NAME_BYTES_MAX;
+    use crate::features::names::NAME_BYTES_MAX;
     use crate::membership::{Members, NEWEST_LEVEL};
     use crate::testing::{START, TestNode};
 

@@ -1,20 +1,23 @@
-//! The features on the replicated log. The crate's root re-exports each of them.
+//! The features on the replicated log. Each uses the log, and the features before it in the order
+//! that `.ci/floors.py` has.
 //!
 //! Most have a replicated table in `table.rs`, which changes only through log entries, and the
-//! leader's checks of requests in `commands.rs`. [`crate::tables`] and [`crate::commands`] list
-//! them for the log.
+//! leader's checks of requests in `commands.rs`. The log reaches them only through [`list`].
 
 pub(crate) mod archive;
 pub mod audit;
 pub(crate) mod bucket;
 pub mod cursors;
+pub(crate) mod deliveries;
 pub(crate) mod expiry;
-pub mod groups;
+pub(crate) mod groups;
 pub(crate) mod idle_time;
 pub mod keys;
 pub(crate) mod list;
 pub mod locks;
+pub(crate) mod names;
 mod outages;
+pub mod producers;
 pub mod replay;
 pub(crate) mod reports;
 pub(crate) mod retention;
@@ -23,6 +26,6 @@ pub mod snapshots;
 pub mod staged;
 pub(crate) mod streams;
 pub mod tokens;
-pub mod topics;
+pub(crate) mod topics;
 pub mod transactions;
-pub mod work;
+pub(crate) mod work;

@@ -37,8 +37,8 @@ impl Replica {
     }
 
     /// Proposes a log entry that postpones expiry times by the outage before this leader's
-    /// election, or an entry with only a timestamp; see [`crate::features::idle_time`]. Returns the entry's
-    /// size, or 0 if no entry is due.
+    /// election, or an entry with only a timestamp; see [`crate::features::idle_time`]. Returns the
+    /// entry's size, or 0 if no entry is due.
     pub(crate) fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
@@ -105,7 +105,7 @@ impl Tables {
     /// would otherwise count towards the timeout of a topic, consumer group, replay, transaction or
     /// worker lease. See [`crate::features::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
-        crate::features::topics::commands::expiring_partitions(&self.streams).next().is_some()
+        crate::features::streams::partitions::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
             || self.stream_cursors.latest().has_timeouts()
             || !self.transactional_ids.latest().is_empty()

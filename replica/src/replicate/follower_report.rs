@@ -76,7 +76,7 @@ pub(crate) struct Heard {
 pub(crate) struct FollowerReports {
     /// What this node reports to its leader about the snapshots that it stores.
     own: Report,
-    /// What this node reports about its archive files; see [`crate::archive::holders`].
+    /// What this node reports about its archive files; see `features/archive/holders.rs`.
     archive: Vec<u64>,
     /// Whether the newest snapshot of this node's state machine reaches the node's log.
     state_reaches_log: bool,

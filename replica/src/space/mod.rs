@@ -7,15 +7,15 @@
 //! | tight | they do not | everything that finishes work or frees space: see [`Demand`] |
 //! | full | no segment can be allocated | a few commands that free space: see `reserve` |
 //!
-//! `account` decides what is admitted, `obligations` says what must stay free, and `holds` lists
-//! what keeps old data. The state *full* is tracked by [`graven_raft::ClusterSpace`]. Reasons:
-//! `docs/decisions/space.md`.
+//! `account` decides what is admitted, `obligations` says what must stay free, and a [`HoldSurvey`]
+//! lists what keeps old data. The state *full* is tracked by [`graven_raft::ClusterSpace`].
+//! Reasons: `docs/decisions/space.md`.
 //!
 //! # Where the code is
 //!
-//! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`, `holds.rs` and `reasons.rs`
-//!   (advice); pressure in `archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs`
-//!   and `wal/src/quota.rs`; `node/src/service/space.rs`.
+//! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`; `workers/holds` (advice);
+//!   pressure in `workers/archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs` and
+//!   `wal/src/quota.rs`; `node/src/service/space.rs`.
 
 pub(crate) mod account;
 pub(crate) mod obligations;

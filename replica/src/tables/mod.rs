@@ -20,18 +20,12 @@ use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 // Re-exports that keep released paths working.
 #[doc(hidden)]
-pub use crate::features::archive::table as archive;
-pub use crate::features::audit::table as audit;
-pub use crate::features::cursors::table as cursors;
-pub use crate::features::groups::table as consumer_groups;
-pub use crate::features::keys::table as keys;
-pub use crate::features::locks::table as locks;
-pub use crate::features::retention::marks as retention;
-pub use crate::features::snapshots::{files as snapshot_files, table as snapshot_catalogue};
-pub use crate::features::streams::table as streams;
-pub use crate::features::tokens::table as tokens;
-pub use crate::features::topics::producers;
-pub use crate::features::work::{queue as work_queue, table as stream_cursors};
+pub use crate::features::{
+    archive::table as archive, audit::table as audit, cursors::table as cursors, groups::table as consumer_groups,
+    keys::table as keys, locks::table as locks, producers, retention::marks as retention,
+    snapshots::files as snapshot_files, snapshots::table as snapshot_catalogue, streams::table as streams,
+    tokens::table as tokens, work::queue as work_queue, work::table as stream_cursors,
+};
 
 impl Tables {
     /// Checks that the tables can decode an entry. An entry that fails this check must not be

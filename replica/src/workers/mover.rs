@@ -12,10 +12,10 @@ use std::sync::Arc;
 use graven_frame::RECORD_HEADER_BYTES;
 use graven_protocol::streams::StreamStart;
 
+use crate::features::deliveries::{DeliveryInput, Move, Task};
 use crate::features::scheduled::batch::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
-use crate::features::scheduled::leader::{DeliveryInput, Move, Task};
-use crate::features::scheduled::{Key, Schedule};
 use crate::features::streams::front::Mark;
+use crate::features::streams::schedule::{Key, Schedule};
 use crate::features::streams::table::Stream;
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
 use crate::workers::streams::directory::Entries;

@@ -1,8 +1,9 @@
 //! Findings: needed objects that are missing, damaged or refused.
 //!
 //! The leader relies on no object that a finding names. It replicates its findings, so that they
-//! outlast elections and restarts, and so that every node can [repair](crate::workers::bucket::repair) them. A
-//! finding ends when its object is read back intact, or when nothing needs the object any more.
+//! outlast elections and restarts, and so that every node can
+//! repair them. A finding ends when its object is read back
+//! intact, or when nothing needs the object any more.
 
 use std::collections::BTreeMap;
 

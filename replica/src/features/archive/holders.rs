@@ -25,8 +25,8 @@ use crate::id_map::IdMap;
 use crate::replicate::follower_report::FollowerReports;
 use crate::space::account::Pressure;
 
-/// The input of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round): committed state of a
-/// replica.
+/// The input of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round): committed
+/// state of a replica.
 #[derive(Debug)]
 pub struct ArchiveTask {
     /// The committed archive table.
@@ -70,7 +70,8 @@ pub(crate) struct PlanInput {
     pub(crate) slowest: IdMap<u64>,
 }
 
-/// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its replica after a round.
+/// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its
+/// replica after a round.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.

@@ -1,10 +1,11 @@
-//! The interface between the replica and the [uploader](crate::workers::bucket::uploader::BucketUploader).
+//! The interface between the replica and the
+//! [uploader](crate::workers::bucket::uploader::BucketUploader).
 //!
 //! The uploader runs on its own thread, and cannot read the replica's tables. So:
 //!
 //! - each round gets a copy of the committed state, as a [`BucketTask`] or a [`RepairTask`];
 //! - the uploader changes replicated state by a [`BucketCommand`], which becomes a log entry;
-//! - a [`LogHold`] keeps the replica from deleting entries that still await their upload.
+//! - a `LogHold` keeps the replica from deleting entries that still await their upload.
 
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
@@ -19,7 +20,8 @@ use crate::features::archive::uploads::BucketCommand;
 use crate::features::list::Tables;
 use crate::log_view::Mark;
 
-/// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds: a leader's committed state.
+/// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds:
+/// a leader's committed state.
 #[derive(Debug)]
 pub struct BucketTask {
     pub(crate) cluster: u128,
@@ -83,8 +85,8 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
     by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
-/// The input of [`BucketUploader::repair_round`](crate::workers::bucket::uploader::BucketUploader::repair_round): a copy of
-/// this node's committed state. Followers repair too, so every node has one.
+/// The input of [`repair_round`](crate::bucket::BucketUploader::repair_round): a copy of this
+/// node's committed state. Followers repair too, so every node has one.
 #[derive(Debug)]
 pub struct RepairTask {
     pub(crate) cluster: u128,

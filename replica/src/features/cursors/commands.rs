@@ -9,7 +9,7 @@ use graven_protocol::levels::NAMES_LEVEL;
 use super::table::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_owners};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::features::snapshots::table::is_name;
+use crate::features::names::check_name;
 use crate::shares::{Capacity, Submitter};
 
 const CAPACITY: Capacity = Capacity { limit: CURSORS_MAX, of: "cursors of the log" };
@@ -31,12 +31,6 @@ impl Command for Move {
         check_name(self.name())?;
         queue.waiting.push(request, (by, self), "cursors")
     }
-}
-
-pub(crate) fn check_name(name: &str) -> Result<(), Rejection> {
-    let message = "a cursor's name has 1 to 64 letters, digits, dots, dashes and underscores, and does not begin with \
-                   a dot or a dash";
-    if is_name(name) { Ok(()) } else { Err(Rejection::refused(ErrorCode::Usage, message)) }
 }
 
 impl Queue for CursorQueue {

@@ -25,7 +25,7 @@ use crate::features::audit::table::changes_audit;
 use crate::features::idle_time::parts::is_outage_part;
 use crate::features::keys::table::changes_keys;
 use crate::features::locks::table::changes_locks;
-use crate::features::snapshots::table::is_name;
+use crate::features::names::is_name;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::features::work::table::changes_stream_cursors;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
 use crate::features::idle_time::parts::{OutagePart, Position};
-use crate::features::work::table::CursorKey;
+use crate::features::names::CursorKey;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 

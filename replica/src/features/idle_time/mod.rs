@@ -22,6 +22,8 @@
 
 pub(crate) mod parts;
 
+use graven_frame::Frame;
+
 use self::parts::Outage;
 use crate::features::list::Tables;
 
@@ -92,6 +94,12 @@ impl IdleTime {
         });
         (excluded > 0 || is_due).then_some(excluded)
     }
+}
+
+/// Recognises the second entry of an outage, which has the format of the cursors' commands.
+pub(crate) trait CursorOutages {
+    /// The length of the outage in `frame`; `None` for any other entry.
+    fn cursor_outage_ms(frame: &Frame) -> Option<u64>;
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
-use crate::features::work::table::CursorKey;
+use crate::features::names::CursorKey;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 12;
@@ -60,7 +60,7 @@ pub(crate) struct OutagePart {
     /// No row's last use is moved beyond this time. The outage's end would not do, because a later
     /// outage may have reached the row first.
     pub(crate) now_ms: u64,
-    from: Position,
+    pub(crate) from: Position,
     pub(crate) to: Position,
 }
 

@@ -32,6 +32,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::levels::KEYS_LEVEL;
 
 use crate::codec::Fields;
+use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
@@ -135,12 +136,6 @@ pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
         }
     }
     out
-}
-
-/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
-/// revisions, unless the cluster made over two million changes a second.
-pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
-    (at_ms / 1000) << 21
 }
 
 fn put_key(key: &str, value: &[u8], out: &mut Vec<u8>) {

@@ -8,11 +8,11 @@ use super::Tables;
 use crate::context::Context;
 use crate::effect::Rejection;
 use crate::features::locks::table::Locks;
+use crate::features::producers::{ProducerBatch, ProducerValidator};
 use crate::features::staged;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::{StreamAppend, Streams, stream_of};
 use crate::features::streams::tombstones::deletes_keys;
-use crate::features::topics::producers::{ProducerBatch, ProducerValidator};
 use crate::hooks::{AppendRules, Target};
 use crate::space::Demand;
 

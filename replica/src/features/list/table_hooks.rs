@@ -9,11 +9,11 @@ use crate::append::placed::Placed;
 use crate::features::archive::table::{ARCHIVE_VERSION, FILE_BYTES_MAX};
 use crate::features::expiry::is_expiry;
 use crate::features::idle_time::parts::OutagePart;
+use crate::features::producers::ProducerBatch;
 use crate::features::staged::copy::PART_BYTES;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::entry::{changes_streams, excluded_ms};
 use crate::features::streams::table::stream_of;
-use crate::features::topics::producers::ProducerBatch;
 use crate::features::transactions::entry::{Stamp, table_commands};
 use crate::hooks::{KeptFiles, TableHooks};
 

@@ -7,11 +7,11 @@ use crate::features::expiry::Expiry;
 use crate::features::idle_time::parts::Outages;
 use crate::features::keys::table::Keys;
 use crate::features::locks::table::Locks;
+use crate::features::producers::Producers;
 use crate::features::snapshots::table::SnapshotCatalogue;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::Streams;
 use crate::features::tokens::table::Tokens;
-use crate::features::topics::producers::Producers;
 use crate::features::work::table::StreamCursors;
 use crate::histories::Histories;
 use crate::tables::table::{LogTable, Replicated};
@@ -112,12 +112,12 @@ mod tests {
     use crate::features::idle_time::parts::OUTAGES_BYTES_MAX;
     use crate::features::keys::table::{CHANGES_BYTES_MAX, TOTAL_BYTES_MAX};
     use crate::features::locks::table::LOCKS_BYTES_MAX;
+    use crate::features::producers::PRODUCERS_BYTES_MAX;
     use crate::features::snapshots::table::NAMES_MAX;
     use crate::features::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
     use crate::features::streams::front::SAMPLES_MAX;
     use crate::features::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
     use crate::features::tokens::table::TOKENS_MAX;
-    use crate::features::topics::producers::PRODUCERS_BYTES_MAX;
     use crate::features::work::table::STREAM_CURSORS_BYTES_MAX;
     use crate::histories::HISTORIES_MAX;
 

@@ -81,7 +81,7 @@ impl Queue for LockQueue {
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let locks = leader.tables.locks.latest();
         let now = leader.now.tick;
-        leader.features.leases.maybe_begin(leader.ctx, locks, leader.tables.keys.latest(), now);
+        leader.features.leases.maybe_begin(leader.ctx, locks, leader.tables, now);
 
         let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
         if leader.ctx.no_room().is_none() {

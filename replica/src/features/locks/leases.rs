@@ -17,7 +17,6 @@ use graven_raft::Tick;
 use super::table::Locks;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::features::keys::table::Keys;
 use crate::replica::Replica;
 
 /// Expiry times of all leases, kept by the leader.
@@ -35,6 +34,12 @@ pub(crate) struct LeaseTimers {
     last_look: Tick,
     /// The ended leases that may still have keys. The leader deletes such keys.
     pub(crate) ended_with_keys: BTreeSet<u64>,
+}
+
+/// What the timers need to know of the keys that are bound to leases.
+pub(crate) trait LeasedKeys {
+    /// The lowest id from `first` on of a lease that has keys, as of the end of the log.
+    fn next_lease(&self, first: u64) -> Option<u64>;
 }
 
 /// The leases that a new leader has not looked at yet.
@@ -56,7 +61,7 @@ struct Renewal {
 impl LeaseTimers {
     /// Starts the timers of the next leases, once a new leader has committed an entry of its term.
     /// Also finds the leases that have ended under an earlier leader, and still have keys.
-    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &Keys, now: Tick) {
+    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &impl LeasedKeys, now: Tick) {
         if !self.are_running && ctx.leads() && ctx.knows_its_term() {
             self.are_running = true;
             self.unstarted = Some(Unstarted { first: 0, due: now });

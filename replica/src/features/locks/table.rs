@@ -34,7 +34,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 
 use crate::codec::Fields;
-use crate::features::keys::table::lifted_revision;
+use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};

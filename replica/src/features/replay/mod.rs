@@ -236,6 +236,7 @@ mod tests {
     use graven_frame::{Body, HeaderSpec, Kind};
 
     use super::*;
+    use crate::features::groups::table::{GroupBatch, GroupChange, GroupCommand};
 
     fn push(state: &mut ReplayedState, body: Vec<u8>) {
         let index = state.at.index + 1;

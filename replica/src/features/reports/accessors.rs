@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::features::keys::table::Keys;
 use crate::features::locks::table::Locks;
+use crate::features::producers::KafkaProducer;
 use crate::features::streams::table::Streams;
 use crate::features::tokens::table::Tokens;
-use crate::features::topics::producers::KafkaProducer;
 use crate::replica::Replica;
 use crate::tables::table::LogTable;
 

@@ -8,11 +8,11 @@ use crate::append::sessions::{SESSIONS_MAX, SHARED_SESSIONS_MAX};
 use crate::features::cursors::table::CURSORS_MAX;
 use crate::features::keys::table::TOTAL_BYTES_MAX;
 use crate::features::locks::table::LOCKS_BYTES_MAX;
+use crate::features::producers::KAFKA_PRODUCERS_MAX;
 use crate::features::snapshots::table::NAMES_MAX;
 use crate::features::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
 use crate::features::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
 use crate::features::tokens::table::TOKENS_MAX;
-use crate::features::topics::producers::KAFKA_PRODUCERS_MAX;
 use crate::features::work::table::STREAM_CURSORS_BYTES_MAX;
 use crate::replica::Replica;
 

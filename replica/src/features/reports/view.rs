@@ -7,9 +7,9 @@ use crate::effect::View;
 use crate::features::archive::table::FileList;
 use crate::features::list::Tables;
 use crate::features::locks::table::Locks;
+use crate::features::producers::KafkaProducer;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::Streams;
-use crate::features::topics::producers::KafkaProducer;
 use crate::features::work::table::StreamCursors;
 use crate::replica::Replica;
 

@@ -11,13 +11,13 @@
 //! [`SizeSurvey`] has confirmed.
 //!
 //! **By age.** A clock that is years off must not delete anything. So a record is trimmed only if
-//! it is too old by the leader's clock and by the [cluster time](crate::clock), and a majority of
+//! it is too old by the leader's clock and by the cluster time (`clock.rs`), and a majority of
 //! the clocks agrees with the leader's. One trim removes at most a configured share of the records,
 //! followed by a pause.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention (`super::stop`); `crate::features::expiry` describes the exception. Retention is disabled on
-//! nodes with an embedded state machine, whose snapshots determine the trims.
+//! own retention (`super::stop`); `crate::features::expiry` describes the exception. Retention is
+//! disabled on nodes with an embedded state machine, whose snapshots determine the trims.
 
 use std::collections::VecDeque;
 

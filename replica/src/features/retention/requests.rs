@@ -58,7 +58,7 @@ impl Replica {
             let expired_before = tables.expiry.visible().before;
             let slowest = Slowest::new(&tables.streams, tables.stream_cursors.visible());
 
-            let mut streams = tables.streams.due(time_ms.unwrap_or(0), log_first, &slowest, max_streams);
+            let mut streams = tables.streams.due(time_ms.unwrap_or(0), log_first, |id| slowest.of(id), max_streams);
             if expired_before > log_first {
                 let room = max_streams - streams.len();
                 streams.extend(tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());

@@ -15,8 +15,8 @@ use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_protocol::transactions::PackedRecords;
 
-use super::Key;
 use crate::codec::Fields;
+use crate::features::streams::schedule::Key;
 use crate::features::streams::table::Stream;
 
 const VERSION: u8 = 1;
@@ -30,17 +30,17 @@ pub(crate) const OVERHEAD_BYTES: u64 = 256;
 
 #[derive(Debug, Clone)]
 pub(crate) struct ScheduledBatch {
-    pub(super) key: Key,
-    pub(super) placement: Placement,
+    pub(crate) key: Key,
+    pub(crate) placement: Placement,
     /// The total size of the hidden stream's records before this batch. Trimming the stream up to
     /// this batch requires this value.
     pub(crate) bytes_before: u64,
-    pub(super) records: PackedRecords,
+    pub(crate) records: PackedRecords,
 }
 
 impl ScheduledBatch {
     /// The bytes that the batch adds to its hidden stream.
-    pub(super) fn len_bytes(&self) -> u64 {
+    pub(crate) fn len_bytes(&self) -> u64 {
         (HEADER_BYTES + self.records.len_bytes()) as u64
     }
 
@@ -50,7 +50,7 @@ impl ScheduledBatch {
     }
 
     /// Encodes the batch as an append to `hidden`.
-    pub(super) fn encode(&self, hidden: &Stream) -> Group {
+    pub(crate) fn encode(&self, hidden: &Stream) -> Group {
         let mut meta = head_of(hidden);
         meta.extend([VERSION, u8::from(self.placement == Placement::ByKey)]);
         meta.extend([self.key.due_ms, self.key.serial, self.bytes_before].into_iter().flat_map(u64::to_le_bytes));

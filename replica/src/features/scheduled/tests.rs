@@ -1,5 +1,6 @@
 //! Scheduled records on a replica with a simulated disk.
 
+use crate::features::streams::schedule::hidden_name;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_protocol::ErrorCode;
 use graven_protocol::partitioner::partition_for_key;
@@ -10,9 +11,9 @@ use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_protocol::transactions::PackedRecords;
 use graven_wal::sim::SimDisk;
 
-use super::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
-use super::*;
+use super::leader::{CreateHidden, Scheduling};
 use crate::config::Retention;
+use crate::features::deliveries::{DeliveryInput, Move};
 use crate::features::retention::marks::RetentionMarks;
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;

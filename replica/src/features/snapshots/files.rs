@@ -18,12 +18,13 @@ use graven_protocol::levels::{NAMES_LEVEL, WITHDRAWAL_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{NodeId, Tick, quorum};
 
-use super::table::{SnapshotCommand, is_name};
+use super::table::SnapshotCommand;
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::StatesKept;
 use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Rejection, RequestId};
 use crate::features::list::Tables;
+use crate::features::names::is_name;
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::table::LogTable;
 use crate::trims::table::encode_trim;
@@ -37,6 +38,12 @@ const FETCH_AGAIN_US: u64 = 500_000;
 /// Maximum number of uploaded snapshots that wait for a majority of the voters to fetch their
 /// files.
 pub const UPLOADS_MAX: usize = 16;
+
+/// What snapshots need to know of the archive.
+pub(crate) trait ArchiveGaps {
+    /// The offset from which the archive has no gaps, also after its pending step.
+    fn whole_from(&self) -> u64;
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles {
@@ -101,7 +108,7 @@ impl SnapshotFiles {
         }
         // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
         // streams. A client could not replay the log from such an offset.
-        let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_whole_from());
+        let first_offset = tables.trims.latest().first_offset.max(tables.whole_from());
         let first_offset = first_offset.max(tables.expiry.latest().before);
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });

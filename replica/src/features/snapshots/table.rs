@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+pub use crate::features::names::{NAME_BYTES_MAX, is_name};
 use crate::tables::table::{Replicated, Table};
 
 const ENTRY_VERSION: u32 = 1;
@@ -26,17 +27,6 @@ const NO_SNAPSHOT: SnapshotMeta = SnapshotMeta { id: 0, offset: 0, bytes: 0, dig
 /// Maximum number of snapshot names. The limit is low because each name may need two large files on
 /// every node: the current snapshot and its replacement.
 pub const NAMES_MAX: usize = 64;
-/// Maximum length of a snapshot or cursor name. Names appear in file headers, on command lines and
-/// in printed tables.
-pub const NAME_BYTES_MAX: usize = 64;
-
-/// Whether a snapshot name is valid: 1 to 64 letters, digits, `.`, `_` and `-`, not starting with a
-/// dot or a dash.
-#[must_use]
-pub fn is_name(name: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
-}
 
 /// What a snapshot name refers to: the current snapshot, and possibly a replacement in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

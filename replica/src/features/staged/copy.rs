@@ -5,33 +5,32 @@
 //! [`Part`], and submits the part with [`Replica::copy`]. A part is accepted only if the progress
 //! has not changed since the part was read, so concurrent and repeated copies cause no duplicates.
 
-use bytes::Bytes;
-use graven_frame::{Body, Group};
-use graven_protocol::streams::StreamHeadRef;
+use graven_frame::Group;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
-use graven_wal::{LogReader, ReadError};
 
-use super::entry::{Change, Changes, Staged};
+use super::entry::{Change, Changes};
 use super::row::{Open, Row, State};
 use super::validate::{flow_id, row_to_end};
-use super::{Claim, ProducerEpoch, Refusal};
+use super::{Claim, Refusal};
 use crate::commands::queue::Leader;
 use crate::effect::{Now, Rejection, RequestId};
-use crate::features::groups::commands::commit_unchecked;
 use crate::features::groups::table::GroupBatch;
+use crate::features::producers::ProducerEpoch;
 use crate::features::streams::table::stream_of;
 use crate::features::transactions::{Extension, Step, Transaction};
+use crate::features::work::group_commands::commit_unchecked;
 use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
 
+// Re-exports that keep released paths working.
+pub use crate::workers::copier::{Copier, CopyError};
+
 /// A transaction up to this size is copied in one entry.
-const WHOLE_BYTES: u64 = 4 << 20;
+pub(crate) const WHOLE_BYTES: u64 = 4 << 20;
 /// A transaction that is too large for one log entry is copied in entries of about this size, so
 /// that other appends can interleave.
 pub(crate) const PART_BYTES: u64 = 1 << 20;
-/// Maximum number of log indexes of staged entries that a `Copier` caches at a time.
-const INDEXES_MAX: usize = 65_536;
 
 /// The state of an unfinished transaction: how many of its log entries are staged, and how many are
 /// already copied to their streams.
@@ -45,8 +44,8 @@ pub struct Progress {
     /// Log index of the transaction's last staged entry. That entry must be readable on this node
     /// before a [`Copier`] can start.
     pub last: u64,
-    copied: u64,
-    bytes: u64,
+    pub(crate) copied: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Progress {
@@ -70,11 +69,11 @@ impl Progress {
 /// The records of consecutive staged entries of a transaction.
 #[derive(Debug)]
 pub struct Part {
-    from: Progress,
+    pub(crate) from: Progress,
     /// Log index of the last staged entry in this part, and the total size of the part's entries.
-    through: u64,
-    bytes: u64,
-    groups: Vec<Group>,
+    pub(crate) through: u64,
+    pub(crate) bytes: u64,
+    pub(crate) groups: Vec<Group>,
 }
 
 impl Part {
@@ -85,167 +84,6 @@ impl Part {
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES
     }
-}
-
-/// Why the next part of a transaction cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum CopyError {
-    /// The entry with this index is damaged on this node.
-    #[error("the staged entry {0} is damaged")]
-    Damaged(u64),
-    /// The log no longer has the entry with this index. If the transaction is still unfinished, the
-    /// cluster was recovered from a node that had not caught up.
-    #[error("the staged entry {0} is missing")]
-    Lost(u64),
-    /// Any other failure of the log's reader.
-    #[error(transparent)]
-    Read(ReadError),
-}
-
-impl CopyError {
-    fn of(index: u64, cause: ReadError) -> CopyError {
-        match cause {
-            ReadError::Trimmed { .. } => CopyError::Lost(index),
-            ReadError::Damaged(damage) => CopyError::Damaged(damage.first_index),
-            cause => CopyError::Read(cause),
-        }
-    }
-}
-
-/// Reads the staged entries of a transaction in order, in bounded memory. The entries are linked
-/// backwards, so the copier caches the indexes of the upcoming entries.
-#[derive(Debug)]
-pub struct Copier {
-    whole_bytes: u64,
-    part_bytes: u64,
-    indexes_max: usize,
-    at: ReadPosition,
-    /// Stack of the indexes of the staged entries to read next; the earliest is on top.
-    next: Vec<u64>,
-    /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
-    /// stack holds the last log index of each run, with the earliest run on top.
-    runs: Vec<u64>,
-}
-
-/// Where the last successful read of a [`Copier`] has stopped.
-#[derive(Debug, Default)]
-struct ReadPosition {
-    /// Index of the transaction's last staged entry.
-    last: u64,
-    /// Index of the last entry that was read.
-    through: u64,
-}
-
-impl Default for Copier {
-    fn default() -> Copier {
-        Copier::with_limits(WHOLE_BYTES, PART_BYTES, INDEXES_MAX)
-    }
-}
-
-impl Copier {
-    /// A copier with smaller limits, for tests.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_limits(whole_bytes: u64, part_bytes: u64, indexes_max: usize) -> Copier {
-        Copier { whole_bytes, part_bytes, indexes_max, at: ReadPosition::default(), next: Vec::new(), runs: Vec::new() }
-    }
-
-    /// Reads the part that follows `from`. Blocks on the disk.
-    ///
-    /// # Errors
-    /// [`CopyError`].
-    pub fn read(&mut self, log: &LogReader, from: &Progress) -> Result<Part, CopyError> {
-        // Rebuild the cached indexes unless this call continues the previous one. Taking `at`
-        // ensures that the call after an error starts over.
-        let stopped_at = std::mem::take(&mut self.at);
-        if stopped_at.last != from.last || stopped_at.through != from.copied {
-            self.next = Vec::new();
-            self.runs = vec![from.last];
-        }
-
-        let max_bytes = if from.copied == 0 && from.bytes <= self.whole_bytes { u64::MAX } else { self.part_bytes };
-        let mut part = Part { from: from.clone(), through: from.copied, bytes: 0, groups: Vec::new() };
-        while part.through < from.last {
-            let index = self.next_index(log, part.through)?;
-            let frame = log.frame(index).map_err(|cause| CopyError::of(index, cause))?;
-            let bytes = frame.body().len() as u64;
-            if part.bytes > 0 && part.bytes + bytes > max_bytes {
-                break;
-            }
-
-            // Copy the bytes out of the mapped log, so that the protocol thread takes no page fault
-            // on them.
-            let body = Body::from(Bytes::copy_from_slice(&frame.body().concat()));
-            let staged = (body.crc() == frame.header().body_crc).then(|| Staged::decode(&body)).flatten();
-            let staged = staged.ok_or(CopyError::Damaged(index))?;
-            if staged.id != from.id || staged.previous != part.through {
-                return Err(CopyError::Damaged(damaged_link(log, from.last, index)));
-            }
-
-            part.groups.extend(staged.batches.iter().map(|(_, group)| without_producer(group)));
-            part.through = index;
-            part.bytes += bytes;
-            self.next.pop();
-        }
-
-        self.at = ReadPosition { last: from.last, through: part.through };
-        Ok(part)
-    }
-
-    /// The index of the transaction's next staged entry after `done`. Follows the links without
-    /// verifying checksums, which would require reading all records.
-    fn next_index(&mut self, log: &LogReader, done: u64) -> Result<u64, CopyError> {
-        if self.next.is_empty() {
-            let mut index = self.runs.pop().unwrap_or(done);
-            while index > done {
-                if self.next.len() == self.indexes_max {
-                    self.runs.push(self.next[0]);
-                    self.next.clear();
-                }
-                self.next.push(index);
-                index = previous(log, index)?;
-            }
-        }
-        self.next.last().copied().ok_or(CopyError::Damaged(done))
-    }
-}
-
-/// The index of the staged entry before the one at `index`, in the same transaction.
-fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
-    let frame = log.frame(index).map_err(|cause| CopyError::of(index, cause))?;
-    let previous = Staged::previous_of(&frame).filter(|previous| *previous < index).ok_or(CopyError::Damaged(index))?;
-    // A damaged link must not be mistaken for a lost entry.
-    if (1..log.first_index()).contains(&previous) && frame.verify(None).is_err() {
-        return Err(CopyError::Damaged(index));
-    }
-    Ok(previous)
-}
-
-/// Finds the damaged log entry whose corrupt back link led from the staged entry `last` to the
-/// unrelated entry `wrong`.
-fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
-    let mut index = last;
-    while index > wrong
-        && log.frame(index).is_ok_and(|frame| frame.verify(None).is_ok())
-        && let Ok(before) = previous(log, index)
-    {
-        index = before;
-    }
-    index
-}
-
-/// Removes the producer fields from a batch. The batch's sequence number was already checked when
-/// the batch was staged.
-fn without_producer(group: &Group) -> Group {
-    let meta = group.first_record().borrowed_meta();
-    let Some(head) = StreamHeadRef::decode(&meta) else { return group.clone() };
-    let mut changed = Vec::with_capacity(meta.len());
-    StreamHeadRef { producer: None, ..head }.encode(&mut changed);
-    changed.extend_from_slice(&meta[head.len..]);
-    let group = group.with_first_meta(&changed, group.header().fence);
-    // Compute the CRC here. The group caches it, so the protocol thread need not read the records.
-    let _ = group.crc();
-    group
 }
 
 impl Replica {

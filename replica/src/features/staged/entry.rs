@@ -7,10 +7,11 @@ use graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
+use super::ID_BYTES_MAX;
 use super::row::Creator;
-use super::{ID_BYTES_MAX, ProducerEpoch};
 use crate::codec::Fields;
 use crate::features::groups::table::Committed;
+use crate::features::producers::ProducerEpoch;
 
 /// The version field at the start of a `Staged` entry's body.
 const BODY_VERSION: u32 = 1;
@@ -84,12 +85,12 @@ pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
 
 /// The content of a `Staged` entry: the accepted batches of one request.
 #[derive(Debug)]
-pub(super) struct Staged {
-    pub(super) id: String,
+pub(crate) struct Staged {
+    pub(crate) id: String,
     /// Index of the transaction's previous staged entry; 0 if there is none.
-    pub(super) previous: u64,
+    pub(crate) previous: u64,
     /// Each batch, with the stream offset that was reported to its producer.
-    pub(super) batches: Vec<(u64, Group)>,
+    pub(crate) batches: Vec<(u64, Group)>,
 }
 
 impl Staged {
@@ -112,7 +113,7 @@ impl Staged {
     }
 
     /// Decodes the body of a `Staged` entry; `None` if it is malformed.
-    pub(super) fn decode(body: &Body) -> Option<Staged> {
+    pub(crate) fn decode(body: &Body) -> Option<Staged> {
         let take = |at: usize, len: usize| (at + len <= body.len()).then(|| body.slice(at..at + len));
         let StagedHead { previous, id_len, count } = decode_head(body)?;
         let id = String::from_utf8(take(STAGED_HEAD_BYTES, id_len)?.into()).ok()?;
@@ -131,7 +132,7 @@ impl Staged {
     }
 
     /// [`Staged::previous`] of an entry, without reading its records.
-    pub(super) fn previous_of(frame: &Frame) -> Option<u64> {
+    pub(crate) fn previous_of(frame: &Frame) -> Option<u64> {
         decode_head(frame.body()).filter(|_| frame.header().kind == Kind::Staged).map(|head| head.previous)
     }
 }

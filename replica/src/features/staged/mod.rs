@@ -33,10 +33,10 @@ pub(crate) mod validate;
 
 use graven_frame::{Group, MAX_BODY_BYTES};
 use graven_protocol::{ErrorCode, Failure};
-use serde::{Deserialize, Serialize};
 
 use crate::effect::Rejection;
 use crate::features::groups::table::Committed;
+pub use crate::features::producers::ProducerEpoch;
 use crate::shares::Submitter;
 
 /// Maximum length of a transactional id.
@@ -44,14 +44,6 @@ pub const ID_BYTES_MAX: usize = 1024;
 /// Maximum size of the batches in one [`Action::Stage`], counting 8 bytes of overhead per batch. It
 /// leaves room in the entry for the transactional id.
 pub const STAGE_BYTES_MAX: usize = MAX_BODY_BYTES - 4 * ID_BYTES_MAX;
-
-/// A producer id and an epoch, which together identify one instance of a producer.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct ProducerEpoch {
-    pub id: u64,
-    pub epoch: u16,
-}
 
 /// A transactional id, and the client that uses it.
 #[derive(Debug, Clone)]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, ProducerEpoch, Refusal};
+use super::{Claim, Refusal};
 use crate::features::groups::table::{Committed, ConsumerGroup};
-use crate::features::topics::producers;
+use crate::features::producers::{self, ProducerEpoch};
 use crate::features::work::table::CURSOR_BYTES;
 use crate::shares::Owner;
 

@@ -1,7 +1,7 @@
 //! The table of transactional ids.
 //!
-//! The table's clock stops during outages (`crate::features::idle_time`), so that an outage neither times
-//! out a transaction nor expires an unused id.
+//! The table's clock stops during outages (`crate::features::idle_time`), so that an outage neither
+//! times out a transaction nor expires an unused id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
 use crate::features::groups::table::{Committed, GroupBatch, GroupChange};
 use crate::features::idle_time::parts::{OutagePart, is_outage_part};
+use crate::features::producers::ProducerBatch;
 use crate::features::streams::entry::{changes_streams, dropped_by};
-use crate::features::topics::producers::ProducerBatch;
 use crate::features::work::table::outage_ms;
 use crate::membership::voids_sessions;
 use crate::shared_map::{SharedMap, SharedSet};

@@ -6,7 +6,7 @@ use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_wal::sim::SimDisk;
 
-use super::copy::{Copier, Part};
+use super::copy::Part;
 use super::entry::{Change, Changes};
 use super::row::Creator;
 use super::table::{IDS_BYTES_MAX, IdsEntry, TransactionalIds};
@@ -20,6 +20,7 @@ use crate::membership::Members;
 use crate::shares::Owner;
 use crate::tables::table::Table;
 use crate::testing::{SEGMENT_BYTES, START, TestNode};
+use crate::workers::copier::Copier;
 
 const TIMEOUT_MS: u32 = 60_000;
 const REQUEST: RequestId = RequestId(1);

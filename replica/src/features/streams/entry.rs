@@ -37,8 +37,8 @@ use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 
 use super::front::{Mark, put_retention, read_retention};
 use super::removals::Removals;
+use super::schedule::{Schedule, target_of};
 use crate::codec::Fields;
-use crate::features::scheduled::{Schedule, target_of};
 use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;
@@ -74,7 +74,8 @@ pub enum StreamCommand {
     /// Restart a stream's time to live.
     Touch(u64),
     /// Exclude this many milliseconds from the idle time of streams and idempotency keys, because
-    /// the cluster was unavailable. Only the leader proposes this command (`crate::features::idle_time`).
+    /// the cluster was unavailable. Only the leader proposes this command
+    /// (`crate::features::idle_time`).
     Exclude(u64),
     Set {
         id: u64,

@@ -17,8 +17,8 @@ use graven_protocol::topics::Settings;
 use super::entry::Topic;
 use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
+use super::schedule::Schedule;
 use crate::effect::values::StreamRefusal;
-use crate::features::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. Further producers are refused; existing producers are
@@ -191,7 +191,7 @@ impl Stream {
     }
 
     /// Size of the topic's settings in a checkpoint.
-    pub(super) fn topic_cost(&self) -> usize {
+    pub(crate) fn topic_cost(&self) -> usize {
         self.rare().topic.as_deref().map_or(0, Topic::cost)
     }
 

@@ -36,10 +36,10 @@ use crate::background::Background;
 use crate::codec::Fields;
 use crate::effect::Rejection;
 pub use crate::effect::values::StreamRefusal;
+use crate::features::idle_time::CursorOutages;
 use crate::features::idle_time::parts::OutagePart;
-use crate::features::keys::table::lifted_revision;
-use crate::features::work::slowest::Slowest;
-use crate::features::work::table::outage_ms;
+use crate::features::list::Tables;
+use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Capacity, Usage};
@@ -377,16 +377,17 @@ impl Streams {
 
     /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
+    /// `slowest` returns the offset of the slowest consumer of the stream with an id.
     pub(crate) fn due(
         &self,
         time_ms: u64,
         log_first: u64,
-        slowest: &Slowest<'_>,
+        slowest: impl Fn(u64) -> u64,
         max_streams: usize,
     ) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| {
-            let reading = self.latest(*id).map(|row| row.reading(slowest.of(*id), time_ms)).unwrap_or_default();
+            let reading = self.latest(*id).map(|row| row.reading(slowest(*id), time_ms)).unwrap_or_default();
             reading.floor > *first || reading.needs_sample
         });
         let old = due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms);
@@ -637,7 +638,7 @@ impl LogTable for Streams {
             }
         }
 
-        if let Some(ms) = outage_ms(frame) {
+        if let Some(ms) = Tables::cursor_outage_ms(frame) {
             self.extend_replays(index, ms, now_ms);
         } else if let Some(part) = OutagePart::of(frame) {
             self.exclude_part(index, &part);

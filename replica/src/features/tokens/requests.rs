@@ -6,7 +6,7 @@ use graven_protocol::ErrorCode;
 use super::table::{TOKENS_MAX, Token, TokenCommand};
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::features::snapshots::table::is_name;
+use crate::features::names::is_name;
 use crate::replica::Replica;
 
 impl Replica {

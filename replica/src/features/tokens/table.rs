@@ -19,7 +19,7 @@ use graven_protocol::levels::{SCOPES_LEVEL, TOKENS_LEVEL, WILDCARDS_LEVEL};
 
 use crate::append::sessions::{SessionEntry, decode_session};
 use crate::codec::Fields;
-use crate::features::snapshots::table::is_name;
+use crate::features::names::is_name;
 use crate::tables::table::Table;
 
 /// Maximum number of access tokens. It is limited because the list of all tokens must fit into one

@@ -4,17 +4,14 @@
 //! translates a request about a topic into a [`StreamCommand`] for each partition, all in one
 //! entry.
 
-use std::sync::Arc;
-
 use graven_protocol::ErrorCode;
 use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, is_stream_name};
-use graven_protocol::topics::{
-    ChangeTopic, HAS_GROWN, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name, split_partition,
-};
+use graven_protocol::topics::{ChangeTopic, HAS_GROWN, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name};
 
 use crate::effect::Rejection;
-use crate::features::scheduled::leader::has_waiting;
+use crate::features::streams::partitions::{check_whole, others};
+use crate::features::streams::schedule::has_waiting;
 use crate::features::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
 
 /// A request about a topic; see [`Replica::submit`](crate::Replica::submit).
@@ -101,34 +98,6 @@ fn grow(streams: &Streams, first: &NewStream, from: u32, topic: Topic) -> Result
     Ok(commands)
 }
 
-/// Fails if `stream` is a topic's partition other than partition 0.
-pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
-    let (name, partition) = split_partition(&stream.info.name);
-    let topic = streams.latest_named(name).filter(|topic| !topic.info.is_dropped);
-    if partition > 0 && topic.is_some_and(|topic| partition < topic.partitions()) {
-        let message =
-            format!("the stream is a partition of {name:?}, and is dropped, closed and expires only with that");
-        return Err(Rejection::refused(ErrorCode::Conflict, message));
-    }
-    Ok(())
-}
-
-/// Fails if `stream` belongs to a topic with several partitions, because an append can close only
-/// its own stream.
-pub(crate) fn check_single(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
-    if stream.partitions() > 1 {
-        let message = "an append cannot close a stream with several partitions; close it with a request of its own";
-        return Err(Rejection::refused(ErrorCode::Conflict, message));
-    }
-    check_whole(streams, stream)
-}
-
-/// The ids of the partitions 1 and up of all topics with a time to live.
-pub(crate) fn expiring_partitions(streams: &Streams) -> impl Iterator<Item = u64> {
-    let topics = streams.ending_by(u64::MAX).filter(|first| first.info.attributes.ttl_seconds.is_some());
-    topics.flat_map(|first| others(streams, first.info.id)).map(|partition| partition.info.id)
-}
-
 /// Repeats `command`, which applies to partition 0, for each other partition of the topic.
 pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<StreamCommand> {
     let others = |id| others(streams, id).map(|partition| partition.info.id);
@@ -153,11 +122,4 @@ pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand 
         has_time && (is_other_used || has_waiting(streams, id))
     });
     if is_used { StreamCommand::Touch(id) } else { StreamCommand::Drop(id) }
-}
-
-/// The partitions 1 and up of the topic whose partition 0 is the stream `id`.
-pub(crate) fn others(streams: &Streams, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
-    let names = |first: &Stream| (1..first.partitions()).map(|at| partition_name(&first.info.name, at)).collect();
-    let names: Vec<String> = streams.latest(id).map(|first| names(first)).unwrap_or_default();
-    names.into_iter().filter_map(|name| streams.latest_named(&name))
 }

@@ -1,10 +1,14 @@
-//! Topics, which are streams with partitions, and Kafka's idempotent producers.
+//! The leader's side of streams and topics. A topic is a stream with partitions, so both share one
+//! queue of commands.
 //!
 //! # Where the code is
 //!
-//! - **Topics, Kafka's producers and groups**: `commands.rs`, `producers.rs`, `groups/table.rs`.
-//!   Elsewhere: `node/kafka/src/`; rebalances in `groups.rs`.
+//! - **Requests**: `stream_commands.rs` (the queue), `commands.rs` (all partitions at once),
+//!   `first_append.rs` (creation by an append), `compaction.rs` (on and off).
+//! - **Kafka's producers and groups**: `features/producers.rs`, `features/groups`. Elsewhere:
+//!   `node/kafka/src/`; rebalances in `groups.rs`.
 
 pub mod commands;
 pub(crate) mod compaction;
-pub mod producers;
+pub mod first_append;
+pub mod stream_commands;

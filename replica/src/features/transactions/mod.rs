@@ -27,10 +27,10 @@ use self::entry::Attempt;
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::features::keys::commands::KeyRequest;
+use crate::features::names::CursorKey;
 use crate::features::scheduled::leader::Scheduling;
 use crate::features::streams::table::Streams;
 use crate::features::streams::tombstones::deletes_keys;
-use crate::features::work::table::CursorKey;
 use crate::space::Demand;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a

@@ -245,7 +245,7 @@ fn check_well_formed(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             Step::Advance { cursor, .. } | Step::Ack { cursor, .. } if !named_cursors.insert(cursor) => {
                 twice("cursor", &cursor.1)
             }
-            Step::Advance { cursor, .. } => crate::features::cursors::commands::check_name(&cursor.1),
+            Step::Advance { cursor, .. } => crate::features::names::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
             Step::Schedule(_) if std::mem::replace(&mut schedules, true) => Err(Rejection::refused(
                 ErrorCode::Usage,

@@ -10,6 +10,7 @@
 //!   `read --cursor`.
 
 pub mod commands;
+pub mod group_commands;
 pub mod order;
 pub mod queue;
 pub(crate) mod slowest;

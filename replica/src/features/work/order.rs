@@ -21,10 +21,11 @@ use serde::{Deserialize, Serialize};
 use super::commands::{Queued, StreamCursorQueue, Trial};
 use super::queue::{Clock, Delivery, State, TRIMMED, WorkQueue};
 use super::slowest::topic_of;
-use super::table::{Applied, CursorChange, CursorCommand, CursorKey};
+use super::table::{Applied, CursorChange, CursorCommand};
 use super::topic::{TopicCursorCommand, partitions};
 use crate::commands::queue::Command;
 use crate::effect::{Rejection, RequestId};
+use crate::features::names::CursorKey;
 use crate::shares::Submitter;
 
 /// The delivery order of a work queue, or the order that a worker asks for. This type is part of

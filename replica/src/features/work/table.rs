@@ -22,6 +22,7 @@ use crate::features::groups::table::{
     self as consumer_groups, CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand,
 };
 use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
+pub use crate::features::names::CursorKey;
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
@@ -40,9 +41,6 @@ const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
 
 /// Maximum number of cursors of dropped streams that are freed in one step.
 const FREED_AT_ONCE: usize = 1024;
-
-/// The id of a cursor's stream, and the cursor's name.
-pub type CursorKey = (u64, String);
 
 /// A change of one cursor. This type is part of the log format, so new variants must go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,9 +21,10 @@ use graven_protocol::work::{Terms, WORK_LEVEL};
 use super::commands::{Queued, StreamCursorQueue, Trial, missing};
 use super::order::Order;
 use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
-use super::table::{Applied, CursorChange, CursorCommand, CursorKey, StreamCursors};
+use super::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::names::CursorKey;
 use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
 

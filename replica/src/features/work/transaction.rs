@@ -9,10 +9,10 @@ use graven_protocol::{ErrorCode, Failure};
 
 use super::commands::{Trial, missing};
 use super::queue::State;
-use super::table::{CursorChange, CursorCommand, CursorKey};
+use super::table::{CursorChange, CursorCommand};
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
-use crate::features::cursors::commands::check_name;
+use crate::features::names::{CursorKey, check_name};
 use crate::shares::Submitter;
 
 /// The cursor changes of one transaction. A transaction may change each cursor at most once.

@@ -1,7 +1,7 @@
 //! The task that finds and repairs bad objects. It runs on every node.
 //!
-//! Each node uploads its own copy of an object that a [finding](crate::features::archive::findings) names. The leader
-//! also reads those objects again, to end their findings, and scrubs all others.
+//! Each node uploads its own copy of an object that a [finding](crate::features::archive::findings)
+//! names. The leader also reads those objects again, to end their findings, and scrubs all others.
 //!
 //! The scrub keeps no position that a restart could lose. The hash of an object's key gives the
 //! object a fixed time in each period of the wall clock. The leader reads the object when that time

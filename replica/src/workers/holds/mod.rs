@@ -1,8 +1,8 @@
 //! Lists the *holds*: the reasons why data stays on this node's disk, each with its size.
 //!
 //! The reasons come from the code that frees space: [`LiveRecords`] says who keeps a record,
-//! [`Slowest`] which cursor keeps it, and `trims/stop.rs` what has stopped retention. The sizes
-//! come from the [disk](crate::archive::footprint), and are summed up by topic.
+//! [`Slowest`] which cursor keeps it, and `retention/stop.rs` what has stopped retention. The sizes
+//! come from the [disk](super::archive::footprint), and are summed up by topic.
 //!
 //! | step | needs | takes |
 //! |---|---|---|
@@ -27,8 +27,8 @@ use crate::effect::Rejection;
 use crate::features::archive::table::{ArchiveFile, FileList};
 use crate::features::list::Tables;
 use crate::features::retention::stop::{RetentionStop, next_stop};
-use crate::features::scheduled::target_of;
 use crate::features::snapshots::files::needed_by_snapshot;
+use crate::features::streams::schedule::target_of;
 use crate::features::streams::table::Stream;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;

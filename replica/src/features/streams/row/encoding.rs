@@ -7,10 +7,10 @@ use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSou
 
 use super::{Compaction, Limit, PRODUCER_BYTES, PRODUCERS_MAX, Rare, SOURCES_MAX, Stream, UNUSED};
 use crate::codec::{Fields, put_varint};
-use crate::features::scheduled::Schedule;
 use crate::features::streams::entry::{Topic, put_text, read_name, read_text};
 use crate::features::streams::front::Front;
 use crate::features::streams::removals::Removals;
+use crate::features::streams::schedule::Schedule;
 use crate::shares::Owner;
 
 /// Checkpoint flag: the stream's encoding includes its highest timestamp.

@@ -11,9 +11,9 @@ use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef,
 use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
 use crate::effect::Rejection;
 use crate::features::locks::table::Locks;
-use crate::features::scheduled::leader::check_close;
+use crate::features::streams::partitions::check_single;
 use crate::features::streams::row::AppendSize;
-use crate::features::topics::commands as topics;
+use crate::features::streams::schedule::check_close;
 
 /// A decoded append to a stream, without its records.
 #[derive(Debug, Clone, Copy)]
@@ -110,7 +110,7 @@ impl Streams {
 
         stream.validate_borrowed(&head).map_err(Rejection::Stream)?;
         if head.closes {
-            topics::check_single(self, stream)?;
+            check_single(self, stream)?;
             check_close(self, append.id)?;
         }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{Stream, Streams};
-use crate::features::scheduled::hidden_name;
+use crate::features::streams::schedule::hidden_name;
 use crate::shared_map::SharedSet;
 use crate::shares::Usage;
 

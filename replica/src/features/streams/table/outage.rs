@@ -7,7 +7,7 @@ use graven_protocol::topics::split_partition;
 
 use super::{Stream, Streams};
 use crate::features::idle_time::parts::{OutagePart, Position};
-use crate::features::topics::commands::expiring_partitions;
+use crate::features::streams::partitions::expiring_partitions;
 
 impl Streams {
     /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.

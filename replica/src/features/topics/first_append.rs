@@ -6,14 +6,14 @@
 use graven_frame::HEADER_BYTES;
 use graven_protocol::first_append::{FirstAppend, Form, Identity};
 
-use super::commands::check_room;
-use super::table::{NewStream, StreamCommand};
+use super::stream_commands::check_room;
 use crate::append::draft::used_by_transaction;
 use crate::append::idempotency_keys::KEY_BIT;
 use crate::append::sessions::Verdict;
 use crate::clock::timestamp;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::features::scheduled::leader as scheduled;
+use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::features::transactions::entry::Attempt;
 use crate::replica::Replica;
 use crate::shares::Submitter;

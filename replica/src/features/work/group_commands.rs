@@ -1,4 +1,4 @@
-//! Requests to change [consumer groups](super::table), and expiry of idle groups.
+//! Requests to change [consumer groups](crate::features::groups::table), and expiry of idle groups.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -6,12 +6,12 @@ use graven_protocol::ErrorCode;
 use graven_protocol::levels::OUTAGE_LEVEL;
 use graven_protocol::topics::KAFKA_LEVEL;
 
-use super::table::{
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::groups::table::{
     COMMIT_TEXT_BYTES_MAX, Committed, ConsumerGroup, GROUP_NAME_BYTES_MAX, GroupBatch, GroupChange, GroupCommand,
     MEMBERS_BYTES_MAX,
 };
-use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
-use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
 use crate::features::work::commands::Room;
 use crate::features::work::slowest::check_consumer;
@@ -31,6 +31,13 @@ const REFRESH_MS: u64 = 3_600_000;
 #[derive(Debug, Default)]
 pub struct GroupQueue {
     waiting: Waiting<(Submitter, GroupCommand)>,
+}
+
+/// What the commands of groups need to know of the offsets that open transactions have staged.
+pub(crate) trait StagedOffsets {
+    fn has_staged_offsets(&self, group: &str) -> bool;
+    /// The command that tells open transactions of the offsets that `batch` changes, if any.
+    fn overtake_staged(&self, batch: &GroupBatch) -> Option<Vec<u8>>;
 }
 
 /// Whether `name` can name a group: 1 to 255 bytes without control characters.
@@ -104,7 +111,7 @@ impl Queue for GroupQueue {
         let mut changed = HashSet::new();
         let mut bytes = 0;
 
-        let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
+        let has_staged = |group: &str| leader.tables.has_staged_offsets(group);
         let level = leader.ctx.feature_level();
 
         while bytes < ENTRY_BYTES
@@ -149,7 +156,7 @@ impl Queue for GroupQueue {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
 
-        draft.sequel = leader.tables.transactional_ids.latest().overtake(&batch);
+        draft.sequel = leader.tables.overtake_staged(&batch);
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }

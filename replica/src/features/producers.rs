@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Replica;
 use crate::codec::Fields;
-use crate::features::staged::ProducerEpoch;
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::membership::{Members, voids_sessions};
@@ -469,6 +468,14 @@ impl Table for Producers {
         let uses: BTreeSet<u64> = table.rows.values().map(|row| row.used_at).collect();
         (uses.len() == table.rows.len()).then_some(table)
     }
+}
+
+/// A producer id and an epoch, which together identify one instance of a producer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct ProducerEpoch {
+    pub id: u64,
+    pub epoch: u16,
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
-//! Requests to create, change, trim and drop [streams](super::table), and expiry of idle streams.
+//! Requests to create, change, trim and drop [streams](crate::features::streams::table), and expiry
+//! of idle streams.
 //!
 //! Appends to streams are handled like any other append: see `crate::append::draft`.
 
 use std::collections::HashSet;
 
 use graven_protocol::archive::PACKED_LEVEL;
+use graven_protocol::scheduled::SCHEDULED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamSource, TRIMMED_END_LEVEL,
@@ -13,18 +15,19 @@ use graven_protocol::streams::{
 use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
 
-use super::table::{
-    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, TableLimit, Topic,
-    encode_commands,
-};
-use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
-use crate::features::scheduled::leader::check_close;
-use crate::features::scheduled::target_of;
+use crate::features::scheduled::leader::CreateHidden;
 use crate::features::staged::keeps_open;
+use crate::features::streams::partitions::check_whole;
+use crate::features::streams::schedule::{check_close, hidden_name, target_of};
+use crate::features::streams::table::{
+    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, TableLimit, Topic,
+    encode_commands,
+};
+use crate::features::streams::trim::{PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
 use crate::features::work::slowest::Slowest;
@@ -569,7 +572,7 @@ impl Validator<'_> {
             }
             StreamCommand::Close { id, producer } => {
                 let found = self.find(*id)?;
-                topics::check_whole(self.streams, found)?;
+                check_whole(self.streams, found)?;
                 check_close(self.streams, *id)?;
                 if found.info.is_closed && producer.is_none() {
                     return Ok(Some(Answer::StreamChanged));
@@ -588,7 +591,7 @@ impl Validator<'_> {
             }
             StreamCommand::Drop(id)
             | StreamCommand::Set { id, changes: StreamChanges { ttl_seconds: Some(_), .. } } => {
-                topics::check_whole(self.streams, self.find(*id)?)?;
+                check_whole(self.streams, self.find(*id)?)?;
             }
             StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
             StreamCommand::Trim { id, before } => {
@@ -676,6 +679,20 @@ fn kept() -> Rejection {
 fn embedded() -> Rejection {
     let message = "a cluster with an embedded state machine has no streams, because its log is trimmed by the machine's snapshots";
     Rejection::refused(ErrorCode::Usage, message)
+}
+
+impl Command for CreateHidden {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        SCHEDULED_LEVEL
+    }
+
+    fn enqueue(self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        let retention = StreamRetention { keep: Keep::Forever, keep_bytes: None };
+        let new = NewStream { name: hidden_name(self.target), retention, owner: by.owner, ..NewStream::default() };
+        queue.push(request, by, StreamCommand::Create(new))
+    }
 }
 
 #[cfg(test)]

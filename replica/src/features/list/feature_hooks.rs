@@ -1,0 +1,40 @@
+//! Answers the few questions that a feature has for a later one, which it may not use itself.
+
+use graven_frame::Frame;
+
+use super::Tables;
+use crate::features::groups::table::GroupBatch;
+use crate::features::idle_time::CursorOutages;
+use crate::features::locks::leases::LeasedKeys;
+use crate::features::snapshots::files::ArchiveGaps;
+use crate::features::work::group_commands::StagedOffsets;
+use crate::features::work::table::outage_ms;
+
+impl CursorOutages for Tables {
+    #[inline]
+    fn cursor_outage_ms(frame: &Frame) -> Option<u64> {
+        outage_ms(frame)
+    }
+}
+
+impl LeasedKeys for Tables {
+    fn next_lease(&self, first: u64) -> Option<u64> {
+        self.keys.latest().next_lease(first)
+    }
+}
+
+impl ArchiveGaps for Tables {
+    fn whole_from(&self) -> u64 {
+        self.archive.latest().next_whole_from()
+    }
+}
+
+impl StagedOffsets for Tables {
+    fn has_staged_offsets(&self, group: &str) -> bool {
+        !self.transactional_ids.latest().unstable_offsets(group).is_empty()
+    }
+
+    fn overtake_staged(&self, batch: &GroupBatch) -> Option<Vec<u8>> {
+        self.transactional_ids.latest().overtake(batch)
+    }
+}
