@@ -155,9 +155,9 @@ impl Rivals<'_> {
 
 #[cfg(test)]
 mod tests {
-    use graven_protocol::levels::TEAMS_LEVEL;
     use std::collections::HashMap;
 
+    use graven_protocol::levels::TEAMS_LEVEL;
     use graven_replica::groups::stored::Protocol;
     use graven_replica::groups::table::MEMBERS_BYTES_MAX;
 
