@@ -1,5 +1,7 @@
 //! Outputs of a replica, and the types of its inputs and answers.
 
+pub(crate) mod values;
+
 use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -9,11 +11,10 @@ use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{AppendHead, HardState, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
+use self::values::{SnapshotMeta, StreamRefusal};
 pub use crate::alarm::{Alarm, Standing};
 use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
-use crate::snapshots::table::SnapshotMeta;
-use crate::streams::row::StreamRefusal;
 
 /// The time at which an input arrives. The caller passes it in, because the replica reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,13 +16,15 @@
 //! - readers see an entry once it is committed and durable on this node.
 //!
 //! The folder `features` has what is built on the replicated log, such as [`streams`], [`locks`]
-//! and the [`archive`]. Everything beside that folder is the replicated log itself.
+//! and the [`archive`]. The folder `workers` has the code that blocks on a disk or a bucket, which
+//! the host runs on other threads. Everything else is the replicated log itself.
 
 pub(crate) mod alarm;
 pub mod append;
 pub mod background;
 #[cfg(test)]
 mod bounded_work;
+pub(crate) mod clock;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;
@@ -32,13 +34,13 @@ pub mod effect;
 pub(crate) mod entry;
 mod features;
 pub mod histories;
+pub(crate) mod hooks;
 pub mod id_map;
-pub(crate) mod idle_time;
 pub(crate) mod journal;
-pub mod log_reader;
 pub mod log_view;
 pub mod membership;
 pub(crate) mod propose;
+mod public;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
@@ -50,6 +52,7 @@ pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod trims;
+mod workers;
 
 pub use append::stage_times::Stages;
 pub use commands::queue::Command;
@@ -61,16 +64,15 @@ pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
-pub use features::{
-    archive, audit, bucket, cursors, groups, keys, locks, scheduled, snapshots, staged, streams, tokens, topics,
-    transactions, work,
-};
-pub use idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use features::reports::view::TableView;
+pub use features::{audit, cursors, keys, locks, snapshots, staged, tokens, transactions};
+pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use public::{archive, bucket, groups, scheduled, streams, topics, work};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
-pub use tables::view::TableView;
+pub use workers::log_reader;
 
-// Re-exports that keep older import paths working.
+// Re-exports that keep released paths working.
 #[doc(hidden)]
 pub use crate::{log_reader as read_cursor, streams::reader as stream_cursor, streams::trim as stream_trim};

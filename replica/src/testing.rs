@@ -9,7 +9,6 @@ use graven_wal::sim::SimDisk;
 use graven_wal::{Identity, Options, PrepareState, Wal};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::archive::{RecordReader, SizeSurveyor};
 use crate::config::{ReplicaConfig, Retention};
 use crate::disk::jobs::{self, DiskReport};
 use crate::disk::restore;
@@ -18,6 +17,8 @@ use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
 use crate::shared_map::VISITED;
 use crate::space::Measurement;
+use crate::workers::archive::reader::RecordReader;
+use crate::workers::archive::size_survey::SizeSurveyor;
 
 /// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;

@@ -15,9 +15,6 @@ use graven_replica::groups::stored::{self, GroupOwner};
 use super::errors::Code;
 use crate::groups::{Detail, Group};
 
-/// The lowest feature level at which several teams can have members under the same group name.
-pub(crate) const TEAMS_LEVEL: u32 = 9;
-
 /// The teams that share one group name. Only [`Teams::remove_idle`] changes the teams' positions in
 /// the list.
 #[derive(Debug, Default)]
@@ -160,6 +157,7 @@ impl Rivals<'_> {
 mod tests {
     use std::collections::HashMap;
 
+    use graven_protocol::levels::TEAMS_LEVEL;
     use graven_replica::groups::stored::Protocol;
     use graven_replica::groups::table::MEMBERS_BYTES_MAX;
 

@@ -8,15 +8,14 @@
 use graven_frame::Group;
 use graven_raft::Tick;
 
-use super::draft::{Added, AppendTables, Draft};
+use super::draft::{Added, AppendTables, EntryDraft};
 use super::fair_queue::FairQueue;
 use super::key_shares::KeyShares;
 use super::pipeline::{Pipeline, WINDOW_BYTES_MAX};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
-use crate::staged;
-use crate::transactions::validate::Queued;
+use crate::features::list::OwnEntry;
 
 /// Size limit of an entry that batches several appends. It is the size of one message to a
 /// follower, which can sync one entry while the next ones arrive.
@@ -33,16 +32,12 @@ pub(crate) enum Proposal {
     /// A request to open a session. The number is the client's tag, which becomes part of the
     /// session id.
     Session(RequestId, u32),
-    Transaction(RequestId, Box<Queued>),
-    Staged(RequestId, Box<staged::validate::Queued>),
+    Alone(RequestId, OwnEntry),
 }
 
 impl Proposal {
     fn request(self) -> RequestId {
-        let (Proposal::Append(request, _)
-        | Proposal::Session(request, _)
-        | Proposal::Transaction(request, _)
-        | Proposal::Staged(request, _)) = self;
+        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Alone(request, _)) = self;
         request
     }
 }
@@ -64,8 +59,7 @@ impl ProposalQueue {
         let bytes = match &proposal {
             Proposal::Append(_, group) => group.body().len(),
             Proposal::Session(..) => 0,
-            Proposal::Transaction(_, queued) => queued.transaction.len_bytes(),
-            Proposal::Staged(_, queued) => queued.len_bytes(),
+            Proposal::Alone(_, entry) => entry.len_bytes(),
         };
         self.queue.push(client, proposal, bytes);
     }
@@ -122,18 +116,16 @@ impl ProposalQueue {
         ctx.leads() && !is_writing && keeps_pace && self.pipeline.has_room() && ctx.log.tail_bytes() < tail_max
     }
 
-    /// Removes and returns the next queued request if it is a transaction or a staged batch. Such a
-    /// request gets a log entry of its own.
-    pub(crate) fn next_transaction(&mut self) -> Option<Proposal> {
-        let (Proposal::Transaction(..) | Proposal::Staged(..)) = self.queue.front()? else { return None };
+    /// Removes and returns the next queued request if it gets a log entry of its own.
+    pub(crate) fn next_alone(&mut self) -> Option<Proposal> {
+        let Proposal::Alone(..) = self.queue.front()? else { return None };
         self.queue.pop()
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
-    /// appends against the sessions, streams and locks, including uncommitted changes, and updates
-    /// the sessions and streams.
-    pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> Draft {
-        let mut draft = Draft::new(ctx, timestamp_ms);
+    /// appends against `tables`, including uncommitted changes, and updates them.
+    pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> EntryDraft {
+        let mut draft = EntryDraft::new(ctx, timestamp_ms);
 
         if let Some(&Proposal::Session(request, tag)) = self.queue.front() {
             self.queue.pop();
@@ -146,7 +138,7 @@ impl ProposalQueue {
 
     /// Moves queued appends into `draft`, in order, until the next one would exceed
     /// [`FRAME_BYTES`].
-    fn gather(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, draft: &mut Draft) {
+    fn gather(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, draft: &mut EntryDraft) {
         while let Some(Proposal::Append(_, group)) = self.queue.front()
             && draft.has_room_for(group, FRAME_BYTES)
         {

@@ -3,7 +3,7 @@
 //!
 //! Commands of one feature that arrive while the leader's last write is in flight share one entry.
 //! To add a feature, implement [`Command`] and `Queue` in its folder, and list the queue in
-//! `Queues::default`. Wrap results of any type with [`Answer::of`](crate::Answer::of), and build
+//! `features/list`. Wrap results of any type with [`Answer::of`](crate::Answer::of), and build
 //! errors with [`Rejection::refused`](crate::Rejection::refused).
 
 pub(crate) mod queue;
@@ -11,42 +11,19 @@ pub(crate) mod queue;
 use std::any::Any;
 
 use self::queue::{Command, Queue};
-use crate::audit::commands::AuditQueue;
-use crate::cursors::commands::CursorQueue;
 use crate::effect::RequestId;
-use crate::groups::commands::GroupQueue;
-use crate::keys::commands::KeyQueue;
-use crate::locks::commands::LockQueue;
-use crate::streams::commands::StreamQueue;
-use crate::work::commands::StreamCursorQueue;
-// Re-exports that keep older import paths working.
+// Re-exports that keep released paths working.
 #[doc(hidden)]
-pub use crate::{
-    audit::commands as audit, cursors::commands as cursors, groups::commands as consumer_groups,
-    keys::commands as keys, locks::commands as locks, streams::commands as streams, topics::commands as topics,
-    work::commands as stream_cursors,
+pub use crate::features::{
+    audit::commands as audit, cursors::commands as cursors, keys::commands as keys, locks::commands as locks,
+    topics::commands as topics, topics::stream_commands as streams, work::commands as stream_cursors,
+    work::group_commands as consumer_groups,
 };
 
 /// The leader's command queues, one per replicated table. The leader proposes their log entries in
 /// the order of this list.
 #[derive(Debug)]
 pub(crate) struct Queues(pub(crate) Vec<Box<dyn Queue>>);
-
-impl Default for Queues {
-    fn default() -> Queues {
-        Queues(vec![
-            Box::<CursorQueue>::default(),
-            // The lock queue comes before the key queue, so that one disk write both ends a lease
-            // and deletes the keys that are bound to that lease.
-            Box::<LockQueue>::default(),
-            Box::<KeyQueue>::default(),
-            Box::<StreamQueue>::default(),
-            Box::<StreamCursorQueue>::default(),
-            Box::<GroupQueue>::default(),
-            Box::<AuditQueue>::default(),
-        ])
-    }
-}
 
 impl Queues {
     pub(crate) fn of<C: Command>(&mut self) -> &mut C::Queue {

@@ -9,10 +9,9 @@ use graven_protocol::ErrorCode;
 use crate::append::pending_replies::Ready;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::locks::leases::LeaseTimers;
+use crate::features::list::{FeatureState, Tables};
 use crate::shares::Submitter;
 use crate::space::Demand;
-use crate::tables::Tables;
 
 /// A client's request to change a replicated table; see [`crate::Replica::submit`].
 pub trait Command: Send + 'static {
@@ -74,7 +73,7 @@ pub(crate) trait Queue: Any + Debug + Send {
 pub(crate) struct Leader<'a> {
     pub(crate) ctx: &'a mut Context,
     pub(crate) tables: &'a Tables,
-    pub(crate) leases: &'a mut LeaseTimers,
+    pub(crate) features: &'a mut FeatureState,
     pub(crate) now: Now,
     /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
     /// the clocks of a majority of the nodes have reached.
@@ -87,14 +86,12 @@ pub(crate) struct Leader<'a> {
 /// The log entry that a command queue wants to append next, with the answers to its requests.
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
-    /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
-    /// to log.
+    /// The encoded commands, to be logged as one entry; `None` if there is nothing to log.
     pub(crate) body: Option<Vec<u8>>,
     /// The commands that `body` implies for another table. They are logged in the next entry, and
     /// the answers wait for that entry's commit too.
     pub(crate) sequel: Option<Vec<u8>>,
-    /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
-    /// space of a full disk.
+    /// Whether the entry may use the reserved space of a full disk.
     pub(crate) uses_reserve: bool,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,

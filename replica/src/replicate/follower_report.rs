@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::levels::REPORTS_LEVEL;
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Message, NodeId, Report, Tick};
 
@@ -20,8 +21,6 @@ const REPORT_EVERY_US: u64 = 1_000_000;
 /// Shorter interval between a follower's status reports to the leader, used while the reported
 /// state keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
-/// The lowest feature level at which every node can decode a follower's status report.
-pub(super) const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
 /// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;
@@ -77,7 +76,7 @@ pub(crate) struct Heard {
 pub(crate) struct FollowerReports {
     /// What this node reports to its leader about the snapshots that it stores.
     own: Report,
-    /// What this node reports about its archive files; see [`crate::archive::holders`].
+    /// What this node reports about its archive files; see `features/archive/holders.rs`.
     archive: Vec<u64>,
     /// Whether the newest snapshot of this node's state machine reaches the node's log.
     state_reaches_log: bool,
@@ -218,4 +217,10 @@ impl FollowerReports {
         self.heard.clear();
         self.sent = None;
     }
+}
+
+/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
+/// in its report. `None` if the node has not reported on that list.
+pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
+    reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
 }

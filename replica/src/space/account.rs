@@ -16,8 +16,8 @@ use graven_wal::{FreeSpace, Quota};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed, with_padding};
 use super::written::Written;
 use crate::effect::Rejection;
+use crate::features::list::Tables;
 use crate::shares::Submitter;
-use crate::tables::Tables;
 
 /// What a request wants disk space for, with its size in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub(crate) struct Pressure {
 
 /// The limits that the leader has derived from the last reports.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ClusterLimits {
     /// The highest limit that this node and a majority reach.
     pub(super) majority: i64,
     /// The lowest limit of a running node.
@@ -90,9 +90,9 @@ pub(super) struct Limits {
     pub(super) expected: i64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { majority: UNLIMITED, least: UNLIMITED, elsewhere: -UNLIMITED, expected: -UNLIMITED }
+impl Default for ClusterLimits {
+    fn default() -> ClusterLimits {
+        ClusterLimits { majority: UNLIMITED, least: UNLIMITED, elsewhere: -UNLIMITED, expected: -UNLIMITED }
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) struct HandOverAttempts {
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     pub(super) written: Written,
-    pub(super) disk: Measurement,
+    pub(crate) disk: Measurement,
     /// The size of the archive's files on this disk.
     pub(crate) archive_bytes: u64,
     /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
@@ -126,7 +126,7 @@ pub(crate) struct Account {
     pub(super) own_limit: Option<i64>,
     /// The value of `own_limit` in this node's last report to a leader.
     pub(super) reported_limit: Option<i64>,
-    pub(super) limits: Limits,
+    pub(super) limits: ClusterLimits,
     /// Whether the feature level allows refusing new data before a disk is full.
     pub(super) is_enforced: bool,
     /// The largest request that was refused recently.
@@ -196,7 +196,7 @@ impl Account {
     }
 
     /// Whether at least a seventh of the allowance for [`Demand::Tombstones`] is left.
-    pub(super) fn takes_tombstones(&self) -> bool {
+    pub(crate) fn takes_tombstones(&self) -> bool {
         !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
     }
 

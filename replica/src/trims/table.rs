@@ -9,16 +9,12 @@
 
 use graven_frame::{Frame, Kind};
 
-use super::expiry::is_expiry;
 use crate::codec::Fields;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::entry::changes_streams;
+use crate::features::list::Tables;
+use crate::hooks::TableHooks;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
-/// The version field that marks a `Trim` entry as a command for the
-/// [archive](crate::archive::table).
-pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 /// The offset of the oldest record that is not trimmed. This offset is stored in the checkpoint's
 /// header, not in a section.
@@ -30,17 +26,11 @@ pub(crate) struct Trims {
 impl Table for Trims {
     /// The offset before which all records are trimmed.
     type Command = u64;
-    const KIND: Kind = Kind::Trim;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| {
-            is_expiry(body)
-                || changes_streams(body)
-                || changes_transactional_ids(body)
-                || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
-        };
-        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && !Tables::is_feature_command(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<u64> {
@@ -76,7 +66,8 @@ mod tests {
     use crate::tables::table::{LogTable, Replicated};
 
     fn trim(index: u64, body: Vec<u8>) -> Frame {
-        let spec = HeaderSpec { kind: Kind::Trim, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
+        let spec =
+            HeaderSpec { kind: Kind::RESERVE_COMMAND, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
         let body = Body::from_chunks(vec![body.into()]);
         let crc = body.crc();
         Frame::seal(spec, Chain::START, body, crc)

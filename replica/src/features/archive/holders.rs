@@ -10,22 +10,23 @@ use std::sync::Arc;
 
 use graven_frame::Kind;
 use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
+use graven_protocol::levels::{ARCHIVE_LEVEL, STREAM_FILES_LEVEL};
 use graven_raft::quorum;
 
-use super::steps::Timing;
-use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, STREAM_FILES_LEVEL, Step};
+use super::table::{Archive, ArchiveCommand, Step};
+use super::timing::Timing;
 use crate::background::Deferred;
 use crate::context::{Context, ControlEntry};
+use crate::features::list::Tables;
+use crate::features::snapshots::files::needed_by_snapshot;
+use crate::features::streams::removals::Removals;
+use crate::features::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::id_map::IdMap;
 use crate::replicate::follower_report::FollowerReports;
-use crate::snapshots::files::needed_by_snapshot;
 use crate::space::account::Pressure;
-use crate::streams::removals::Removals;
-use crate::streams::table::{Stream, StreamCommand, encode_commands};
-use crate::tables::Tables;
 
-/// The input of [`Archiver::round`](super::Archiver::round): committed state of a
-/// replica.
+/// The input of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round): committed
+/// state of a replica.
 #[derive(Debug)]
 pub struct ArchiveTask {
     /// The committed archive table.
@@ -34,42 +35,43 @@ pub struct ArchiveTask {
     pub is_backed_up: bool,
     /// The schedule for archiving and compaction.
     pub timing: Timing,
-    pub(super) leads: bool,
-    pub(super) is_full: bool,
+    pub(crate) leads: bool,
+    pub(crate) is_full: bool,
     /// The disk space that this node can spare for optional files.
-    pub(super) room: u64,
-    pub(super) has_streams: bool,
+    pub(crate) room: u64,
+    pub(crate) has_streams: bool,
     /// The inputs for planning an archive step; `None` if this node may not plan one.
-    pub(super) plan_input: Option<PlanInput>,
+    pub(crate) plan_input: Option<PlanInput>,
 }
 
 /// The committed state from which the leader plans an archive step.
 #[derive(Debug)]
-pub(super) struct PlanInput {
+pub(crate) struct PlanInput {
     /// The index of the log entry whose state the other fields describe.
-    pub(super) as_of: u64,
-    pub(super) streams: Vec<Arc<Stream>>,
-    pub(super) last_id: u64,
-    pub(super) first_offset: u64,
+    pub(crate) as_of: u64,
+    pub(crate) streams: Vec<Arc<Stream>>,
+    pub(crate) last_id: u64,
+    pub(crate) first_offset: u64,
     /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
     /// archiving, `end` for archiving on request.
-    pub(super) until: u64,
-    pub(super) end: u64,
+    pub(crate) until: u64,
+    pub(crate) end: u64,
     /// All records from this log offset on must be kept, because a named snapshot needs them.
-    pub(super) keeps_from: u64,
+    pub(crate) keeps_from: u64,
     /// The timestamp of the entry `as_of`.
-    pub(super) timestamp_ms: u64,
+    pub(crate) timestamp_ms: u64,
     /// Whether the feature level allows archive files in the packed format.
-    pub(super) packs: bool,
+    pub(crate) packs: bool,
     /// Whether any record was trimmed from its stream, was dropped, or has expired.
-    pub(super) has_dead_records: bool,
-    pub(super) expired_before: u64,
-    pub(super) pressure: Pressure,
+    pub(crate) has_dead_records: bool,
+    pub(crate) expired_before: u64,
+    pub(crate) pressure: Pressure,
     /// For each compacted stream that has cursors, the offset of its slowest cursor.
-    pub(super) slowest: IdMap<u64>,
+    pub(crate) slowest: IdMap<u64>,
 }
 
-/// The report that the [`Archiver`](super::Archiver) sends to its replica after a round.
+/// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its
+/// replica after a round.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.
@@ -179,7 +181,7 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
     let commands = Vec::from_iter(news);
 
     let is_needed = !commands.is_empty() && ctx.feature_level() >= COMPACTED_LEVEL;
-    is_needed.then(|| ControlEntry::new(Kind::Trim, encode_commands(&commands)))
+    is_needed.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_commands(&commands)))
 }
 
 /// The log entry that announces the archive step in `report`; `None` if this node may no longer
@@ -196,7 +198,7 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
     } else {
         ArchiveCommand::Offer(step).encode()
     };
-    Some(ControlEntry::new(Kind::Trim, body))
+    Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
 }
 
 /// The log entry that completes the pending archive step; `None` until a majority of the voters has
@@ -206,11 +208,5 @@ pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: 
     let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;
     let complete = ArchiveCommand::Complete(archive.list().serial);
     quorum::agreed(ctx.core.membership(), |node| reports.archive_of(ctx, node).contains(&fingerprint))
-        .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
-}
-
-/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
-/// in its report. `None` if the node has not reported on that list.
-pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
-    reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
+        .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, complete.encode()))
 }

@@ -11,20 +11,16 @@ use graven_frame::{Frame, Kind};
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
-use crate::bucket::Findings;
-use crate::bucket::table::{BucketCommand, Claims};
+use super::findings::Findings;
+use super::uploads::{BucketCommand, Claims};
 use crate::codec::Fields;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::table::changes_streams;
+use crate::features::expiry::is_expiry;
+use crate::features::staged::entry::changes_transactional_ids;
+use crate::features::streams::table::changes_streams;
 use crate::tables::table::Table;
-use crate::trims::expiry::is_expiry;
-use crate::trims::table::{ARCHIVE_VERSION, Trims};
+use crate::trims::table::Trims;
+pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
-/// The lowest feature level at which the log may be archived.
-pub const ARCHIVE_LEVEL: u32 = 8;
-/// The lowest feature level at which the archive table records which files contain only stream
-/// records.
-pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
 /// This many packed files count as one format 1 file towards [`FILES_MAX`]. A packed file takes
@@ -35,10 +31,10 @@ const PACKED_PER_FILE: usize = 5;
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum size of a packed file. The limit has headroom, because a rewrite cannot split a file and
 /// may compress worse than before.
-pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
+pub(crate) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
 /// Maximum size of a checksummed chunk of an archive file, and of a packed file's footer (its
 /// root).
-pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
+pub(crate) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
 /// Upper bound of the archive table's size in a checkpoint.
 pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 2 + 5 * CHUNKS as usize);
 /// A file of up to [`FILE_BYTES_MAX`] has at most this many chunks, each with a checksum.
@@ -303,7 +299,7 @@ impl FileList {
     }
 
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
-    pub(super) fn is_split_by(&self, step: &Step) -> bool {
+    pub(crate) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<u64>| {
             self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };
@@ -416,7 +412,7 @@ pub(crate) enum Change {
 
 impl Change {
     fn of_archive(frame: &Frame) -> Option<Change> {
-        let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
+        let body = (frame.header().kind == Kind::RESERVE_COMMAND).then(|| frame.body().concat())?;
         let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
         let change = match decode_command(bytes)? {
             (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
@@ -542,12 +538,12 @@ impl Archive {
 
 impl Table for Archive {
     type Command = Change;
-    const KIND: Kind = Kind::Trim;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = Some(11);
 
     fn concerns(frame: &Frame) -> bool {
         let is_other = |body: &[u8]| is_expiry(body) || changes_streams(body) || changes_transactional_ids(body);
-        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+        frame.header().kind == Kind::RESERVE_COMMAND && !is_other(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<Change> {
@@ -607,6 +603,10 @@ impl Table for Archive {
 /// The former name of [`FileClass`].
 #[deprecated = "renamed to `FileClass`"]
 pub type Lane = FileClass;
+
+/// The version field that marks a `Trim` entry as a command for the
+/// [archive](crate::archive::table).
+pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 #[cfg(test)]
 mod tests {

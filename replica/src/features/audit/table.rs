@@ -16,8 +16,6 @@ use crate::codec::Fields;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 7;
-/// The lowest feature level at which all nodes understand [`AuditCommand::FairEvent`].
-pub(crate) const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
 /// Maximum number of CA certificates in the audit table. Adding one more evicts the oldest
@@ -125,11 +123,11 @@ impl Audit {
 
 impl Table for Audit {
     type Command = AuditCommand;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(10);
 
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Cursor && changes_audit(&frame.body().concat())
+        frame.header().kind == Kind::COMMAND && changes_audit(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<AuditCommand> {

@@ -1,43 +1,45 @@
-//! The interface between the replica and the [uploader](super::BucketUploader).
+//! The interface between the replica and the
+//! [uploader](crate::workers::bucket::uploader::BucketUploader).
 //!
 //! The uploader runs on its own thread, and cannot read the replica's tables. So:
 //!
 //! - each round gets a copy of the committed state, as a [`BucketTask`] or a [`RepairTask`];
 //! - the uploader changes replicated state by a [`BucketCommand`], which becomes a log entry;
-//! - a [`LogHold`] keeps the replica from deleting entries that still await their upload.
+//! - a `LogHold` keeps the replica from deleting entries that still await their upload.
 
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
+use graven_protocol::levels::FINDINGS_LEVEL;
 
-use super::findings::{FINDINGS_LEVEL, Findings};
-use super::table::BucketCommand;
-use crate::Replica;
-use crate::archive::table::{Archive, ArchiveCommand};
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
+use crate::effect::values::SnapshotMeta;
+use crate::features::archive::findings::Findings;
+use crate::features::archive::table::{Archive, ArchiveCommand};
+use crate::features::archive::uploads::BucketCommand;
+use crate::features::list::Tables;
 use crate::log_view::Mark;
-use crate::snapshots::table::SnapshotMeta;
-use crate::tables::Tables;
 
-/// The input of the [`BucketUploader`](super::BucketUploader)'s rounds: a leader's committed state.
+/// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds:
+/// a leader's committed state.
 #[derive(Debug)]
 pub struct BucketTask {
-    pub(super) cluster: u128,
+    pub(crate) cluster: u128,
     /// The last entry that is committed and durable here. Its term is the leader's.
-    pub(super) at: Mark,
+    pub(crate) at: Mark,
     /// The last committed entry. A follower that stops may upload it before it is durable here.
-    pub(super) commit: u64,
-    pub(super) archive: Archive,
+    pub(crate) commit: u64,
+    pub(crate) archive: Archive,
     /// The first log offset that is not trimmed.
-    pub(super) first_offset: u64,
+    pub(crate) first_offset: u64,
     /// The newest local checkpoint from which a backup manifest (base) may begin.
-    pub(super) checkpoint: Option<u64>,
+    pub(crate) checkpoint: Option<u64>,
     /// The log offset after `checkpoint`; 0 if there is no checkpoint.
-    pub(super) checkpoint_offset: u64,
+    pub(crate) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
-    pub(super) snapshots: Vec<SnapshotMeta>,
+    pub(crate) snapshots: Vec<SnapshotMeta>,
     /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
-    pub(super) replicates_findings: bool,
+    pub(crate) replicates_findings: bool,
 }
 
 impl BucketTask {
@@ -83,16 +85,16 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
     by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
-/// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): the
-/// committed state of any node.
+/// The input of [`repair_round`](crate::bucket::BucketUploader::repair_round): a copy of this
+/// node's committed state. Followers repair too, so every node has one.
 #[derive(Debug)]
 pub struct RepairTask {
-    pub(super) cluster: u128,
+    pub(crate) cluster: u128,
     /// The last entry that is committed and durable here.
-    pub(super) committed: u64,
-    pub(super) archive: Archive,
+    pub(crate) committed: u64,
+    pub(crate) archive: Archive,
     /// `None` unless this node leads.
-    pub(super) leading: Option<BucketTask>,
+    pub(crate) leading: Option<BucketTask>,
 }
 
 impl RepairTask {
@@ -100,19 +102,6 @@ impl RepairTask {
     #[must_use]
     pub fn findings(&self) -> Findings {
         Findings::new(self.cluster, self.archive.findings.of(self.cluster))
-    }
-}
-
-impl Replica {
-    /// The work for the task that scrubs and repairs the bucket.
-    #[must_use]
-    pub fn repair_task(&self) -> RepairTask {
-        RepairTask {
-            cluster: self.ctx.config.cluster,
-            committed: self.ctx.log.readable().index,
-            archive: self.tables.archive.visible().clone(),
-            leading: self.bucket_task(),
-        }
     }
 }
 
@@ -126,26 +115,6 @@ impl BucketCommand {
             return None;
         }
 
-        // Entries of the kind `Trim` also carry the commands of the archive and the bucket.
-        Some(ControlEntry::new(Kind::Trim, ArchiveCommand::Bucket(self).encode()))
-    }
-}
-
-/// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LogHold {
-    /// The entries after this index are held.
-    pub(crate) after: u64,
-    /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
-    /// of the bucket would fill the disk.
-    pub(crate) checkpoints_max: usize,
-}
-
-impl LogHold {
-    /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
-    /// `kept` lists this node's checkpoints.
-    pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
-        let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
-        if held <= self.checkpoints_max { until.min(self.after) } else { until }
+        Some(ControlEntry::new(Kind::RESERVE_COMMAND, ArchiveCommand::Bucket(self).encode()))
     }
 }

@@ -20,17 +20,17 @@ use std::ops::Bound;
 
 use graven_frame::{Frame, Kind};
 
-use crate::audit::table::changes_audit;
 use crate::codec::Fields;
-use crate::idle_time::parts::is_outage_part;
-use crate::keys::table::changes_keys;
-use crate::locks::table::changes_locks;
+use crate::features::audit::table::changes_audit;
+use crate::features::idle_time::parts::is_outage_part;
+use crate::features::keys::table::changes_keys;
+use crate::features::locks::table::changes_locks;
+use crate::features::names::is_name;
+use crate::features::staged::entry::changes_transactional_ids;
+use crate::features::streams::table::changes_streams;
+use crate::features::work::table::changes_stream_cursors;
 use crate::shares::Owner;
-use crate::snapshots::table::is_name;
-use crate::staged::entry::changes_transactional_ids;
-use crate::streams::table::changes_streams;
 use crate::tables::table::Table;
-use crate::work::table::changes_stream_cursors;
 
 const ENTRY_VERSION: u32 = 1;
 /// Maximum number of cursors. Every checkpoint contains all cursors, which take 75 KiB if all have
@@ -184,7 +184,7 @@ impl Cursors {
 
 impl Table for Cursors {
     type Command = Moves;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(1);
 
     fn command(frame: &Frame) -> Option<Moves> {
@@ -262,7 +262,7 @@ mod tests {
 
     fn frame(index: u64, next_offset: u64, body: Vec<u8>) -> Frame {
         let spec =
-            HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: next_offset, count: 0, timestamp_ms: 0 };
+            HeaderSpec { kind: Kind::COMMAND, term: 1, index, base_offset: next_offset, count: 0, timestamp_ms: 0 };
         let body = Body::from_chunks(vec![body.into()]);
         let crc = body.crc();
         Frame::seal(spec, Chain::START, body, crc)

@@ -9,17 +9,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use graven_protocol::levels::STALE_COMMITS_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::stored::decode_last_generation;
-use crate::idle_time::parts::{OutagePart, Position};
+use crate::features::idle_time::parts::{OutagePart, Position};
+use crate::features::names::CursorKey;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
-use crate::work::table::CursorKey;
 
 pub(crate) const ENTRY_VERSION: u32 = 6;
-/// The lowest feature level at which a commit beyond a stream's end does not move the cursor.
-const STALE_COMMITS_LEVEL: u32 = 13;
 /// Maximum length of a group's name.
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.
@@ -232,4 +231,14 @@ impl ConsumerGroups {
         }
         self.rows.insert(name, Arc::new(group));
     }
+}
+
+/// Bodies of the `Cursor` entries that remove the members of all `groups`.
+pub(crate) fn group_dismissals(groups: &ConsumerGroups, time_ms: u64) -> Vec<Vec<u8>> {
+    let commands = groups.iter().filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
+        name: name.clone(),
+        change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
+        owner: group.owner,
+    });
+    commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
 }

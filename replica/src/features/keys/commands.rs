@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use graven_protocol::levels::KEYS_LEVEL;
 use graven_protocol::locks::LOCKS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
 
 use super::table::{
-    KEY_BYTES_MAX, KEY_COST_BYTES, KEYS_LEVEL, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes,
-    is_key,
+    KEY_BYTES_MAX, KEY_COST_BYTES, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes, is_key,
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::locks::commands::foreign_lease;
-use crate::locks::table::Locks;
+use crate::features::list::Tables;
+use crate::features::locks::commands::foreign_lease;
+use crate::features::locks::table::Locks;
 use crate::shares::{Capacity, Submitter, Usage};
 use crate::space::account::{Account, Demand};
-use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
@@ -139,7 +139,7 @@ impl Queue for KeyQueue {
         let keys = leader.tables.keys.latest();
         let mut entry = Entry::after(keys);
 
-        let ended = &mut leader.leases.ended_with_keys;
+        let ended = &mut leader.features.leases.ended_with_keys;
         if !ended.is_empty() && leader.ctx.no_room().is_none() {
             while ended.first().is_some_and(|lease| !keys.has_leased(*lease)) {
                 ended.pop_first();
@@ -327,8 +327,8 @@ fn size_after(change: &KeyChange) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::table::KeyCommand;
-    use crate::keys::table::tests::{delete, keys, put};
+    use crate::features::keys::table::KeyCommand;
+    use crate::features::keys::table::tests::{delete, keys, put};
     use crate::tables::table::Table as _;
 
     /// Builds the log entry for `commands`, as if all leases had ended. Also returns the keys after

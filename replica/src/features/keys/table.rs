@@ -29,17 +29,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Kind};
+use graven_protocol::levels::KEYS_LEVEL;
 
 use crate::codec::Fields;
+use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
-/// The lowest feature level at which all nodes support the key-value table.
-pub(crate) const KEYS_LEVEL: u32 = 5;
-/// The lowest feature level at which checkpoints contain the recent changes.
-pub(crate) const KEY_HISTORY_LEVEL: u32 = 14;
 const ENTRY_VERSION: u32 = 2;
 const HAS_OWNER: u8 = 128;
 /// Maximum length of a key, in bytes of UTF-8.
@@ -138,12 +136,6 @@ pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
         }
     }
     out
-}
-
-/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
-/// revisions, unless the cluster made over two million changes a second.
-pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
-    (at_ms / 1000) << 21
 }
 
 fn put_key(key: &str, value: &[u8], out: &mut Vec<u8>) {
@@ -291,12 +283,12 @@ impl Keys {
 
 impl Table for Keys {
     type Command = KeyCommand;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(5);
 
     fn concerns(frame: &Frame) -> bool {
         let kind = frame.header().kind;
-        kind == Kind::Cursor || kind == Kind::Membership && voids_sessions(&frame.body().concat())
+        kind == Kind::COMMAND || kind == Kind::Membership && voids_sessions(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<KeyCommand> {

@@ -16,8 +16,8 @@ use graven_raft::Tick;
 
 use super::table::Locks;
 use crate::context::Context;
-use crate::effect::{Answer, Rejection, RequestId};
-use crate::keys::table::Keys;
+use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::replica::Replica;
 
 /// Expiry times of all leases, kept by the leader.
 #[derive(Debug, Default)]
@@ -34,6 +34,12 @@ pub(crate) struct LeaseTimers {
     last_look: Tick,
     /// The ended leases that may still have keys. The leader deletes such keys.
     pub(crate) ended_with_keys: BTreeSet<u64>,
+}
+
+/// What the timers need to know of the keys that are bound to leases.
+pub(crate) trait LeasedKeys {
+    /// The lowest id from `first` on of a lease that has keys, as of the end of the log.
+    fn next_lease(&self, first: u64) -> Option<u64>;
 }
 
 /// The leases that a new leader has not looked at yet.
@@ -55,7 +61,7 @@ struct Renewal {
 impl LeaseTimers {
     /// Starts the timers of the next leases, once a new leader has committed an entry of its term.
     /// Also finds the leases that have ended under an earlier leader, and still have keys.
-    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &Keys, now: Tick) {
+    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &impl LeasedKeys, now: Tick) {
         if !self.are_running && ctx.leads() && ctx.knows_its_term() {
             self.are_running = true;
             self.unstarted = Some(Unstarted { first: 0, due: now });
@@ -161,3 +167,18 @@ const ENDED_AT_ONCE: usize = 512;
 /// Starting this many timers takes about two milliseconds.
 const STARTED_AT_ONCE: usize = 2048;
 const LOOK_AGAIN_US: u64 = 10_000;
+
+impl Replica {
+    /// Requests to renew leases of the client `owner`; see `crate::locks::leases`.
+    pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
+        if let Some(rejection) = self.ctx.not_serving() {
+            return self.ctx.answer(request, Err(rejection));
+        }
+        let round = self.ctx.next_round();
+        match self.ctx.core.read(now.tick, round) {
+            Ok(()) => self.features.leases.on_round(round, request, owner.to_owned(), leases),
+            Err(_) => self.ctx.answer(request, Err(Rejection::ReadFailed)),
+        }
+        self.settle(now);
+    }
+}

@@ -34,7 +34,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 
 use crate::codec::Fields;
-use crate::keys::table::lifted_revision;
+use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
@@ -447,12 +447,12 @@ impl Locks {
 
 impl Table for Locks {
     type Command = LockEntry;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(6);
 
     fn concerns(frame: &Frame) -> bool {
         let kind = frame.header().kind;
-        kind == Kind::Cursor || kind == Kind::Membership && voids_sessions(&frame.body().concat())
+        kind == Kind::COMMAND || kind == Kind::Membership && voids_sessions(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<LockEntry> {

@@ -1,5 +1,6 @@
 //! Scheduled records on a replica with a simulated disk.
 
+use crate::features::streams::schedule::hidden_name;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_protocol::ErrorCode;
 use graven_protocol::partitioner::partition_for_key;
@@ -10,18 +11,18 @@ use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_protocol::transactions::PackedRecords;
 use graven_wal::sim::SimDisk;
 
-use super::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
-use super::mover::Mover;
-use super::*;
-use crate::archive::RecordReader;
+use super::leader::{CreateHidden, Scheduling};
 use crate::config::Retention;
+use crate::features::deliveries::{DeliveryInput, Move};
+use crate::features::retention::marks::RetentionMarks;
+use crate::features::streams::table::{NewStream, Stream, StreamCommand};
+use crate::features::topics::commands::TopicCommand;
+use crate::features::transactions::{Step, Transaction};
 use crate::shares::Submitter;
-use crate::streams::reader::{StreamCursor, StreamStep};
-use crate::streams::table::{NewStream, Stream, StreamCommand};
 use crate::testing::{START, TestNode};
-use crate::topics::commands::TopicCommand;
-use crate::transactions::{Step, Transaction};
-use crate::trims::retention::RetentionMarks;
+use crate::workers::archive::reader::RecordReader;
+use crate::workers::mover::Mover;
+use crate::workers::streams::reader::{StreamCursor, StreamStep};
 use crate::{Answer, Command, Rejection, RequestId};
 
 /// The id of the stream `jobs`.
@@ -208,7 +209,8 @@ fn distant_records_are_copied_so_that_they_keep_no_moved_ones_and_stay_in_order(
 fn a_distant_record_does_not_hold_back_the_retention_of_the_log() {
     let mut office = Office::new();
     let retention = Retention { bytes: Some(64 << 10), ..Retention::default() };
-    office.node.replica.retention = RetentionMarks::found(retention, &[], office.node.replica.ctx.log.readable());
+    office.node.replica.features.retention =
+        RetentionMarks::found(retention, &[], office.node.replica.ctx.log.readable());
     office.schedule(Due::InMs(DAY_MS), &["distant"]);
     assert!((0..40).all(|_| office.node.append()));
     assert_eq!(office.node.replica.view().first_offset, 0);

@@ -6,10 +6,11 @@ use graven_raft::Tick;
 
 use super::entry::{Change, Changes};
 use super::row::Row;
+use crate::clock::cluster_time;
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection};
+use crate::features::list::FeatureState;
 use crate::replica::Replica;
-use crate::trims::retention::cluster_time;
 
 /// Minimum delay before the next check for expired transactions, after a check that found none.
 const CHECK_EVERY_US: u64 = 50_000;
@@ -51,12 +52,13 @@ impl Replica {
     /// nothing is due.
     #[inline]
     pub(crate) fn next_timeouts(&mut self, now: Now) -> Option<ControlEntry> {
-        let is_early = || self.deadlines.next_check.is_some_and(|next| now.tick < next);
+        let is_early = || self.features.deadlines.next_check.is_some_and(|next| now.tick < next);
         if self.tables.transactional_ids.latest().is_empty() || is_early() { None } else { self.timeouts(now) }
     }
 
     fn timeouts(&mut self, now: Now) -> Option<ControlEntry> {
-        let Replica { ctx, tables, reports, idle_time, deadlines, .. } = self;
+        let Replica { ctx, tables, reports, features, .. } = self;
+        let FeatureState { idle_time, deadlines, .. } = features;
         deadlines.next_check = Some(now.tick.after(CHECK_EVERY_US));
         if ctx.not_serving().is_some() || !ctx.knows_its_term() {
             return None;
@@ -64,9 +66,9 @@ impl Replica {
 
         let time_ms = cluster_time(ctx, reports, now)?;
         let (kind, due_ms) = match (ctx.no_room(), idle_time.outage_since) {
-            (None, None) => (Kind::Cursor, time_ms),
+            (None, None) => (Kind::COMMAND, time_ms),
             (Some(Rejection::DiskFull), Some(since_ms)) => {
-                (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
+                (Kind::RESERVE_COMMAND, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
             // Abort no transaction yet: either the deadlines have not been extended for the last
             // outage, or leadership is about to change.
@@ -74,11 +76,11 @@ impl Replica {
         };
 
         let due = tables.transactional_ids.latest().due(due_ms);
-        let due = due.filter(|(_, change)| kind == Kind::Cursor || matches!(change, Change::TimeOut));
+        let due = due.filter(|(_, change)| kind == Kind::COMMAND || matches!(change, Change::TimeOut));
         let mut changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
 
         let ids = tables.transactional_ids.latest();
-        if kind == Kind::Trim {
+        if kind == Kind::RESERVE_COMMAND {
             // Records cannot be copied on a full disk. But a transaction whose streams are all
             // dropped has nothing left to copy, so its commit can finish.
             let emptied = ids.unfinished().filter(|(_, row, open)| row.is_copying() && open.counts.is_empty());

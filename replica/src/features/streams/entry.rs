@@ -37,8 +37,8 @@ use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 
 use super::front::{Mark, put_retention, read_retention};
 use super::removals::Removals;
+use super::schedule::{Schedule, target_of};
 use crate::codec::Fields;
-use crate::scheduled::{Schedule, target_of};
 use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;
@@ -74,7 +74,8 @@ pub enum StreamCommand {
     /// Restart a stream's time to live.
     Touch(u64),
     /// Exclude this many milliseconds from the idle time of streams and idempotency keys, because
-    /// the cluster was unavailable. Only the leader proposes this command (`crate::idle_time`).
+    /// the cluster was unavailable. Only the leader proposes this command
+    /// (`crate::features::idle_time`).
     Exclude(u64),
     Set {
         id: u64,
@@ -248,7 +249,7 @@ pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
 }
 
 /// Encodes a log entry that subtracts an outage of `ms` milliseconds from the idle time of all
-/// streams, so that they do not expire because of it (`crate::idle_time`).
+/// streams, so that they do not expire because of it (`crate::features::idle_time`).
 #[must_use]
 pub fn encode_excluded(ms: u64) -> Vec<u8> {
     encode_commands(&[StreamCommand::Exclude(ms)])
@@ -275,7 +276,7 @@ fn decode_commands(body: &[u8]) -> Option<Vec<StreamCommand>> {
 
 /// The stream commands in an entry; `None` if the entry is about something else.
 pub(crate) fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, FrameError> {
-    if !matches!(frame.header().kind, Kind::Cursor | Kind::Trim) {
+    if !matches!(frame.header().kind, Kind::COMMAND | Kind::RESERVE_COMMAND) {
         return Ok(None);
     }
     let body = frame.body().concat();

@@ -17,7 +17,8 @@ use graven_protocol::topics::Settings;
 use super::entry::Topic;
 use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
-use crate::scheduled::Schedule;
+use super::schedule::Schedule;
+use crate::effect::values::StreamRefusal;
 use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. Further producers are refused; existing producers are
@@ -43,7 +44,7 @@ pub struct Limit {
 
 impl Limit {
     /// The stream offset after the last inherited record.
-    pub(super) fn next_offset(&self) -> u64 {
+    pub(crate) fn next_offset(&self) -> u64 {
         self.end.0.saturating_add(u64::from(self.end.1 > 0))
     }
 }
@@ -82,10 +83,10 @@ pub struct Stream {
     /// number that results from clearing the lowest set bits of n one by one.
     places: Vec<(u64, u64)>,
     /// The number of records of the newest append; 0 if it is unknown.
-    pub(super) newest_count: u32,
+    pub(crate) newest_count: u32,
     /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
     /// inherits the value from its source.
-    pub(super) highest_ms: Option<i64>,
+    pub(crate) highest_ms: Option<i64>,
     /// The client that created the stream. The stream counts against this client's quota.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
@@ -190,7 +191,7 @@ impl Stream {
     }
 
     /// Size of the topic's settings in a checkpoint.
-    pub(super) fn topic_cost(&self) -> usize {
+    pub(crate) fn topic_cost(&self) -> usize {
         self.rare().topic.as_deref().map_or(0, Topic::cost)
     }
 
@@ -331,7 +332,7 @@ impl Stream {
     }
 
     /// Number of appends to this stream, including trimmed ones.
-    pub(super) fn appends(&self) -> u64 {
+    pub(crate) fn appends(&self) -> u64 {
         self.groups
     }
 
@@ -369,7 +370,7 @@ impl Stream {
         }
     }
 
-    pub(super) fn trim(&mut self, offset: u64) {
+    pub(crate) fn trim(&mut self, offset: u64) {
         if offset > self.first_offset() && offset <= self.info.next_offset {
             self.front.get_or_insert_default().trim(offset, &self.info);
             if offset == self.info.next_offset && self.may_have_gaps() {
@@ -379,13 +380,13 @@ impl Stream {
     }
 
     /// The log offset after the last record that the stream has trimmed, if its mark has that.
-    pub(super) fn trimmed_end(&self) -> Option<u64> {
+    pub(crate) fn trimmed_end(&self) -> Option<u64> {
         let mark = self.mark();
         (mark.offset == self.first_offset() && mark.trimmed_end > 0).then_some(mark.trimmed_end)
     }
 
     /// The log offset after the stream's last record, if it is known.
-    pub(super) fn log_end(&self) -> Option<u64> {
+    pub(crate) fn log_end(&self) -> Option<u64> {
         let start = self.newest().checked_sub(1).filter(|_| self.newest_count > 0)?;
         Some(start + u64::from(self.newest_count))
     }
@@ -606,34 +607,6 @@ impl Stream {
         }
         Ok(())
     }
-}
-
-/// Why a stream rejects an append.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamRefusal {
-    /// The stream was closed, and takes no more records.
-    Closed,
-    /// The producer has already started a later epoch.
-    OldEpoch {
-        /// The producer's current epoch.
-        epoch: u64,
-    },
-    /// The producer's append is already in the stream.
-    Repeated {
-        /// The producer's last accepted sequence number in its current epoch.
-        sequence: u64,
-    },
-    /// An earlier append of the producer is missing.
-    Gap {
-        /// The sequence number that the producer must send next.
-        expected: u64,
-    },
-    /// A new epoch must start with sequence number 0.
-    EpochBegins,
-    /// The limit of producers per stream is reached.
-    TooManyProducers,
-    /// The append's ordering key is not greater than that of the previous append.
-    Order,
 }
 
 #[cfg(test)]

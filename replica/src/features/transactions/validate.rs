@@ -16,20 +16,20 @@ use super::{Effects, Step, Transacted, Transaction};
 use crate::append::idempotency_keys::has_key;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::Verdict;
+use crate::clock::timestamp;
 use crate::commands::queue::Leader;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::keys::commands as keys;
+use crate::features::keys::commands as keys;
+use crate::features::list::{OwnEntry, Tables};
+use crate::features::scheduled::leader as scheduled;
+use crate::features::streams::table::{StreamAppend, stream_of};
+use crate::features::work::transaction::{self as cursors, CursorSteps};
 use crate::replica::Replica;
-use crate::scheduled::leader as scheduled;
 use crate::shares::Submitter;
-use crate::streams::table::{StreamAppend, stream_of};
-use crate::tables::Tables;
-use crate::trims::retention::timestamp;
-use crate::work::transaction::{self as cursors, CursorSteps};
 
 /// A transaction in the leader's queue.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedTransaction {
     client: u64,
     by: Submitter,
     pub(crate) transaction: Transaction,
@@ -52,8 +52,8 @@ impl Replica {
 
         match (checked, transaction.attempt) {
             (Ok(()), _) => {
-                let queued = Box::new(Queued { client, by, transaction });
-                self.proposals.push(client, Proposal::Transaction(request, queued));
+                let queued = Box::new(QueuedTransaction { client, by, transaction });
+                self.proposals.push(client, Proposal::Alone(request, OwnEntry::Transaction(queued)));
             }
             (Err(Rejection::DiskFull), Some(attempt)) => {
                 let answer = self.answer_without_room(&attempt.as_group()).map(repeated);
@@ -65,11 +65,17 @@ impl Replica {
 
     /// Proposes the log entry for a queued transaction, or refuses the transaction. Returns the
     /// entry's size, or 0 if no entry was proposed.
-    pub(crate) fn propose_transaction(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
+    pub(crate) fn propose_transaction(
+        &mut self,
+        now: Now,
+        time_ms: u64,
+        request: RequestId,
+        queued: QueuedTransaction,
+    ) -> usize {
         let last = self.ctx.log.last();
         let client = queued.client;
         let spec = HeaderSpec {
-            kind: Kind::Cursor,
+            kind: Kind::COMMAND,
             term: self.ctx.core.term().0,
             index: last.index + 1,
             base_offset: last.next_offset,
@@ -116,7 +122,7 @@ impl Replica {
         now: Now,
         time_ms: u64,
         spec: HeaderSpec,
-        Queued { client, by, transaction }: Queued,
+        QueuedTransaction { client, by, transaction }: QueuedTransaction,
     ) -> Result<(Option<Frame>, Answer), Rejection> {
         let attempt = transaction.attempt;
         let steps = transaction.steps.len() as u32;
@@ -127,9 +133,9 @@ impl Replica {
         }
 
         let demand = transaction.demand(&self.tables.streams);
-        let Replica { ctx, tables, leases, idle_time, .. } = self;
-        let counts_idle_time = idle_time.is_counted(tables);
-        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time };
+        let Replica { ctx, tables, features, .. } = self;
+        let counts_idle_time = features.idle_time.is_counted(tables);
+        let leader = Leader { ctx, tables, features, now, time_ms, counts_idle_time };
         let Validated { appends, mut commands, revision } = validate(&leader, &by, transaction)?;
         if let Some(attempt) = attempt {
             commands.insert(0, Stamp { attempt, revision, steps }.encode());
@@ -235,11 +241,11 @@ fn check_well_formed(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             Step::Key(request) if !named_keys.insert(&request.change.key) => twice("key", &request.change.key),
             Step::Key(request) => keys::check(&request.change),
             Step::Revision { key, .. } if !named_keys.insert(key) => twice("key", key),
-            Step::Revision { key, .. } => keys::check(&crate::keys::table::KeyChange::new(key.clone(), None)),
+            Step::Revision { key, .. } => keys::check(&crate::features::keys::table::KeyChange::new(key.clone(), None)),
             Step::Advance { cursor, .. } | Step::Ack { cursor, .. } if !named_cursors.insert(cursor) => {
                 twice("cursor", &cursor.1)
             }
-            Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
+            Step::Advance { cursor, .. } => crate::features::names::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
             Step::Schedule(_) if std::mem::replace(&mut schedules, true) => Err(Rejection::refused(
                 ErrorCode::Usage,

@@ -7,23 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use graven_protocol::ErrorCode;
+use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
+use super::group_commands::is_group_name;
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
-use super::slowest::check_consumer;
-use super::slowest::inherited_cursors;
+use super::slowest::{check_consumer, inherited_cursors};
 use super::table::{
-    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
-    StreamCursors,
+    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, STREAM_CURSORS_BYTES_MAX, StreamCursors,
 };
 use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
-use crate::cursors::commands::check_name;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::groups::commands::is_group_name;
+use crate::features::list::Tables;
+use crate::features::names::{CursorKey, check_name};
 use crate::shares::{Capacity, Owner, Submitter, Usage};
-use crate::tables::Tables;
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
 /// No further request is added to a log entry that has this many cursor commands. That keeps the

@@ -13,12 +13,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
+use graven_protocol::work::is_dead_letter_stream;
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::effect::Rejection;
+use crate::features::list::Tables;
+use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
-use crate::streams::table::{Stream, Streams};
-use crate::tables::Tables;
 
 /// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
 pub(crate) struct Slowest<'a> {
@@ -72,7 +73,7 @@ impl<'a> Slowest<'a> {
         // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
         // N`.
         let queues = || letters.producer_ids().filter_map(|id| id.strip_prefix("cursor ")?.split(' ').next());
-        letters.info.name.ends_with("/failed")
+        is_dead_letter_stream(&letters.info.name)
             && queues().any(|name| self.has_cursor(letters, name))
             && queues().any(|name| !self.has_cursor(letters, name))
     }

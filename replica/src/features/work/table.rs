@@ -18,18 +18,17 @@ use serde::{Deserialize, Serialize};
 use super::order::Order;
 use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
 use crate::codec::Fields;
-use crate::groups::table as consumer_groups;
-use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
-use crate::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
+use crate::features::groups::table::{
+    self as consumer_groups, CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand,
+};
+use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
+pub use crate::features::names::CursorKey;
+use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
-use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 5;
-/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`],
-/// [`CursorChange::Claim`] and [`CursorChange::EndLeases`].
-pub(crate) const ISOLATION_LEVEL: u32 = 9;
 /// Upper bound of the size of an entry from [`encode_outage`].
 const OUTAGE_BYTES_MAX: usize = 32;
 /// Maximum size of all cursors in a checkpoint.
@@ -42,9 +41,6 @@ const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
 
 /// Maximum number of cursors of dropped streams that are freed in one step.
 const FREED_AT_ONCE: usize = 1024;
-
-/// The id of a cursor's stream, and the cursor's name.
-pub type CursorKey = (u64, String);
 
 /// A change of one cursor. This type is part of the log format, so new variants must go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,7 +233,7 @@ pub fn encode_outage(ms: u64, time_ms: u64) -> Vec<u8> {
 
 /// The length of the outage in an entry from [`encode_outage`]; `None` for any other entry.
 pub(crate) fn outage_ms(frame: &Frame) -> Option<u64> {
-    if frame.header().kind != Kind::Cursor || frame.body().len() > OUTAGE_BYTES_MAX {
+    if frame.header().kind != Kind::COMMAND || frame.body().len() > OUTAGE_BYTES_MAX {
         return None;
     }
     let CursorEntry::Batch(batch) = StreamCursors::command(frame)? else { return None };
@@ -497,16 +493,16 @@ pub(crate) enum CursorEntry {
 
 impl Table for StreamCursors {
     type Command = CursorEntry;
-    const KIND: Kind = Kind::Cursor;
+    const KIND: Kind = Kind::COMMAND;
     const SECTION: Option<u32> = Some(8);
 
     fn concerns(frame: &Frame) -> bool {
         match frame.header().kind {
-            Kind::Cursor => {
+            Kind::COMMAND => {
                 let body = frame.body().concat();
                 changes_stream_cursors(&body) || changes_streams(&body) || is_outage_part(&body)
             }
-            Kind::Trim => changes_streams(&frame.body().concat()),
+            Kind::RESERVE_COMMAND => changes_streams(&frame.body().concat()),
             _ => false,
         }
     }
@@ -612,7 +608,7 @@ impl Section {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::table::Committed;
+    use crate::features::groups::table::Committed;
 
     #[test]
     fn a_group_is_in_use_while_its_cursor_is_moved_over_another_protocol() {

@@ -21,11 +21,12 @@ use graven_protocol::work::{Terms, WORK_LEVEL};
 use super::commands::{Queued, StreamCursorQueue, Trial, missing};
 use super::order::Order;
 use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
-use super::table::{Applied, CursorChange, CursorCommand, CursorKey, StreamCursors};
+use super::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::names::CursorKey;
+use crate::features::streams::table::{Stream, Streams};
 use crate::shares::Submitter;
-use crate::streams::table::{Stream, Streams};
 
 /// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;

@@ -1,0 +1,72 @@
+//! Expiry: enforces the log's retention where an application's stream keeps the log from being
+//! trimmed.
+//!
+//! A trim removes a prefix of the log, so it stops at the first record that a stream's own
+//! retention keeps. If that stream was not created by an admin, the log's retention continues by
+//! *expiring* the older offsets instead:
+//!
+//! - readers of the whole log find the expired offsets trimmed;
+//! - streams without their own retention are [trimmed](crate::streams::trim) up to the first
+//!   unexpired offset;
+//! - expired records that belong to no stream count as dead, so the archive frees their space.
+//!
+//! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and
+//! the first offset that has not expired (`u64`).
+
+use graven_frame::{Frame, Kind};
+
+use crate::codec::Fields;
+use crate::replica::Replica;
+use crate::tables::table::Table;
+
+/// The offset before which the log has expired.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Expiry {
+    pub(crate) before: u64,
+}
+
+impl Table for Expiry {
+    type Command = u64;
+    const KIND: Kind = Kind::RESERVE_COMMAND;
+    const SECTION: Option<u32> = Some(14);
+
+    #[inline]
+    fn concerns(frame: &Frame) -> bool {
+        frame.header().kind == Kind::RESERVE_COMMAND && is_expiry(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<u64> {
+        frame.body().concat().strip_prefix(&HEAD)?.try_into().map(u64::from_le_bytes).ok()
+    }
+
+    fn apply(&mut self, before: &u64) {
+        self.before = self.before.max(*before);
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        (self.before > 0).then(|| self.before.to_le_bytes().to_vec())
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Expiry> {
+        Some(Expiry { before: from.u64().filter(|before| *before > 0)? })
+    }
+}
+
+impl Replica {
+    /// The offset before which the log's retention has expired all records, except those that
+    /// streams keep. Readers of the whole log cannot read before this offset.
+    #[must_use]
+    pub fn expired_before(&self) -> u64 {
+        self.tables.expiry.visible().before
+    }
+}
+
+pub(crate) fn is_expiry(body: &[u8]) -> bool {
+    body.starts_with(&HEAD)
+}
+
+pub(super) fn encode_expiry(before: u64) -> Vec<u8> {
+    [HEAD, before.to_le_bytes()].concat()
+}
+
+const HEAD: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];

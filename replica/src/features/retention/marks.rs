@@ -1,0 +1,555 @@
+//! Retention: automatic trims of records that exceed the configured size or age.
+//!
+//! The leader decides what to trim and proposes a regular trim entry, so all nodes agree. Every
+//! node keeps waypoints of its readable log ([`Waypoint`]: offset, bytes before it, latest
+//! timestamp before it), so that a new leader can decide without reading the log. There are at most
+//! `PLACES_MAX`; a restart loads them from the segments' indexes.
+//!
+//! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
+//! bytes in the log and the archive. This does not depend on clocks. Dead records and streams with
+//! their own retention do not count. If there may be any, a trim goes only as far as a
+//! [`SizeSurvey`] has confirmed.
+//!
+//! **By age.** A clock that is years off must not delete anything. So a record is trimmed only if
+//! it is too old by the leader's clock and by the cluster time (`clock.rs`), and a majority of
+//! the clocks agrees with the leader's. One trim removes at most a configured share of the records,
+//! followed by a pause.
+//!
+//! Retention stops at the first record that is needed by a named snapshot or by a stream with its
+//! own retention (`super::stop`); `crate::features::expiry` describes the exception. Retention is
+//! disabled on nodes with an embedded state machine, whose snapshots determine the trims.
+
+use std::collections::VecDeque;
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::levels::{ARCHIVE_LEVEL, NAMES_LEVEL};
+use graven_protocol::space::SPACE_LEVEL;
+use graven_raft::Tick;
+use graven_wal::{FreeSpace, Waypoint};
+
+use super::stop::{RetentionStop, reach};
+use super::survey::{Excess, SizeSurvey};
+use crate::background::Deferred;
+use crate::clock::trim_time;
+use crate::config::Retention;
+use crate::context::{Context, ControlEntry};
+use crate::effect::Now;
+use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
+use crate::features::expiry::encode_expiry;
+use crate::features::list::Tables;
+use crate::log_view::{LogView, Mark};
+use crate::replica::Replica;
+use crate::replicate::follower_report::FollowerReports;
+use crate::trims::table::encode_trim;
+
+/// Maximum number of waypoints, the sampled log positions at which retention may trim. The limit is
+/// four times the usual number, to allow for a log that cannot be trimmed for a while. This many
+/// waypoints take 32 KiB.
+const PLACES_MAX: usize = 1024;
+/// The retained size or age is divided into this many steps, with a possible trim position after
+/// each. So the log exceeds its limit by at most one step.
+const PARTS: u64 = 256;
+/// Minimum distance between possible trim positions, to avoid trims of only a few entries.
+const STEP_BYTES_MIN: u64 = 16 << 10;
+/// Distance between possible trim positions if retention has an age limit but no size limit.
+const STEP_BYTES_AGE: u64 = 1 << 20;
+/// Interval at which the age of records is checked while nothing is appended.
+const LOOK_EVERY_US: u64 = 1_000_000;
+/// A single trim by age removes a limited share of the log. After a trim that reaches this limit,
+/// retention pauses for the maximum record age divided by this number, but at most an hour. The
+/// pause leaves time to notice a wrong clock or setting.
+const PAUSE_PARTS: u64 = 16;
+const PAUSE_MAX_US: u64 = 3_600_000_000;
+/// Retention by age counts as stopped once records exceed the age by this part of it. A stream
+/// whose own retention has the same age is trimmed somewhat later, which is no fault.
+const OVERDUE_PARTS: u64 = 8;
+
+/// Decides on automatic trims by size and age. It keeps waypoints for this: sampled log positions
+/// with their offset, size and time.
+#[derive(Debug)]
+pub(crate) struct RetentionMarks {
+    retention: Retention,
+    /// The positions at which the log may be trimmed, in ascending order.
+    places: VecDeque<Waypoint>,
+    /// The position after the last entry that is committed and durable here.
+    end: Waypoint,
+    /// Whether a possible trim position was added since the last check for a trim.
+    has_news: bool,
+    looked: Option<Tick>,
+    /// No trims by age before this time.
+    paused_until: Option<Tick>,
+    /// The offset up to which the size and age limits would have trimmed the log at the last check,
+    /// had no snapshot or stream needed the records, and had all bytes counted.
+    wanted: u64,
+    /// The result of the last survey.
+    excess: Option<Excess>,
+    /// What kept overdue records from being deleted at the last check.
+    stop: Option<RetentionStop>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct AgeTrim {
+    /// The records before this offset are trimmed.
+    before: u64,
+    /// Whether more records are too old than one trim may remove.
+    is_capped: bool,
+}
+
+impl RetentionMarks {
+    /// Creates the state from `places`, the sampled positions of the log up to the entry `start`.
+    /// `None` if retention has no size or age limit.
+    pub(crate) fn found(retention: Retention, places: &[Waypoint], start: Mark) -> Option<RetentionMarks> {
+        if !retention.is_set() {
+            return None;
+        }
+
+        let Mark { index, next_offset, timestamp_ms, .. } = start;
+        let bytes = places.last().map_or(0, |last| last.bytes);
+        let end = Waypoint { index, next_offset, bytes, timestamp_ms };
+        let mut marks = RetentionMarks {
+            retention,
+            places: VecDeque::new(),
+            end,
+            has_news: true,
+            looked: None,
+            paused_until: None,
+            wanted: 0,
+            excess: None,
+            stop: None,
+        };
+
+        for place in places {
+            marks.remember(*place);
+        }
+        marks.remember(end);
+        Some(marks)
+    }
+
+    /// Accounts for the size and time of the newly committed entries up to `readable`. Must be
+    /// called before `LogView::advance_readable`, while the entries' frames are still in memory.
+    pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: u64) {
+        let Some(marks) = marks else { return };
+        for index in log.readable().index + 1..=readable.min(log.last().index) {
+            if let Some(frame) = log.frame(index) {
+                marks.pass(frame);
+            }
+        }
+    }
+
+    fn pass(&mut self, frame: &Frame) {
+        let mark = Mark::of(frame);
+        self.extend(mark, FreeSpace::record_bytes(frame.encoded_len()));
+    }
+
+    fn extend(&mut self, mark: Mark, bytes: u64) {
+        let last = self.places.back().copied().unwrap_or_default();
+        // If much time has passed since the previous entry, add a possible trim position before the
+        // new entry. Otherwise the older records could not be trimmed until the new entry is too
+        // old as well.
+        if self.step_ms().is_some_and(|step| mark.timestamp_ms.saturating_sub(last.timestamp_ms) >= step) {
+            self.remember(self.end);
+        }
+
+        let Mark { index, next_offset, timestamp_ms, .. } = mark;
+        self.end = Waypoint { index, next_offset, bytes: self.end.bytes + bytes, timestamp_ms };
+        if self.end.bytes - self.places.back().map_or(0, |last| last.bytes) >= self.step_bytes() {
+            self.remember(self.end);
+        }
+    }
+
+    fn remember(&mut self, place: Waypoint) {
+        if self.places.back().is_some_and(|last| last.index >= place.index) {
+            return;
+        }
+        if self.places.len() >= PLACES_MAX {
+            // Thin out the older half by dropping every second waypoint. Precision matters only
+            // near the retention limit.
+            let mut nth = 0;
+            self.places.retain(|_| {
+                nth += 1;
+                nth > PLACES_MAX / 2 || nth % 2 == 0
+            });
+        }
+        self.places.push_back(place);
+        self.has_news = true;
+    }
+
+    fn step_bytes(&self) -> u64 {
+        self.retention.bytes.map_or(STEP_BYTES_AGE, |bytes| (bytes / PARTS).max(STEP_BYTES_MIN))
+    }
+
+    fn age_ms(&self) -> Option<u64> {
+        self.retention.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn step_ms(&self) -> Option<u64> {
+        self.age_ms().map(|age| age / PARTS)
+    }
+
+    fn forget_before(&mut self, first_offset: u64) {
+        while self.places.front().is_some_and(|place| place.next_offset <= first_offset) {
+            self.places.pop_front();
+        }
+    }
+
+    /// Offset of the last waypoint that satisfies `may_go`. The predicate must hold for a prefix of
+    /// the waypoints, because this is a binary search.
+    fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<u64> {
+        let at = self.places.partition_point(|place| may_go(place));
+        let place = at.checked_sub(1).and_then(|at| self.places.get(at)).copied();
+        let place = if may_go(&self.end) { Some(self.end) } else { place };
+        place.map(|place| place.next_offset)
+    }
+
+    /// The highest offset up to which the log can be trimmed while keeping the configured size, if
+    /// all bytes count. The archived part has the size of the archive files, not that of the
+    /// original log.
+    ///
+    /// The entries up to the index `released` are deleted, and do not count. The archive's front
+    /// does not show this for entries without records, such as changes of keys, because they share
+    /// one offset.
+    fn too_much(&self, archive: &FileList, released: u64) -> Option<u64> {
+        let keep = self.retention.bytes?;
+        let is_in_log = |place: &&Waypoint| place.next_offset >= archive.front && place.index >= released;
+        let log_start = self.places.iter().find(is_in_log).unwrap_or(&self.end);
+
+        let mut kept = self.end.bytes - log_start.bytes;
+        if kept >= keep {
+            let excess = self.end.bytes - keep;
+            return self.newest(|place| place.bytes <= excess);
+        }
+
+        for file in archive.newest_first() {
+            if kept >= keep {
+                return Some(file.next_offset);
+            }
+            kept += file.bytes;
+        }
+        None
+    }
+
+    /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
+    /// because after a restart no waypoints cover the archived part of the log.
+    fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
+        let before_ms = time_ms.checked_sub(self.age_ms()?)?;
+        let old = |files: &[ArchiveFile]| {
+            Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
+        };
+        let in_files = old(archive.files_of(FileClass::Main)).max(old(archive.files_of(FileClass::Compacted)));
+        self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
+    }
+
+    /// The extent of one trim by age, in a log that begins at `first`. A trim removes at most the
+    /// configured share of the records.
+    fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<AgeTrim> {
+        let before = self.too_old(archive, time_ms)?;
+        let records = u128::from(self.end.next_offset.saturating_sub(first));
+        let share = records * u128::from(self.retention.share_thousandths) / 1000;
+        // Allow at least one record. Otherwise the share of a short log would round down to zero.
+        let max_offset = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
+        Some(AgeTrim { before: before.min(max_offset), is_capped: before > max_offset })
+    }
+
+    fn pause_us(&self) -> u64 {
+        let part = self.age_ms().unwrap_or(0).saturating_mul(1000) / PAUSE_PARTS;
+        part.clamp(LOOK_EVERY_US, PAUSE_MAX_US)
+    }
+
+    /// The next trim entry, if this leader has to propose one now. `released` is the index of the
+    /// last entry that this node has deleted.
+    pub(crate) fn next_trim(
+        &mut self,
+        ctx: &Context,
+        reports: &FollowerReports,
+        tables: &Tables,
+        released: u64,
+        now: Now,
+    ) -> Option<ControlEntry> {
+        let due = self.deadline(ctx).is_some_and(|due| due <= now.tick) || self.has_news;
+        // No entries can be proposed during a leader transfer; the trim follows later.
+        if !due || !self.decides(ctx) || ctx.core.transferring().is_some() {
+            return None;
+        }
+
+        let trimmed = tables.trims.visible().first_offset;
+        let first = trimmed.max(tables.expiry.visible().before);
+        self.has_news = false;
+        self.looked = Some(now.tick);
+        self.forget_before(first);
+
+        // Only one trim at a time, including trims requested by clients.
+        if tables.trims.latest().first_offset > trimmed || tables.expiry.latest().before > first {
+            return None;
+        }
+
+        let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
+        let time_ms = trim_time(ctx, reports, now);
+        let archive = tables.archive.visible().list();
+        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
+        let by_age = aged.map_or(first, |trim| trim.before.max(first));
+        let mut by_size = self.too_much(archive, released).unwrap_or(0);
+        self.wanted = self.wanted.max(by_age).max(by_size);
+        let mut overdue = by_size;
+        if needs_survey(ctx, tables) {
+            let excess = self.surveyed(ctx);
+            by_size = by_size.min(excess.map_or(0, |excess| excess.before));
+            overdue = overdue.min(excess.map_or(0, |excess| excess.wanted));
+        }
+
+        let slack_ms = self.age_ms().unwrap_or(0) / OVERDUE_PARTS;
+        let too_old = time_ms.and_then(|time_ms| self.too_old(archive, time_ms.saturating_sub(slack_ms)));
+        let overdue = overdue.max(too_old.unwrap_or(0));
+        self.stop = if overdue > first { reach(tables, overdue).stop } else { None };
+
+        let before = reach(tables, by_size.max(by_age)).before;
+        let trim_before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
+        let body = if trim_before > trimmed {
+            encode_trim(trim_before)
+        } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
+            encode_expiry(before)
+        } else {
+            return None;
+        };
+
+        if aged.is_some_and(|trim| trim.is_capped) {
+            self.paused_until = Some(now.tick.after(self.pause_us()));
+        }
+        Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
+    }
+
+    /// The last survey's result, unless it is from an earlier term. A survey depends on uncommitted
+    /// entries, which another leader may have replaced.
+    fn surveyed(&self, ctx: &Context) -> Option<Excess> {
+        self.excess.filter(|excess| excess.term == ctx.core.term())
+    }
+
+    /// The approximate size of the log from `offset` on, if retention wants to trim the record at
+    /// `offset`; otherwise 0.
+    pub(crate) fn held_back_from(&self, offset: u64) -> u64 {
+        let place = self.places.get(self.places.partition_point(|place| place.next_offset <= offset));
+        place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)
+    }
+
+    /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the
+    /// feature level is high enough.
+    fn decides(&self, ctx: &Context) -> bool {
+        ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= NAMES_LEVEL
+    }
+
+    /// When to check next for records that have become too old; `None` if this node makes no
+    /// automatic trims.
+    pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
+        self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(LOOK_EVERY_US)))
+    }
+}
+
+impl Replica {
+    /// The survey that retention by size is waiting for, if any. Building one takes time linear in
+    /// the number of streams.
+    #[must_use]
+    pub fn size_survey(&self) -> Option<SizeSurvey> {
+        self.deferred_size_survey().map(|complete| complete())
+    }
+
+    /// Like [`Replica::size_survey`], but leaves the work that grows with the streams to the
+    /// caller.
+    #[must_use]
+    pub fn deferred_size_survey(&self) -> Option<Deferred<SizeSurvey>> {
+        let Replica { ctx, tables, .. } = self;
+        let marks = self.features.retention.as_ref().filter(|marks| marks.decides(ctx) && needs_survey(ctx, tables))?;
+        let index = ctx.log.readable().index;
+        if marks.surveyed(ctx).is_some_and(|excess| excess.index == index) {
+            return None;
+        }
+
+        let first_offset = tables.trims.visible().first_offset.max(tables.expiry.visible().before);
+        let by_size = marks.too_much(tables.archive.visible().list(), self.checkpoints.released)?;
+        // A survey runs even if retention cannot delete anything, to tell whether it has stopped.
+        if by_size <= first_offset {
+            return None;
+        }
+
+        let survey = SizeSurvey {
+            term: ctx.core.term(),
+            index,
+            keep_bytes: marks.retention.bytes?,
+            first_offset,
+            before_max: reach(tables, by_size).before,
+            streams: Vec::new(),
+            last_id: tables.streams.last_id(),
+        };
+        let streams = tables.streams.share();
+        Some(Box::new(move || SizeSurvey { streams: streams.under_log_retention().cloned().collect(), ..survey }))
+    }
+
+    /// What keeps the log's retention from deleting overdue records; `None` unless this node leads.
+    #[must_use]
+    pub fn retention_stop(&self) -> Option<&RetentionStop> {
+        self.features.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?.stop.as_ref()
+    }
+
+    /// Handles the result of [`SizeSurveyor::run`](crate::archive::SizeSurveyor::run).
+    pub fn size_surveyed(&mut self, now: Now, excess: Excess) {
+        if let Some(marks) = &mut self.features.retention {
+            marks.excess = Some(excess);
+            marks.has_news = true;
+        }
+        self.settle(now);
+    }
+}
+
+/// Whether some of the log's bytes may not count for retention by size. Without an archive, all
+/// bytes count, because only trims free them.
+fn needs_survey(ctx: &Context, tables: &Tables) -> bool {
+    let may_have_staged_records = !tables.transactional_ids.latest().is_empty();
+    ctx.feature_level() >= ARCHIVE_LEVEL && (tables.streams.may_have_uncounted_records() || may_have_staged_records)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use graven_frame::Chain;
+
+    use super::*;
+    use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
+    use crate::append::sessions::Placed;
+    use crate::features::archive::table::FileId;
+
+    const NO_ARCHIVE: FileList =
+        FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new(), homes: Vec::new() };
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    const NOW_MS: u64 = 60 * YEAR_MS;
+
+    fn mark(index: u64, timestamp_ms: u64) -> Mark {
+        Mark { index, term: 1, chain: Chain::START, next_offset: index * 10, timestamp_ms }
+    }
+
+    fn marks(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
+        let retention = Retention { bytes, age: age_ms.map(Duration::from_millis), ..Retention::default() };
+        RetentionMarks::found(retention, &[], mark(0, 0)).expect("it is set")
+    }
+
+    #[test]
+    fn at_least_the_bytes_asked_for_stay_and_at_most_one_part_more() {
+        for (keep, entry) in [(1 << 20, 1_000), (64 << 20, 50_000), (1 << 20, 3_000_000)] {
+            let mut marks = marks(Some(keep), None);
+            let mut before = 0;
+            for index in 1..=20_000 {
+                marks.extend(mark(index, 0), entry);
+                let total = index * entry;
+                before = marks.too_much(&NO_ARCHIVE, 0).unwrap_or(before).max(before);
+                let stay = total - before / 10 * entry;
+                assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
+                assert!(stay < keep + marks.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
+                assert!(marks.places.len() <= PLACES_MAX);
+                if index % 7 == 0 {
+                    marks.forget_before(before);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn places_are_found_again_after_a_restart() {
+        let places: Vec<Waypoint> = (1..5_000)
+            .map(|nth| Waypoint { index: nth, next_offset: nth * 10, bytes: nth << 16, timestamp_ms: nth })
+            .collect();
+        let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
+        let mut marks = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
+        assert!(marks.places.len() <= PLACES_MAX);
+        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((4_999 - 16) * 10));
+        marks.extend(mark(5_000, 5_000), 1 << 16);
+        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((5_000 - 16) * 10));
+    }
+
+    /// Four files of 100 bytes, with the offsets up to 40.
+    fn archive(front: u64) -> FileList {
+        let file = |nth: u64| ArchiveFile {
+            id: FileId { serial: nth, crc: 0 },
+            first_offset: nth * 10 - 5,
+            next_offset: nth * 10,
+            last_ms: nth * 1_000,
+            bytes: 100,
+            checksums: vec![0],
+            packed: None,
+        };
+        FileList { front, files: (1..=4).map(file).collect(), ..FileList::default() }
+    }
+
+    #[test]
+    fn archived_records_grow_old_after_a_restart_too() {
+        let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
+        let marks = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+        assert_eq!([2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
+        assert_eq!(marks.too_much(&archive(90), 0), Some(20));
+    }
+
+    #[test]
+    fn bytes_that_the_archive_has_freed_do_not_count() {
+        let mut marks = marks(Some((1 << 20) + 150), None);
+        (1..=100).for_each(|index| marks.extend(mark(index, 0), 64 << 10));
+        assert_eq!(marks.too_much(&archive(100), 0), Some(830), "the log after the front exceeds the limit");
+        assert_eq!(marks.too_much(&archive(840), 0), Some(20), "the log and two files reach the limit");
+        assert_eq!(marks.too_much(&archive(850), 0), None);
+    }
+
+    #[test]
+    fn deleted_entries_without_records_do_not_count() {
+        let mut marks = marks(Some((1 << 20) + 150), None);
+        for index in 1..=100 {
+            marks.extend(Mark { next_offset: 40, ..mark(index, 0) }, 64 << 10);
+        }
+
+        assert_eq!(marks.too_much(&archive(40), 83), Some(40), "the remaining log exceeds the limit");
+        assert_eq!(marks.too_much(&archive(40), 84), Some(20), "the log and two files reach the limit");
+        assert_eq!(marks.too_much(&archive(40), 85), None);
+    }
+
+    #[test]
+    fn what_is_older_than_the_age_goes_and_nothing_younger() {
+        let mut marks = marks(None, Some(256_000));
+        for (index, at_ms) in [(1, 1_000), (2, 1_500), (3, 90_000), (4, 90_001), (5, 400_000)] {
+            marks.extend(mark(index, at_ms), 100);
+        }
+        for (now_ms, expected) in [
+            (256_000, None),
+            (257_000, None),
+            (257_001, Some(10)),
+            (257_500, Some(10)),
+            (257_501, Some(20)),
+            (346_000, Some(20)),
+            (346_001, Some(30)),
+            (346_002, Some(40)),
+            (656_000, Some(40)),
+            (656_001, Some(50)),
+        ] {
+            assert_eq!(marks.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
+        }
+    }
+
+    #[test]
+    fn one_trim_by_age_takes_a_share_and_the_last_record_goes_too() {
+        let mut marks = marks(None, Some(1_000));
+        (1..=100).for_each(|index| marks.extend(mark(index, index), 100));
+        for (first, before, is_capped) in [(0, 250, true), (250, 437, true), (998, 999, true), (999, 1_000, false)] {
+            assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, first, NOW_MS), Some(AgeTrim { before, is_capped }));
+        }
+        assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, 980, 500), None, "the time before the age");
+    }
+
+    #[test]
+    fn an_idempotency_key_holds_its_time_of_service() {
+        let mut keys = IdempotencyKeys::default();
+        let key = crate::append::idempotency_keys::KEY_BIT | 7;
+        let placed = Placed { sequence: 5, index: 1, first: 0, count: 1, term: 1, timestamp_ms: 100 };
+        keys.append(key, placed);
+        // Simulate an outage of an hour, which the next leader excludes from idle times.
+        let hour = 3_600_000;
+        assert_eq!(keys.validate(key, 5, 100 + hour), KeyVerdict::New);
+        keys.exclude(2, hour, 100 + hour);
+        assert!(matches!(keys.validate(key, 5, 100 + hour), KeyVerdict::Duplicate(found) if found.first == 0));
+        keys.truncate(2);
+        assert_eq!(keys.validate(key, 5, 100), KeyVerdict::Duplicate(placed), "the entry was not committed");
+    }
+}

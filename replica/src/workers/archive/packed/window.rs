@@ -1,0 +1,185 @@
+//! Reads packed files in the order of the log: decodes the blocks that overlap a range of offsets,
+//! and sorts their appends.
+//!
+//! Such a range is a *window*. A block that straddles two windows is decoded twice, and each active
+//! stream has such a block. So windows should grow with the number of active streams.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use graven_frame::{
+    Body, Chain, Frame, GROUP_HEADER_BYTES, Header, HeaderSpec, Kind, MAX_BODY_BYTES, RECORD_HEADER_BYTES,
+};
+
+use super::numbers::Extent;
+use super::{ArchivedBatch, Cache, PackedFile};
+
+/// The optional feature bit that marks a frame whose append lost records to compaction.
+pub const FEATURE_COMPACTED: u32 = 1;
+/// Maximum size of one read window, and of all readers' windows together. Once the total is
+/// reached, further readers get small windows.
+const WINDOW_BYTES_MAX: usize = 32 << 20;
+const WINDOWS_BYTES_MAX: usize = 128 << 20;
+
+/// Total memory reserved by the read windows on this node.
+#[derive(Debug, Default)]
+pub(crate) struct Windows(Arc<AtomicUsize>);
+
+/// The memory reserved for one read window; released on drop.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    reserved: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Windows {
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        let before = self.0.fetch_add(bytes, Ordering::Relaxed);
+        let room = Reservation { reserved: Arc::clone(&self.0), bytes };
+        (before + bytes <= WINDOWS_BYTES_MAX).then_some(room)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The archived records from a requested offset up to `end`, in log order. The first frame may
+/// begin before the requested offset.
+pub(crate) struct Window {
+    pub(crate) frames: Vec<Frame>,
+    pub(crate) end: u64,
+    pub(crate) room: Option<Reservation>,
+}
+
+/// A block of a packed file, and the range of log offsets of its records.
+struct Span {
+    block: Extent,
+    offsets: Range<u64>,
+}
+
+/// Reads the archived records at the start of the range `offsets`, stopping after roughly
+/// `max_bytes` or at the end of the range. An error identifies the damaged file.
+pub(crate) fn read<'a>(
+    files: &[&'a PackedFile],
+    cache: &Cache,
+    windows: &Windows,
+    offsets: Range<u64>,
+    max_bytes: usize,
+) -> Result<Window, &'a PackedFile> {
+    let Range { start, mut end } = offsets;
+    let mut blocks = Vec::new();
+    for &file in files {
+        let spans = cache.items((file.id, 0), 0, || spans_of(file)).ok_or(file)?;
+        let overlapping = spans.iter().filter(|span| span.offsets.end > start && span.offsets.start < end);
+        blocks.extend(overlapping.map(|span| (span.offsets.start, span.block, file)));
+    }
+    blocks.sort_by_key(|(first, ..)| *first);
+
+    let straddling: u64 = blocks.iter().filter(|(first, ..)| *first < start).map(|(_, block, _)| block.raw_bytes).sum();
+    let wanted = (2 * straddling as usize).min(WINDOW_BYTES_MAX);
+    let is_single = end - start == 1;
+    let room = if wanted > max_bytes && !is_single { windows.reserve(wanted) } else { None };
+    let target = room.as_ref().map_or(max_bytes, |room| room.bytes);
+
+    let mut batches = Vec::new();
+    let mut bytes = 0;
+    let mut limit = target;
+    for (first, block, file) in blocks {
+        if first >= end || (is_single && !batches.is_empty()) {
+            break;
+        }
+        for batch in file.block(cache, &block).ok_or(file)?.iter() {
+            if batch.log_end() > start && batch.log_offset < end {
+                bytes += cost(batch);
+                batches.push((batch.detached(), file));
+            }
+        }
+        if bytes > limit {
+            bytes = shorten(&mut batches, &mut end, target);
+            limit = bytes.max(target) * 3 / 2;
+        }
+    }
+    shorten(&mut batches, &mut end, target);
+
+    let mut frames = frames_of(&batches, cache)?;
+    frames.retain(|frame| frame.next_offset() > start);
+    Ok(Window { frames, end, room })
+}
+
+/// Builds one frame for each run of consecutive records from the same log entry. `batches` must be
+/// in log order. An error identifies the damaged file.
+fn frames_of<'a>(batches: &[(ArchivedBatch, &'a PackedFile)], cache: &Cache) -> Result<Vec<Frame>, &'a PackedFile> {
+    let adjoin = |one: &ArchivedBatch, next: &ArchivedBatch| {
+        one.index == next.index && one.log_end() == next.log_offset && !one.is_partial() && !next.is_partial()
+    };
+
+    let mut frames = Vec::new();
+    for run in batches.chunk_by(|(one, _), (next, _)| adjoin(one, next)) {
+        let (ref first, file) = run[0];
+        let chain = file.chain_of(cache, first.index).ok_or(file)?;
+        if first.is_partial() {
+            for (offsets, (_, group)) in first.runs().zip(first.groups()) {
+                let offsets = offsets.start - first.number..offsets.end - first.number;
+                frames.push(frame_of(first, chain, offsets, vec![group]).ok_or(file)?);
+            }
+        } else {
+            let count = run.iter().map(|(batch, _)| batch.count).sum();
+            let groups = run.iter().map(|(batch, _)| batch.bytes.clone()).collect();
+            frames.push(frame_of(first, chain, 0..count, groups).ok_or(file)?);
+        }
+    }
+    Ok(frames)
+}
+
+fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
+    let mut spans = BTreeMap::<Extent, Range<u64>>::new();
+    for row in file.rows()?.into_iter().filter(|row| row.records > 0) {
+        let span = spans.entry(row.block).or_insert(row.first - 1..row.log_end);
+        *span = span.start.min(row.first - 1)..span.end.max(row.log_end);
+    }
+    Some(spans.into_iter().map(|(block, offsets)| Span { block, offsets }).collect())
+}
+
+fn cost(batch: &ArchivedBatch) -> usize {
+    batch.bytes.len() + size_of::<ArchivedBatch>()
+}
+
+/// Sorts `batches` by log offset and truncates them to about `target` bytes, keeping at least one
+/// batch. Lowers the window's `end` offset to match, and returns the size of the remaining batches.
+fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut u64, target: usize) -> usize {
+    batches.sort_by_key(|(batch, _)| batch.log_offset);
+    let mut kept = 0;
+    let mut bytes = 0;
+    while let Some((batch, _)) = batches.get(kept).filter(|_| kept == 0 || bytes < target) {
+        kept += 1;
+        bytes += cost(batch);
+    }
+
+    *end = batches.get(kept).map_or(*end, |(batch, _)| batch.log_offset);
+    batches.truncate(kept);
+    bytes
+}
+
+/// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
+/// append's first record.
+fn frame_of(first: &ArchivedBatch, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
+    let &ArchivedBatch { term, index, timestamp_ms, .. } = first;
+    let body = Body::from_chunks(groups);
+    let base_offset = first.log_offset + offsets.start;
+    let count = u32::try_from(offsets.end - offsets.start).ok()?;
+    if !(GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES..=MAX_BODY_BYTES).contains(&body.len()) {
+        return None;
+    }
+
+    let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
+    let sealed = Frame::seal(spec, Chain::START, body.clone(), body.crc());
+    // Keep the original entry's chain value, because receipts refer to it.
+    let optional_features = if first.is_partial() { FEATURE_COMPACTED } else { 0 };
+    Frame::from_parts(&Header { chain, optional_features, ..*sealed.header() }.encode(), body).ok()
+}
