@@ -20,7 +20,7 @@
 //! - **Uploads to the bucket**: `uploader.rs` (shared state), `log.rs` and `files.rs` (uploads),
 //!   `findings.rs` and `repair.rs` (scrub and repair), `sweep.rs` (deletion), `table.rs`
 //!   (replicated state). Elsewhere: `node/src/threads/bucket.rs`; the S3 client in
-//!   `node/src/bucket/client.rs`; simulated in `tests/src/bucket.rs`.
+//!   `node/src/bucket/client.rs`; simulated in `tests/src/sim/bucket.rs`.
 //! - **Restore from the bucket**: `restore.rs` (which objects are needed), `histories.rs` (which
 //!   positions of readers outlast a restore). Elsewhere: `node/src/bucket/restore.rs` fetches them
 //!   into a temporary backup; `bin/cli/src/restore/bucket.rs`.
