@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::bare::{Bare, skipped, works};
+use crate::bare_cluster::{Bare, skipped, works};
 use crate::common::{Done, finish, isolated, run, wait_for};
 
 /// Gives each node the ports of the next one, and updates the client file.

@@ -8,7 +8,7 @@ use graven::{Item, Start};
 use serde_json::Value;
 
 use crate::backup::{TINY_SEGMENTS, restore_command, restored, rfc3339};
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Dev, Done, connect, finish, isolated, run, wait_for};
 use crate::http::has_curl;
 use crate::member::new_node;

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::backup::restore_command;
-use crate::bare::{Bare, SMALL_SEGMENTS};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS};
 use crate::common::{Dev, finish, run, wait_for};
 
 fn parse(lines: &str) -> Vec<Value> {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
-use crate::bare::{Bare, can_trace, lines, skipped, works};
+use crate::bare_cluster::{Bare, can_trace, lines, skipped, works};
 use crate::common::{Dev, Done, connect, finish, free_base_port, graven, isolated, now_ms, run, wait_for};
 use crate::member::Load;
 

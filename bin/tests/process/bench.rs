@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::bare::skipped;
+use crate::bare_cluster::skipped;
 use crate::common::{Dev, PATIENCE, finish, graven, run, signal, wait_for, wait_for_exit};
 
 fn fsync(dir: &Path, options: &[&str]) -> Vec<String> {

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::backup::{TINY_SEGMENTS, restore_command};
-use crate::bare::{Bare, lines};
+use crate::bare_cluster::{Bare, lines};
 use crate::common::{Dev, Done, finish, now_ms, signal, wait_for};
 use crate::minio::{KEY, Minio, SECRET, URL};
 

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use serde_json::{Value, json};
 
 use crate::backup::{TINY_SEGMENTS, restored};
-use crate::bare::lines;
+use crate::bare_cluster::lines;
 use crate::common::{Dev, Done, client_command, finish, isolated, run};
 use crate::http::has_curl;
 

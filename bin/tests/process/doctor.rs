@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use serde_json::Value;
 
 use crate::common::{Dev, Done, finish, graven, run, wait_for};
-use crate::heal::{checkpoints, cluster, data, flip};
 use crate::member::new_node;
+use crate::repair::{checkpoints, cluster, data, flip};
 
 /// Findings that depend on the machine of the test.
 const OF_THE_MACHINE: [&str; 11] = [

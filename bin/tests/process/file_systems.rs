@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped, works};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped, works};
 use crate::common::{PATIENCE, isolated, wait_for};
 
 /// Commands that create a btrfs of this size with the files of `node`. Copied files have checksums,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Done, PATIENCE, client_command, finish, until_taken, wait_for};
 use crate::http::{Follower, has_curl};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::bare::{skipped, works};
+use crate::bare_cluster::{skipped, works};
 use crate::common::{Dev, PATIENCE, is_running, isolated, signal, wait_for, wait_for_exit};
 
 /// `graven lock` with a command that first prints its process id and its guard's.

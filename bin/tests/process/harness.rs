@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::bare::{skipped, works};
+use crate::bare_cluster::{skipped, works};
 use crate::common::watchdog::{DEADLINE_VARIABLE, watch};
 use crate::common::{SCRIPT_PATIENCE, finish, finish_within, is_running, isolated, wait_for};
 

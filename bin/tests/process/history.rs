@@ -1,6 +1,6 @@
 //! The log of each node records irreversible changes with their time.
 
-use crate::bare::{Bare, SMALL_SEGMENTS};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS};
 use crate::common::wait_for;
 
 #[test]

@@ -12,7 +12,7 @@ use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 
 use crate::common::{Dev, PATIENCE, connect};
-use crate::heal::data;
+use crate::repair::data;
 
 const TOPIC: &str = "orders";
 const PRODUCER: u64 = 7;

@@ -1,6 +1,6 @@
 //! Subscriptions on a lagging node.
 
-use crate::bare::{skipped, works};
+use crate::bare_cluster::{skipped, works};
 use crate::common::{finish, isolated};
 
 /// Runs in its own network and mount namespaces, so that nothing outside is affected. The first

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::archive::noise;
 use crate::backup::{TINY_SEGMENTS, restored};
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Dev, PATIENCE, finish, isolated, signal, wait_for};
 use crate::minio::{KEY, Minio, SECRET};
 

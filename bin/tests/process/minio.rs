@@ -12,7 +12,7 @@ use graven_node::bucket::Bucket;
 use graven_node::config::{BucketSection, CredentialSource};
 use tempfile::TempDir;
 
-use crate::bare::skipped;
+use crate::bare_cluster::skipped;
 use crate::common::{finish, free_base_port, isolated, wait_for};
 use crate::http::has_curl;
 

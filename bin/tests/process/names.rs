@@ -1,6 +1,6 @@
 //! Nodes with host names, on a network where each name has addresses of one family only.
 
-use crate::bare::{skipped, works};
+use crate::bare_cluster::{skipped, works};
 use crate::common::{finish, isolated};
 
 /// Exit status of the script without the permission to create a network.

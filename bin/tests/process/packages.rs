@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::bare::{Bare, SMALL_SEGMENTS, can_trace, lines, skipped, works};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace, lines, skipped, works};
 use crate::common::skip::skipped_as_long;
 use crate::common::watchdog::watch;
 use crate::common::{Done, finish, isolated, run};

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::bare::{skipped, works};
+use crate::bare_cluster::{skipped, works};
 use crate::common::{finish, isolated};
 use crate::start::blocks;
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::backup::restore_command;
-use crate::bare::Bare;
+use crate::bare_cluster::Bare;
 use crate::common::{Dev, finish};
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Dev, Done, client_command, finish, isolated, wait_for};
 use crate::http::has_curl;
 

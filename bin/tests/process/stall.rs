@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::skip::skipped_as_long;
 use crate::common::{PATIENCE, isolated, signal, wait_for, wait_for_exit};
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::common::finish;
 use crate::common::skip::skipped_as_long;
-use crate::page::Terminal;
+use crate::operations_page::Terminal;
 
 /// The code blocks of a page in this language.
 pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {

@@ -12,7 +12,7 @@ use graven_net::protocol::FEATURE_LEVEL;
 use graven_net::tls::{Authority, Role};
 
 use crate::backup::restored;
-use crate::bare::Bare;
+use crate::bare_cluster::Bare;
 use crate::common::{Dev, PATIENCE, client_command, connect, finish, free_base_port, run, wait_for};
 
 /// A state machine that ignores all records.

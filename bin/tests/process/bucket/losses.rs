@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::{STATUS, json, restore, restore_command, started, uploaded};
 use crate::backup::TINY_SEGMENTS;
-use crate::bare::{Bare, lines};
+use crate::bare_cluster::{Bare, lines};
 use crate::common::{PATIENCE, finish, signal, wait_for};
 use crate::minio::{Minio, URL};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::page::has;
+use super::status_page::has;
 use crate::common::skip::skipped;
 use crate::common::{SCRIPT_PATIENCE, finish_within, isolated};
 

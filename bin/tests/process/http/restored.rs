@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{Reply, curl, has_curl};
 use crate::backup::restore_command;
-use crate::bare::Bare;
+use crate::bare_cluster::Bare;
 use crate::common::{Dev, finish};
 
 fn restored(backup: &Path) -> Bare {

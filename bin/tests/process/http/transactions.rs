@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{curl, has_curl};
 use crate::backup::restore_command;
-use crate::bare::Bare;
+use crate::bare_cluster::Bare;
 use crate::common::{Dev, client_command, connect, finish, run, wait_for};
 use crate::work::Running;
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::company::{CURRENT, Company};
 use super::{Site, has, read, reload, text, write};
-use crate::bare::{Bare, SMALL_SEGMENTS};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS};
 use crate::common::{Done, client_command, finish, free_base_port, isolated, run, wait_for};
 use crate::start::blocks;
 

@@ -12,7 +12,7 @@ use std::path::Path;
 use rustix::process::Signal;
 
 use self::company::Company;
-use crate::bare::{Bare, skipped, works};
+use crate::bare_cluster::{Bare, skipped, works};
 use crate::common::{Done, finish, free_base_port, graven, isolated, signal};
 
 /// A cluster under an outside authority, with all its certificates.

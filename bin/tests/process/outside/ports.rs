@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 
 use super::company::{CURRENT, Company, EXPIRED, ISSUING, P256, POLICY, RSA, extensions};
 use super::{Site, curl, has, kcat_login, read, reload, text, write};
-use crate::bare::lines;
+use crate::bare_cluster::lines;
 use crate::common::{finish, graven, isolated, run, wait_for};
 use crate::work::Running;
 

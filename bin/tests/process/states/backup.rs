@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::backup::{resume_backup, stopped_backup};
-use crate::bare::{can_trace, skipped};
+use crate::bare_cluster::{can_trace, skipped};
 use crate::common::{Done, finish, graven, run};
 
 fn json(done: Done) -> Value {

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use graven_net::tls::{Authority, Validity};
 use rustix::process::Signal;
 
-use crate::bare::Bare;
+use crate::bare_cluster::Bare;
 use crate::common::{PATIENCE, graven, run, signal, wait_for, wait_for_exit};
 
 fn edit(bare: &Bare, file: &str, from: &str, to: &str) {

@@ -148,7 +148,7 @@ fn appends_go_on_while_a_state_machine_is_saved() {
         return save_beside_appends();
     }
     let mut command = isolated(std::env::current_exe().expect("a path"));
-    command.args(["--exact", "beside::appends_go_on_while_a_state_machine_is_saved", "--nocapture"]);
+    command.args(["--exact", "snapshot_latency::appends_go_on_while_a_state_machine_is_saved", "--nocapture"]);
     let done = command.env(ALONE, "1").output().expect("it starts");
     let said = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success(), "{said}{}", String::from_utf8_lossy(&done.stderr));

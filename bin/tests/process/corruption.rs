@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::common::{self, Dev, run, wait_for};
-use crate::heal::{
+use crate::repair::{
     append, checkpoints, cluster, data, entries, flip, follower, log, sealed, state, trimmed, verify_stopped,
 };
 
