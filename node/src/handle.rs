@@ -34,9 +34,10 @@ pub use super::last_answer::LastAnswer;
 use super::metrics::Stat;
 pub use super::open::load_tls;
 pub use super::refused::client_error;
+pub use super::service::client_feed::ClientFeed;
 pub use super::service::positions::{IssuedPosition, ReadPosition, lost_in_stream};
 pub use super::service::status_fields::KAFKA_ADDRESS;
-pub use super::service::streams::feed::{ClientFeed, StreamFeed};
+pub use super::service::streams::feed::StreamFeed;
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 use super::service::subscriptions::Expired;
@@ -263,7 +264,7 @@ impl NodeHandle {
         offset: u64,
         further: (u32, bool),
     ) -> BoxFuture<'_, Result<StreamSource, Failure>> {
-        Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
+        Box::pin(streams::fork::fork_point(&self.context, id, offset, further))
     }
 
     /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds

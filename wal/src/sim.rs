@@ -5,12 +5,15 @@
 //! subset of the unsynced sectors, and of the unsynced creations, renames and removals. All choices
 //! come from seeds: the same calls give the same bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod image;
+
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
+use self::image::{BLOCK_BYTES, Image, copy_sector};
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, WriteMode};
 
 /// Size of a sector, the unit that a disk writes atomically.
@@ -97,18 +100,6 @@ struct ScheduledFault {
     op: Op,
     call: u64,
     fault: Fault,
-}
-
-#[derive(Default, Clone)]
-struct Image {
-    live: Vec<u8>,
-    durable: Vec<u8>,
-    /// Length of the simulated file. It may exceed `live.len()`; the rest reads as zeros.
-    len: u64,
-    durable_len: u64,
-    dirty: BTreeSet<u64>,
-    /// Numbers of the blocks that fail to read with `EIO`, in units of [`BLOCK_BYTES`].
-    refused: BTreeSet<u64>,
 }
 
 #[derive(Clone)]
@@ -444,105 +435,6 @@ impl Fault {
     }
 }
 
-impl Image {
-    /// A file with these bytes, all of them durable.
-    fn settled(bytes: Vec<u8>, len: u64) -> Image {
-        Image { live: bytes.clone(), durable: bytes, len, durable_len: len, ..Image::default() }
-    }
-
-    fn check_readable(&self, from: u64, to: u64) -> io::Result<()> {
-        match from < to && self.refused.range(from / BLOCK_BYTES..=(to - 1) / BLOCK_BYTES).next().is_some() {
-            true => Err(io::Error::from_raw_os_error(EIO)),
-            false => Ok(()),
-        }
-    }
-
-    /// Heals the bad blocks that a write of `from..to` covers completely. Fails if the write covers
-    /// a bad block only partly, because a real system would have to read that block first.
-    fn rewrite(&mut self, from: u64, to: u64) -> io::Result<()> {
-        let whole = from.div_ceil(BLOCK_BYTES)..to / BLOCK_BYTES;
-        self.refused.retain(|block| !whole.contains(block));
-        self.check_readable(from, to)
-    }
-
-    fn write(&mut self, at: u64, bytes: &[u8]) {
-        if bytes.is_empty() {
-            return;
-        }
-        let end = at as usize + bytes.len();
-        if self.live.len() < end {
-            // Do not store trailing zeros, so that zero-filling a segment needs no memory.
-            if bytes.iter().all(|byte| *byte == 0)
-                && self.live.len() <= at as usize
-                && self.durable.len() <= at as usize
-            {
-                self.len = self.len.max(end as u64);
-                return;
-            }
-            self.live.resize(end, 0);
-        }
-        self.live[at as usize..end].copy_from_slice(bytes);
-        self.len = self.len.max(end as u64);
-        self.dirty.extend(at / SECTOR_BYTES as u64..=(end as u64 - 1) / SECTOR_BYTES as u64);
-    }
-
-    fn read(&self, at: u64, into: &mut [u8]) -> usize {
-        let available = into.len().min(self.len.saturating_sub(at) as usize);
-        let stored = self.live.get(at as usize..).unwrap_or_default();
-        let copied = available.min(stored.len());
-        into[..copied].copy_from_slice(&stored[..copied]);
-        into[copied..available].fill(0);
-        available
-    }
-
-    /// Sectors that were changed since the last sync.
-    fn changed(&self) -> impl Iterator<Item = u64> {
-        let sector = |bytes: &[u8], sector: u64| {
-            let start = (sector as usize * SECTOR_BYTES).min(bytes.len());
-            let mut copy = bytes[start..(start + SECTOR_BYTES).min(bytes.len())].to_vec();
-            copy.resize(SECTOR_BYTES, 0);
-            copy
-        };
-        self.dirty.iter().copied().filter(move |at| sector(&self.live, *at) != sector(&self.durable, *at))
-    }
-
-    fn sync(&mut self) {
-        for sector in std::mem::take(&mut self.dirty) {
-            copy_sector(&self.live, &mut self.durable, sector);
-        }
-        self.durable_len = self.len;
-    }
-
-    fn after_crash(&self, random: &mut u64) -> Image {
-        let mut kept = self.durable.clone();
-        // Vary the fraction of unsynced changes that survive a crash, from nearly none to nearly
-        // all, because different fractions find different bugs.
-        let odds = next_random(random) % 5;
-        for sector in &self.dirty {
-            if next_random(random) % 4 < odds {
-                copy_sector(&self.live, &mut kept, *sector);
-            }
-        }
-
-        let len = if self.len > self.durable_len && next_random(random).is_multiple_of(2) {
-            self.durable_len
-        } else {
-            self.len
-        };
-        kept.truncate(len as usize);
-        Image { refused: self.refused.clone(), ..Image::settled(kept, len) }
-    }
-}
-
-fn copy_sector(from: &[u8], to: &mut Vec<u8>, sector: u64) {
-    let start = (sector as usize * SECTOR_BYTES).min(from.len());
-    let end = (start + SECTOR_BYTES).min(from.len());
-    if to.len() < end {
-        to.resize(end, 0);
-    }
-    to[start..end].copy_from_slice(&from[start..end]);
-}
-
 /// The SplitMix64 random number generator. It is implemented here so that seeds give the same
 /// results with every version of every dependency.
 fn next_random(state: &mut u64) -> u64 {
@@ -779,10 +671,6 @@ impl DiskFile for SimFile {
         Ok(Arc::new(SimMap { disk: self.disk.clone(), file: self.file, lease: Arc::new(()) }))
     }
 }
-
-/// The granularity of simulated bad blocks: one page.
-const BLOCK_BYTES: u64 = 4096;
-const EIO: i32 = 5;
 
 /// A simulated memory map. Each read returns a copy of the file's bytes.
 struct SimMap {

@@ -21,9 +21,10 @@ use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
 use graven_replica::Replica;
 
+use super::client_feed::ClientFeed;
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
 use super::positions::{self, ReadPosition};
-use super::streams::feed::{ClientFeed, StreamFeed};
+use super::streams::feed::StreamFeed;
 use super::streams::set_feed::SetFeed;
 use super::{keys, operations, requests, streams, work};
 use crate::ask::{check_level, look, read_index, until_led};

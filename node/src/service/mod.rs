@@ -19,6 +19,7 @@ mod archive;
 pub(crate) mod audit;
 mod backup;
 mod bucket;
+pub(crate) mod client_feed;
 pub(crate) mod cluster_status;
 mod cursors;
 mod execute;
@@ -79,9 +80,9 @@ pub(crate) use status::stalled_ms;
 use tokio::sync::{Semaphore, mpsc, watch};
 pub use topics::Partition;
 
+use self::client_feed::ClientFeed;
 use self::lag::{GuardedFeed, LagWatch};
 use self::snapshots::Uploads;
-use self::streams::feed::ClientFeed;
 use self::streams::types::StreamTypes;
 use crate::context::{NodeContext, listener_config};
 use crate::errors::StartError;

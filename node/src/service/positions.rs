@@ -14,8 +14,9 @@ use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::streams::set::Loss;
 
+use super::client_feed::ClientFeed;
 use super::execute::Execute;
-use super::streams::feed::{self, ClientFeed};
+use super::streams::feed;
 use super::streams::set_feed;
 use super::{Admitted, subscriptions};
 use crate::context::NodeContext;

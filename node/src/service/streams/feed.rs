@@ -6,7 +6,7 @@ use std::sync::Arc;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
-use graven_protocol::streams::{StreamSource, StreamStart};
+use graven_protocol::streams::StreamStart;
 use graven_replica::View;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
@@ -15,47 +15,13 @@ use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 
 use super::compacted::ArchiveWatch;
-use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, Storage};
 use crate::disk_calls::{DiskReads, Waiter, with_permit};
 use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
 use crate::service::rights::check_stream_id;
-use crate::service::subscriptions::{NodeFeed, read_failure};
-
-/// The source of a client's subscription.
-#[derive(Debug)]
-pub enum ClientFeed {
-    /// Reads the whole log.
-    Log(Box<NodeFeed>),
-    /// Reads one stream.
-    Stream(Box<StreamFeed>),
-    /// Reads a topic, or the streams with a prefix.
-    Set(Box<SetFeed>),
-}
-
-impl Feed for ClientFeed {
-    async fn next(&mut self, max_bytes: usize) -> FeedItem {
-        match self {
-            ClientFeed::Log(feed) => feed.next(max_bytes).await,
-            ClientFeed::Stream(feed) => feed.next(max_bytes).await,
-            ClientFeed::Set(feed) => Box::pin(feed.next(max_bytes)).await,
-        }
-    }
-
-    fn is_gap(&self, from: u64) -> bool {
-        match self {
-            ClientFeed::Log(feed) => feed.is_gap(from),
-            ClientFeed::Stream(feed) => feed.is_gap(from),
-            ClientFeed::Set(_) => false,
-        }
-    }
-
-    fn trimmed_stream(&self) -> Option<&str> {
-        if let ClientFeed::Set(feed) = self { feed.trimmed_stream() } else { None }
-    }
-}
+use crate::service::subscriptions::read_failure;
 
 /// Delivers the committed records of one stream to a subscriber.
 #[derive(Debug)]
@@ -162,73 +128,6 @@ async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result
     }
     let find = move || StreamCursor::first_offset(&mut Entries::new(&reader, log_first), &stream);
     with_permit(&context.storage.disk_reads.old, || Waiter::Hurried.run(find)).await
-}
-
-/// Computes the position at which a new fork branches off stream `id`. The position is `further`
-/// records after `offset` if `counts_records` is true, and otherwise `further` bytes after
-/// `offset`. Fails if the position lies beyond the append that contains `offset`.
-pub(crate) async fn fork_point(
-    context: &NodeContext,
-    id: u64,
-    offset: u64,
-    (further, counts_records): (u32, bool),
-) -> Result<StreamSource, Failure> {
-    let followed = follow(context, id).await?;
-    let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
-    let reader = context.storage.records.clone();
-    let first_offset = context.log.view.borrow().first_offset;
-
-    let find = move || -> Result<Option<StreamSource>, RecordReadError> {
-        let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
-        let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
-        if further > 0 {
-            let (mut cursor, _) = open(offset)?;
-            let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
-            let Some((left, bytes)) = frames.first().and_then(|frame| rest_of_append(frame, offset)) else {
-                return Ok(None);
-            };
-            if counts_records && u64::from(further) <= left {
-                source.offset += u64::from(further);
-            } else if !counts_records && further < bytes {
-                source.bytes = further;
-            } else if !counts_records && further == bytes {
-                source.offset += 1;
-            } else {
-                return Ok(None);
-            }
-        }
-
-        if let Some(last) = source.next_offset().checked_sub(1) {
-            // If all records that the fork would inherit are trimmed, the fork needs no link to the
-            // log position of its parent's last append.
-            let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
-            // The parent may itself be an old fork without appends of its own. The new fork's link
-            // must then not point to a later log position than the parent's link.
-            source.place = place.min(stream.newest());
-        }
-        Ok(Some(source))
-    };
-
-    let found =
-        with_permit(&context.storage.disk_reads.old, find).await?.map_err(|error| unread(&context.storage, &error))?;
-    let beyond =
-        || Failure::refused(ErrorCode::Usage, "the fork would begin after the end of the append at that offset");
-    found.ok_or_else(beyond)
-}
-
-/// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
-/// append's records from `offset` on, and the size in bytes of the record at `offset`.
-fn rest_of_append(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
-    let mut number = frame.header().base_offset;
-    for group in frame.groups().map_while(Result::ok) {
-        let end = number + u64::from(group.header().count);
-        if offset < end {
-            let record = group.records().nth(usize::try_from(offset.checked_sub(number)?).ok()?)?;
-            return Some((end - offset, u32::try_from(record.payload_len()).ok()?));
-        }
-        number = end;
-    }
-    None
 }
 
 pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {

@@ -3,6 +3,7 @@
 mod compacted;
 pub(crate) mod feed;
 mod first_append;
+pub(crate) mod fork;
 pub(crate) mod reads;
 pub(crate) mod retention;
 pub(crate) mod set_feed;

@@ -1,0 +1,78 @@
+//! The position at which a fork branches off its parent stream.
+
+use graven_frame::Frame;
+use graven_net::server::{ErrorCode, Failure};
+use graven_protocol::streams::{StreamSource, StreamStart};
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::reader::{StreamCursor, StreamStep};
+
+use super::feed::{follow, gone, unread};
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+
+/// Computes the position at which a new fork branches off stream `id`. The position is `further`
+/// records after `offset` if `counts_records` is true, and otherwise `further` bytes after
+/// `offset`. Fails if the position lies beyond the append that contains `offset`.
+pub(crate) async fn fork_point(
+    context: &NodeContext,
+    id: u64,
+    offset: u64,
+    (further, counts_records): (u32, bool),
+) -> Result<StreamSource, Failure> {
+    let followed = follow(context, id).await?;
+    let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
+    let reader = context.storage.records.clone();
+    let first_offset = context.log.view.borrow().first_offset;
+
+    let find = move || -> Result<Option<StreamSource>, RecordReadError> {
+        let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
+        let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
+        if further > 0 {
+            let (mut cursor, _) = open(offset)?;
+            let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
+            let Some((left, bytes)) = frames.first().and_then(|frame| rest_of_append(frame, offset)) else {
+                return Ok(None);
+            };
+            if counts_records && u64::from(further) <= left {
+                source.offset += u64::from(further);
+            } else if !counts_records && further < bytes {
+                source.bytes = further;
+            } else if !counts_records && further == bytes {
+                source.offset += 1;
+            } else {
+                return Ok(None);
+            }
+        }
+
+        if let Some(last) = source.next_offset().checked_sub(1) {
+            // If all records that the fork would inherit are trimmed, the fork needs no link to the
+            // log position of its parent's last append.
+            let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
+            // The parent may itself be an old fork without appends of its own. The new fork's link
+            // must then not point to a later log position than the parent's link.
+            source.place = place.min(stream.newest());
+        }
+        Ok(Some(source))
+    };
+
+    let found =
+        with_permit(&context.storage.disk_reads.old, find).await?.map_err(|error| unread(&context.storage, &error))?;
+    let beyond =
+        || Failure::refused(ErrorCode::Usage, "the fork would begin after the end of the append at that offset");
+    found.ok_or_else(beyond)
+}
+
+/// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
+/// append's records from `offset` on, and the size in bytes of the record at `offset`.
+fn rest_of_append(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
+    let mut number = frame.header().base_offset;
+    for group in frame.groups().map_while(Result::ok) {
+        let end = number + u64::from(group.header().count);
+        if offset < end {
+            let record = group.records().nth(usize::try_from(offset.checked_sub(number)?).ok()?)?;
+            return Some((end - offset, u32::try_from(record.payload_len()).ok()?));
+        }
+        number = end;
+    }
+    None
+}
