@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use graven_net::lock::lock;
 use tempfile::TempDir;
 
 use crate::config::{ConfigError, NodeConfig};
@@ -112,7 +113,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<Node<M>>>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.nodes)
     }
 
     /// The running nodes, in the order of their names.

@@ -42,7 +42,8 @@ pub mod fuzzing;
 mod handshake_threads;
 #[doc(hidden)]
 pub mod in_process;
-mod lock;
+#[doc(hidden)]
+pub mod lock;
 #[cfg(feature = "peer")]
 #[doc(hidden)]
 pub mod open_files;

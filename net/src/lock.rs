@@ -1,9 +1,9 @@
-//! Mutexes without poisoning.
+//! Mutexes without poisoning, for this crate and those above it. Not a stable interface.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks `mutex`, ignoring poisoning. That is safe because no critical section in this crate leaves
-/// the protected value inconsistent when it panics.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+/// Locks `mutex`, ignoring poisoning. Use it only where no critical section leaves the protected
+/// value inconsistent when it panics.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

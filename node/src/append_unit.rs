@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
 use graven_net::byte_budget;
+use graven_net::lock::lock;
 use graven_net::server::{Ack, CallerLimits, ErrorCode, Failure};
 use graven_replica::Rejection;
 use tokio::sync::oneshot;
@@ -92,7 +93,7 @@ impl Slot {
     /// Stores the replica's answer. The unit's results are not sent while the returned reference
     /// lives.
     pub(crate) fn fill(self, answer: Result<Ack, Rejection>) -> Arc<Unit> {
-        let mut answers = self.unit.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = lock(&self.unit.answers);
         let result = match answer {
             Ok(ack) => Ok(ack),
             Err(Rejection::NotLeader { .. } | Rejection::Transferring | Rejection::ReadFailed) => {

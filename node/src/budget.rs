@@ -1,8 +1,9 @@
 //! Limits on a port's resources, such as memory and connections, with a quota for each caller.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use graven_net::lock::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limited amount of a resource, such as bytes or connections, that all callers share.
@@ -32,7 +33,7 @@ impl Budget {
     }
 
     fn share_of(&self, caller: &Arc<str>) -> Arc<Semaphore> {
-        let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut callers = lock(&self.callers);
         if let Some(share) = callers.get(caller) {
             return Arc::clone(share);
         }

@@ -2,9 +2,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -118,7 +119,7 @@ pub(crate) fn stopping() -> Failure {
 pub fn with_timeout<T: Send + 'static>(timeout: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, is_done) = sync_channel(1);
     let work = Arc::new(Mutex::new(Some(work)));
-    let take = |work: &Mutex<Option<_>>| work.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let take = |work: &Mutex<Option<_>>| lock(work).take();
 
     let for_thread = Arc::clone(&work);
     let run = move || {

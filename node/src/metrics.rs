@@ -9,9 +9,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use graven_net::lock::lock;
 use graven_protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
 
 /// The declaration of a counter or a histogram.
@@ -70,10 +71,6 @@ fn register<T: Clone + Default>(by_name: &mut BTreeMap<&'static str, Registered<
     let registered =
         by_name.entry(metric.name).or_insert_with(|| Registered { help: metric.help, handle: T::default() });
     registered.handle.clone()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One metric of a node, with its value at the time it was read.

@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use graven_net::client::NamedStream;
+use graven_net::lock::lock;
 use tokio::sync::oneshot;
 
 use super::error::{CliResult, ErrorCode, Failure};
@@ -57,7 +58,7 @@ impl Delivered {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.progress)
     }
 
     /// Maximum size of one write to stdout. Writes to a pipe must be atomic: a blocked, partial

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use graven_frame::MAX_META_BYTES;
 use graven_net::client::Batch;
+use graven_net::lock::lock;
 use graven_net::text_file;
 use graven_node::render::input::InputFormat;
 use graven_protocol::record_meta::limited_bytes;
@@ -260,7 +261,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn feed(&self, mut source: Source, split: Split) -> Result<(), Halt> {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use graven_http::HttpServer;
 use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, IntoRecord, NewMember, Start};
+use graven_net::lock::lock;
 use graven_net::server::{Caller, Failure, LeaderView, Server};
 use graven_net::task;
 use graven_node::config::NodeConfig;
@@ -363,7 +364,7 @@ impl<M: StateMachine> Node<M> {
     /// [`NodeError::Stopped`] if the node had already stopped, because of an earlier shutdown or a
     /// failure ([`Node::failed`]).
     pub async fn shutdown(&self) -> Result<(), NodeError> {
-        let running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let running = lock(&self.0.running).take();
         let Some(Running { threads, server, http, applying }) = running else {
             return Err(NodeError::Stopped);
         };

@@ -10,10 +10,11 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_net::lock::lock;
 use graven_net::server::{Feed as _, FeedItem};
 use graven_net::task;
 use graven_node::handle::{NodeFeed, NodeHandle};
@@ -101,7 +102,7 @@ impl LiveEvents {
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ring)
     }
 
     /// The fan-out task: reads new records and encodes them once, and all subscribed HTTP clients

@@ -5,8 +5,9 @@
 //! as the windows of all streams together, and bounds nothing. Instead, each request sets aside
 //! what its stream may buffer, before it first waits, or is refused.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use graven_net::lock::lock;
 use graven_node::handle::{Budget, Charge};
 use hyper::Version;
 use hyper::body::{Body as _, Incoming};
@@ -76,7 +77,7 @@ impl UnreadBodies {
 /// Returns the memory that a request has set aside, once it has read its body or will discard it.
 pub(crate) fn release(parts: &Parts) {
     if let Some(SetAside(memory)) = parts.extensions.get() {
-        *memory.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(memory) = None;
     }
 }
 

@@ -6,10 +6,11 @@
 //! only the other nodes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use graven_net::lock::lock;
 use graven_net::server::{Request, Response};
 use graven_node::handle::{KAFKA_ADDRESS, NodeHandle};
 use graven_protocol::NodeValue;
@@ -96,7 +97,7 @@ pub(crate) struct Cluster {
 
 impl Brokers {
     fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.heard)
     }
 
     /// Registers a connection until the returned guard is dropped. The other nodes are polled for

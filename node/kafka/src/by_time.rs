@@ -1,9 +1,10 @@
 //! Looks up offsets by record timestamp, for `ListOffsets`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_node::handle::{Partition, StreamReads};
 use graven_protocol::record_time::Clock;
 use graven_replica::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
@@ -64,7 +65,7 @@ impl Surveys {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, OldRecords>> {
-        let mut surveys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut surveys = lock(&self.0);
         if surveys.len() >= SURVEYS_MAX {
             surveys.clear();
         }

@@ -9,11 +9,12 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::FutureExt as _;
+use graven_net::lock::lock;
 use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
@@ -109,7 +110,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
 /// Logs why a connection ended. A reached limit or a malformed request is logged as a warning,
 /// because the client gets no error message in those cases.
 fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
-    let mut warned = port.warned.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warned = lock(&port.warned);
     let is_refused = matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::Unsupported);
     if is_refused && warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
         *warned = Some(Instant::now());

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_node::handle::NodeHandle;
@@ -70,7 +71,7 @@ impl Coordinator {
     /// group therefore stays valid until the next `await`, however many threads the Kafka port has.
     pub(crate) async fn serially<T>(&self, mut work: BoxFuture<'_, T>) -> T {
         poll_fn(|cx| {
-            let _alone = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
+            let _alone = lock(&self.polling);
             work.as_mut().poll(cx)
         })
         .await
@@ -85,7 +86,7 @@ impl Coordinator {
     }
 
     fn lock(&self) -> MutexGuard<'_, LeaderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn lead(&self, node: &NodeHandle) -> Result<MutexGuard<'_, LeaderState>, Code> {

@@ -9,8 +9,9 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_replica::staged::ProducerEpoch;
 
 use super::apis::Api;
@@ -54,7 +55,7 @@ struct PreviousRequest {
 
 impl EndOrder {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Assigns the next serial number to a new connection. `term` is the term in which this node

@@ -4,8 +4,9 @@
 //! requests equal those of a consumer that skips records on purpose, so they cannot be refused.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_protocol::stream_retention::Keep;
 use graven_replica::groups::table::Committed;
 use graven_replica::streams::table::Stream;
@@ -65,7 +66,7 @@ impl FirstCommits {
     }
 
     fn settled(&self) -> MutexGuard<'_, HashSet<u64>> {
-        let mut settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut settled = lock(&self.settled);
         if settled.len() >= PARTITIONS_MAX {
             settled.clear();
         }

@@ -2,8 +2,9 @@
 //! idempotent producer in each partition.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_net::tls::Access;
 use graven_node::handle::{Charge, Following, Partition};
 use graven_protocol::streams::Producer;
@@ -164,7 +165,7 @@ struct Sequences {
 
 impl Progress {
     fn lock(&self) -> MutexGuard<'_, Sequences> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records the arrival of a batch. Returns true if the producer has no earlier batch

@@ -5,10 +5,11 @@
 //! the blocking pool, but holds no lock and no permit for the disk meanwhile.
 
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use graven_net::lock::lock;
 use graven_replica::archive::RecordReader;
 use graven_replica::archive::remote::{ObjectFault, Objects};
 use tokio::sync::{Semaphore, watch};
@@ -331,10 +332,6 @@ fn length(range: &Range<u64>) -> u64 {
 
 fn too_many() -> ObjectFault {
     ObjectFault::Unavailable("too many readers are waiting for the bucket; try again".to_owned())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! State that the [archive thread](crate::threads::archive) shares with the rest of the node.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_replica::archive::Demand;
 use tokio::sync::{Notify, watch};
 
@@ -52,10 +53,6 @@ pub struct ArchiveSummary {
     pub(crate) served: Option<Demand>,
     /// The error of the archive thread's last round, if that round failed.
     pub(crate) problem: Option<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ArchiveState {

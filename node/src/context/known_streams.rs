@@ -2,7 +2,9 @@
 //! transaction.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use graven_net::lock::lock;
 
 /// The cache is emptied when it holds this many stream names, which limits its size to 2 MiB.
 const NAMES_MAX: usize = 4096;
@@ -33,6 +35,6 @@ impl KnownStreams {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, KnownStream>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

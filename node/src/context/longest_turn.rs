@@ -1,8 +1,10 @@
 //! The longest turn of the protocol thread in the last minute.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use graven_net::lock::lock;
 
 /// The longest turn of each recent second, oldest first.
 #[derive(Debug, Default)]
@@ -26,7 +28,7 @@ impl LongestTurn {
     }
 
     fn seconds(&self) -> MutexGuard<'_, VecDeque<Second>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,9 +1,10 @@
 //! This node's view of its peers, written by the protocol thread and read by status requests.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
 
 #[derive(Debug, Default)]
@@ -54,15 +55,15 @@ impl PeerStatus {
     /// The round trip to the farthest connected peer. Timeouts of requests that involve other nodes
     /// grow by a multiple of this time.
     pub(crate) fn longest_round_trip(&self) -> Duration {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = lock(&self.0);
         Duration::from_micros(seen.peers.iter().filter_map(|peer| peer.rtt_us).max().unwrap_or(0))
     }
 
     pub(crate) fn read(&self) -> Peers {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 
     pub(crate) fn update(&self, update: impl FnOnce(&mut Peers)) {
-        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut lock(&self.0));
     }
 }

@@ -2,8 +2,9 @@
 //! not committed yet.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_replica::shares::Capacity;
 
 /// Maximum number of pending audit events. The limit applies once to all unrestricted admins
@@ -17,7 +18,7 @@ struct Counts(Mutex<HashMap<Arc<str>, usize>>);
 
 impl Counts {
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn add(self: &Arc<Counts>, caller: &Arc<str>) -> Option<PendingEvent> {

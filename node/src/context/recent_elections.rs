@@ -1,9 +1,10 @@
 //! The elections that this node has won after a leader fell silent, for `graven doctor`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_raft::Role;
 
 #[derive(Debug, Default)]
@@ -18,7 +19,7 @@ struct State {
 
 impl RecentElections {
     pub(crate) fn on_role(&self, role: Role) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         if role == Role::Leader && state.is_unplanned {
             state.wins.push_front(Instant::now());
             state.wins.truncate(WINS_MAX);
@@ -29,7 +30,7 @@ impl RecentElections {
     }
 
     pub(crate) fn in_last_hour(&self) -> u64 {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = lock(&self.0);
         state.wins.iter().filter(|won| won.elapsed() < HOUR).count() as u64
     }
 }

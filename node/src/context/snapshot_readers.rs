@@ -2,8 +2,10 @@
 //! files are not removed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use graven_net::lock::lock;
 
 /// Snapshot files that other nodes are downloading, or were downloading until recently. Such a file
 /// is kept for a while after a disconnect, because the download can be resumed only from this node.
@@ -40,7 +42,7 @@ impl SnapshotReaders {
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Readers>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

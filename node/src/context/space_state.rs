@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use graven_net::lock::lock;
 use graven_protocol::space::Hold;
 use graven_replica::space::{Balance, RetentionStop};
 use graven_replica::{Replica, View};
@@ -118,8 +119,4 @@ impl SpaceState {
     pub(crate) fn unexpired(&self, view: View) -> View {
         View { first_offset: view.first_offset.max(self.expired_before().min(view.next_offset)), ..view }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

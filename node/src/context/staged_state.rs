@@ -1,8 +1,9 @@
 //! State that the [task that copies Kafka's transactions](crate::service::staged::copy) shares with
 //! the rest of the node.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use graven_net::lock::lock;
 use graven_replica::staged::table::OpenTransactions;
 use tokio::sync::Notify;
 
@@ -18,10 +19,10 @@ impl StagedState {
     /// The unfinished Kafka transactions, as last published by the background task that copies
     /// transactions.
     pub(crate) fn open(&self) -> OpenTransactions {
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.open)
     }
 
     pub(crate) fn set_open(&self, open: OpenTransactions) {
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = open;
+        *lock(&self.open) = open;
     }
 }

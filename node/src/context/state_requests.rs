@@ -3,9 +3,10 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use tokio::sync::Notify;
 
 /// How long requests get the error of a failed write, before the write is tried again.
@@ -64,7 +65,7 @@ pub(crate) enum Requested {
 
 impl StateRequests {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.

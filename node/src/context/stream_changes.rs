@@ -6,8 +6,9 @@
 //! the list, so that an idle reader costs an append nothing.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
 use graven_replica::streams::table::Streams;
@@ -123,7 +124,7 @@ struct Registration {
 
 impl StreamChanges {
     fn lock(&self) -> MutexGuard<'_, Listed> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Adds the `changed` streams to the list of changes. If `changed` is `None`, the changes are

@@ -1,8 +1,9 @@
 //! Per-stream notifications: a write to a stream wakes only the readers waiting on that stream.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 
@@ -30,7 +31,7 @@ pub struct Following {
 
 impl StreamFollowers {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Followed>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Subscribes to the state of stream `id`, which is currently `seen`. Must run on the protocol

@@ -7,10 +7,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use graven_net::lock::lock;
 use graven_replica::work::table::CursorKey;
 
 use super::stream_followers::Following;
-use super::work_positions::lock;
 
 /// One line of waiting workers for each work queue. The map key is the queue's cursor in partition
 /// 0 of the topic.

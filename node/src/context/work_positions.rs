@@ -5,9 +5,10 @@
 //! log entries that the queue has read.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use graven_frame::Frame;
+use graven_net::lock::lock;
 use graven_protocol::streams::StreamStart;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
@@ -29,10 +30,6 @@ pub(crate) struct Position {
     /// The frames that `cursor` returned most recently. They hold only the records of this work
     /// queue's stream.
     frames: VecDeque<Frame>,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn contains(frame: &Frame, offset: u64) -> bool {

@@ -1,9 +1,10 @@
 //! Recent latencies of writing and syncing the log, for `graven doctor`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_protocol::SyncHealth;
 
 /// The log's most recent write-and-sync rounds, oldest first.
@@ -45,6 +46,6 @@ impl WriteTimes {
     }
 
     fn rounds(&self) -> MutexGuard<'_, VecDeque<Round>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

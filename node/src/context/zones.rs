@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_protocol::zones::check_zone;
 use tracing::warn;
 
@@ -70,10 +71,6 @@ fn read_assigned(data_dir: &Path) -> Option<String> {
     };
 
     zone.inspect_err(|why| warn!("{} {why}; set `zone` in graven.toml", path.display())).ok()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 const FILE: &str = "zone";

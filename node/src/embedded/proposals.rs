@@ -1,10 +1,11 @@
 //! Proposals, which only the leader takes: they go straight to its protocol thread.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
 use graven_frame::{Group, GroupHeaderSpec};
+use graven_net::lock::lock;
 use graven_replica::Rejection;
 use graven_replica::append::sessions::Placed;
 use tokio::sync::mpsc::error::TrySendError;
@@ -55,7 +56,7 @@ struct Shared<R> {
 
 impl<R> Shared<R> {
     fn batches(&self) -> MutexGuard<'_, Batches<R>> {
-        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.batches)
     }
 }
 

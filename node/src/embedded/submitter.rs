@@ -6,7 +6,7 @@
 //! sequence numbers. An append is never resent in another session, which could store it twice.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use graven_frame::{Group, GroupHeaderSpec};
+use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_net::task;
 use tokio::sync::{Notify, oneshot};
@@ -41,7 +42,7 @@ struct Queue<R> {
 
 impl<R> Queue<R> {
     fn batches(&self) -> MutexGuard<'_, Option<Batches<R>>> {
-        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.batches)
     }
 
     fn take(&self, max: usize) -> Vec<Batch<R>> {

@@ -5,9 +5,10 @@
 //! number.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use graven_frame::Frame;
+use graven_net::lock::lock;
 
 use super::batches::Callers;
 use super::state_machine::{NodeError, Offset};
@@ -37,7 +38,7 @@ impl<R> Waiting<R> {
     }
 
     fn table(&self) -> MutexGuard<'_, Table<R>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Adds a batch that is committed at `first`, and that the machine cannot have applied yet.

@@ -7,11 +7,12 @@
 //! A unit never waits for a limit. If it is not accepted at once, each request submits its own
 //! append. A waiting append is therefore still freed when its request is cancelled.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use graven_frame::Group;
+use graven_net::lock::lock;
 use graven_net::server::{Ack, Caller, Failure};
 use graven_net::task;
 use tokio::sync::{mpsc, oneshot};
@@ -55,7 +56,7 @@ impl AppendRounds {
     /// Adds `append` to the latest round. If that round is full or closed, returns a new round
     /// that begins with `append`.
     fn enqueue(&self, append: Queued) -> Option<mpsc::Receiver<Queued>> {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = lock(&self.0);
         if let Some(Ok(place)) = latest.as_ref().map(mpsc::Sender::try_reserve) {
             place.send(append);
             return None;

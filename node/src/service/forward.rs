@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
+use graven_net::lock::lock;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
 use graven_protocol::record_meta::check_large_meta;
@@ -107,7 +108,7 @@ impl ForwardedCallers {
     }
 
     fn stream(&self, node: &Arc<NodeContext>, leader: NodeId, caller: &Caller) -> Arc<Queue> {
-        let mut streams = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = lock(&self.0);
         streams.retain(|_, stream| !stream.queue.units.is_closed());
         match streams.get(&caller.name) {
             Some(stream) if stream.leader == leader && stream.caller == *caller => Arc::clone(&stream.queue),
@@ -258,7 +259,7 @@ impl InFlight {
 
 impl Sent {
     fn in_flight(&self) -> MutexGuard<'_, InFlight> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.in_flight)
     }
 
     fn add(&self, Forwarded { groups, reply }: Forwarded) -> Vec<Group> {

@@ -4,9 +4,10 @@
 //! [`Caller::check_append`] checks it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
@@ -140,7 +141,7 @@ impl DiskShares {
     /// Fails if the disk is nearly full and the caller has exceeded its quota.
     pub(super) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
         let is_fresh = |known: &Checked| known.at.elapsed() < CHECK_AGAIN;
-        let results = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = || lock(&self.0);
         if let Some(known) = results().get_mut(&caller.name) {
             if is_fresh(known) {
                 return known.result.clone();

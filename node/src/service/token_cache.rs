@@ -10,10 +10,11 @@
 //! an outage.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_replica::Replica;
 use tokio::sync::Notify;
@@ -106,7 +107,7 @@ impl TokenCache {
     }
 
     fn cached(&self) -> MutexGuard<'_, CachedTokens> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cached)
     }
 
     /// Returns the cached tokens. First refreshes the cache if its last refresh was before the

@@ -5,10 +5,11 @@
 //! offset in each partition.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::StreamExt as _;
 use graven_net::client::{Client, Start};
+use graven_net::lock::lock;
 use graven_protocol::stream_sets::partition_of;
 use graven_protocol::topics::partition_name;
 
@@ -72,7 +73,7 @@ impl TopicCursors {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// The start offset of the cursor in each partition. Call this method before any record is

@@ -6,10 +6,11 @@
 //! part of the log only once. Trimming adds at most one entry a second to the log.
 
 use std::collections::HashMap;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use graven_frame::{Frame, Kind};
+use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_net::task;
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
@@ -138,7 +139,7 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
 }
 
 fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
-    streams.log_front.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&streams.log_front)
 }
 
 /// Moves `front` forward to the oldest record that is still needed, but not beyond the offset

@@ -3,9 +3,10 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use graven_frame::Group;
+use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Rejection};
 use graven_net::text_file;
 use graven_protocol::record_fields::RecordFields;
@@ -40,7 +41,7 @@ impl StreamTypes {
     /// A record is not one JSON value, or the type cannot be determined now.
     pub(crate) async fn check(&self, context: &NodeContext, group: &Group) -> Result<(), Rejection> {
         let Some(id) = stream_of(group.header().fence) else { return Ok(()) };
-        let known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
+        let known = lock(&self.holds_json).get(&id).copied();
         let holds_json = match known {
             Some(holds_json) => holds_json,
             None => self.find(context, id).await.map_err(|_| Rejection::Again)?,
@@ -75,7 +76,7 @@ impl StreamTypes {
         // An unknown stream needs no JSON check: it was dropped, and the replica will reject the
         // append.
         let Some(holds_json) = found else { return Ok(false) };
-        let mut known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.holds_json);
         if known.len() >= STREAMS_MAX {
             known.clear();
         }

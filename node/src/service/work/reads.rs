@@ -3,12 +3,13 @@
 use std::sync::{Arc, Mutex};
 
 use graven_frame::Frame;
+use graven_net::lock::lock;
 use graven_net::server::Failure;
 use graven_protocol::work::WorkRecord;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::table::Stream;
 
-use crate::context::work_positions::{Position, lock};
+use crate::context::work_positions::Position;
 use crate::context::{ReplicatedLog, Storage, WorkState};
 use crate::disk_calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
