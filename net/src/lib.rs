@@ -69,6 +69,8 @@ mod tcp_frames;
 pub mod text_file;
 pub mod tls;
 pub mod transport;
+#[doc(hidden)]
+pub mod wall_clock;
 pub mod wire;
 
 #[doc(hidden)]

@@ -1,7 +1,6 @@
 //! Ranges of records in commands and URLs: `graven read --from -3`, `GET /v1/log?from=@-1h`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
+use graven_net::wall_clock;
 use graven_protocol::streams::StreamStart;
 use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
@@ -68,7 +67,7 @@ fn parse_number(text: &str) -> Option<u64> {
 pub fn parse_time(text: &str) -> Result<u64, String> {
     if let Some(ago) = text.strip_prefix('-') {
         let ago = crate::config::parse_duration(ago).map_err(|why| format!("{why}; an hour ago is @-1h"))?;
-        return Ok(now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)));
+        return Ok(wall_clock::now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)));
     }
     // RFC 9557 allows a time zone name after the UTC offset. The name is ignored, and only the UTC
     // offset is used.
@@ -92,9 +91,9 @@ pub fn parse_due_time(text: &str) -> Result<u64, String> {
     parse_time(text.strip_prefix('@').unwrap_or(text))
 }
 
+#[deprecated(note = "moved to `graven_net::wall_clock`")]
 pub fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+    wall_clock::now_ms()
 }
 
 #[cfg(test)]
@@ -123,11 +122,11 @@ mod tests {
 
     #[test]
     fn a_time_ago_is_counted_from_now() {
-        let before = now_ms();
+        let before = wall_clock::now_ms();
         let (Ok(From::Time(from)), Ok(Until::Time(until))) = (parse_from("@-1h"), parse_until("@-5m")) else {
             panic!("both are times");
         };
-        let passed = now_ms() - before;
+        let passed = wall_clock::now_ms() - before;
         assert!((before - 3_600_000..=before - 3_600_000 + passed).contains(&from), "{from}");
         assert!((before - 300_000..=before - 300_000 + passed).contains(&until), "{until}");
         assert_eq!(parse_from("@-99999999d"), Ok(From::Time(0)));

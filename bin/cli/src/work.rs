@@ -16,8 +16,9 @@ use graven_net::client::{
     Client, NamedStream, RequestError, StreamCursor, Task, Work as Worker, WorkOptions, WorkRecord,
 };
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_node::config::parse_duration;
-use graven_node::range::{From, now_ms, parse_from};
+use graven_node::range::{From, parse_from};
 use graven_node::render;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::topics::partition_name;

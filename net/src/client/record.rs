@@ -2,13 +2,13 @@
 //! records.
 
 use std::borrow::Cow;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHeadRef;
 
 use super::Record;
+use crate::wall_clock::now_ms;
 
 /// A record to append, with a key or headers. Every method that accepts a plain payload also
 /// accepts a `NewRecord`.
@@ -74,8 +74,7 @@ impl<T: AsRef<[u8]>> AsRecord for T {
 impl AsRecord for NewRecord {
     /// The time of this call becomes the record's producer timestamp, which Kafka consumers see.
     fn as_record(&self) -> (Cow<'_, [u8]>, &[u8]) {
-        let now_ms = || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
-        let meta = if self.fields.is_empty() { Vec::new() } else { self.fields.encode(now_ms()) };
+        let meta = if self.fields.is_empty() { Vec::new() } else { self.fields.encode(now_ms() as i64) };
         (meta.into(), &self.payload)
     }
 }

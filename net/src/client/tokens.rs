@@ -1,7 +1,6 @@
 //! Access tokens for the HTTP port.
 
 use std::fmt::Write as _;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_protocol::{Request, Response, TokenInfo};
@@ -9,6 +8,7 @@ use graven_protocol::{Request, Response, TokenInfo};
 use super::call::if_supported;
 use super::{Client, RequestError, unexpected};
 use crate::tls::{Role, Scope, token_digest};
+use crate::wall_clock::now_ms;
 
 impl Client {
     /// Creates an access token, with which programs without a certificate can use the HTTP port.
@@ -79,8 +79,6 @@ fn new_token(name: &str, role: Role) -> (TokenInfo, String) {
         let _ = write!(text, "{byte:02x}");
         text
     });
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let created_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let token = TokenInfo { name: name.to_owned(), role, created_ms };
+    let token = TokenInfo { name: name.to_owned(), role, created_ms: now_ms() };
     (token, secret)
 }

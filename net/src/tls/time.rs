@@ -1,7 +1,9 @@
 //! The time format of certificates.
 
 use std::fmt;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
+
+use crate::wall_clock::since_epoch;
 
 /// Seconds since 1970, printed as RFC 3339 in UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,15 +16,14 @@ impl UnixTime {
     /// The current time by this host's clock, rounded down to whole seconds.
     #[must_use]
     pub fn now() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self(i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
+        Self(i64::try_from(since_epoch().as_secs()).unwrap_or(i64::MAX))
     }
 
     /// Waits until this time has passed, by this host's clock.
     pub async fn passed(self) {
         let over = Duration::from_secs(u64::try_from(self.0).map_or(0, |seconds| seconds + 1));
         loop {
-            let left = over.saturating_sub(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+            let left = over.saturating_sub(since_epoch());
             if left.is_zero() {
                 return;
             }

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
+use graven_net::wall_clock::{now_ms, since_epoch};
 use graven_node::handle::{Admitted, StreamFeed, json_element};
-use graven_node::range::now_ms;
 use graven_protocol::access::Access;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_protocol::topics::split_partition;
@@ -498,7 +498,7 @@ pub(crate) fn trimmed(to: u64) -> Failure {
 /// HTTP caches do not repeat a response. The value is the number of the current 20-second interval,
 /// raised if necessary to be greater than the client's previous cursor `known`.
 pub(crate) fn next_cursor(known: Option<u64>) -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = since_epoch();
     let interval = now.as_secs().saturating_sub(CURSOR_EPOCH) / 20;
     match known {
         Some(known) if known >= interval => known.saturating_add(1 + u64::from(now.subsec_nanos()) % 180),

@@ -7,8 +7,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use graven_net::wall_clock::now_ms;
 use graven_node::handle::NodeHandle;
-use graven_node::range::now_ms;
 use graven_protocol::archive::{CLEANUP_POLICY, PACKED_LEVEL};
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::topics::Settings;

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use graven_frame::Frame;
+use graven_net::wall_clock::now_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::snapshots::table::SnapshotMeta;
@@ -22,7 +23,6 @@ use super::{
     Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile, earlier,
     frames_name, later_checkpoint_name,
 };
-use crate::range::now_ms;
 
 /// Writes a backup into an empty directory, or updates a finished one.
 ///

@@ -9,13 +9,13 @@
 use std::path::Path;
 use std::time::Instant;
 
+use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::BucketVerdict;
 use graven_replica::archive::table::FileId;
 use graven_replica::bucket::Progress;
 use tokio::sync::watch;
 
 use crate::config::NodeConfig;
-use crate::range::now_ms;
 
 /// Maximum number of findings in the status, which must fit into one message.
 const FINDINGS_SHOWN: usize = 64;

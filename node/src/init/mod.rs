@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
 pub use graven_net::tls::OutsideRoot;
 use graven_net::tls::{Authority, AuthorityError, Holder, Role, Signer};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::zones::check_zone;
 use graven_replica::membership::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
@@ -32,7 +33,6 @@ use self::certify::certify;
 #[doc(hidden)]
 pub use self::certify::node_validity;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
-use crate::range::now_ms;
 
 /// The name and address of a node to create, as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,6 +21,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, OutsideRoot, Signer};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::histories::HISTORIES_LEVEL;
@@ -33,7 +34,7 @@ use graven_wal::{AppendError, Identity, OpenError, Options, RealDisk, change_ide
 use super::join::NEWEST_FILE;
 use super::survivor::{self, SurvivorLog, Tokens};
 use super::{
-    CLIENT_FILE, InitError, NewNode, make_dir, now_ms, remove, sync_dir, sync_tree, write_client_files, write_file,
+    CLIENT_FILE, InitError, NewNode, make_dir, remove, sync_dir, sync_tree, write_client_files, write_file,
     write_node_certificates,
 };
 use crate::config::{NodeConfig, split_address};

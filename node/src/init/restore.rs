@@ -27,6 +27,7 @@ use std::{fs, io};
 
 use graven_frame::Frame;
 use graven_net::tls::Signer;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::archive::file::store;
 use graven_replica::archive::remote::store_index;
@@ -38,7 +39,7 @@ use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, OpenError, Options, RealDisk};
 
 use super::restored::{End, RestoredLog};
-use super::{Created, InitError, NewCluster, OutsideRoot, STAGING, now_ms};
+use super::{Created, InitError, NewCluster, OutsideRoot, STAGING};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 

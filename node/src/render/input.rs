@@ -6,13 +6,12 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::text_file;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::record_fields::{Headers, JsonBytes, RecordFields};
 use graven_protocol::record_meta::RecordMeta;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
-
-use crate::range::now_ms;
 
 /// How a piece of input, usually a line, becomes a record.
 #[derive(Debug, Clone)]

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use graven_net::wall_clock::now_ms;
 use graven_protocol::partitioner::partition_for_key;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::scheduled::Placement;
 use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Line, TRANSACTION_NAMES_MAX};
 use graven_protocol::{ErrorCode, Failure};
-
-use crate::range::now_ms;
 
 /// The lines of a transaction, each with at most one record.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::archive::{
     ArchiveGoal, ArchiveNow, ArchiveProgress, CLEANUP_POLICY, CreateCompacted, IsCompacted, ListUncompacted,
     PACKED_LEVEL, SetCompacted, asks_for_compaction, cleanup_policy,
@@ -18,7 +19,6 @@ use super::work::named;
 use crate::ask::{check_level, look, look_linearizable, read_index, report, submit};
 use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
-use crate::range::now_ms;
 use crate::refused::Refused;
 
 /// How long [`ArchiveNow`] waits for archiving to reach the requested offset, before it replies

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
 use graven_net::task;
 use graven_net::tls::{Credentials, Role, Scope};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
@@ -28,7 +29,6 @@ use super::leader::{Again, Leader, at_leader};
 use crate::ask::{look, look_linearizable, submit};
 use crate::context::pending_events::{PendingEvent, PendingEvents};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::range::now_ms;
 use crate::receipts::hex;
 use crate::refused::Refused;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use graven_net::server::Failure;
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_raft::Role;
 use graven_replica::archive::RecordReadError;
 use graven_replica::archive::remote::ObjectFault;
@@ -20,7 +21,6 @@ use super::streams::feed::unread;
 use crate::ask::ask;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, with_permit};
-use crate::range::now_ms;
 
 /// Pause between two checks for due records, while any record is due soon. A scheduled record may
 /// be delivered late by about this much.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use graven_net::server::{
     Bounds, MemberReport, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Response,
 };
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_raft::Role;
 use graven_replica::View;
 use graven_replica::membership::{Member, MemberRole, Members};
@@ -85,7 +86,7 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
         uptime_ms: Some(u64::try_from(context.local.started.elapsed().as_millis()).unwrap_or(u64::MAX)),
         certificate_expires: Some(context.local.tls.current().not_after().to_string()),
         disk_stalled_ms: Some(stalled_ms(&view, context.local.started.elapsed())),
-        clock_ms: Some(wall_ms()),
+        clock_ms: Some(now_ms()),
         feature_level: Some(members.feature_level),
         trouble: context.log.peer_status.read().trouble,
         recovering: health.range,
@@ -107,7 +108,7 @@ pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     let seen = context.log.peer_status.read();
     let metrics = &context.telemetry.metrics;
     Response::NodeHealth(Box::new(NodeHealth {
-        clock_ms: wall_ms(),
+        clock_ms: now_ms(),
         feature_level: context.log.members.borrow().feature_level,
         feature_level_known: context.local.config.feature_level,
         uptime_ms: u64::try_from(context.local.started.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -186,9 +187,3 @@ pub fn process_usage() -> (u64, u64) {
 /// Timeout for the disk queries of a health report, so that a node with a hung disk still reports
 /// everything else.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// This host's clock, in milliseconds since 1970.
-fn wall_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
-}

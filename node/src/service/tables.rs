@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::tables::{DescribeTables, TableUsage};
 
 use super::execute::Execute;
 use crate::ask::look;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::handle::NodeHandle;
-use crate::range::now_ms;
 use crate::refused::Refused;
 
 impl Execute for DescribeTables {

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::BulkClient;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
 use graven_replica::archive::reach::earliest_ms;
@@ -32,7 +33,6 @@ use crate::errors::StartError;
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
-use crate::range::now_ms;
 use crate::scrub_pace::{Pass, ROLL_CALL_EVERY};
 use crate::transfer::fetch_entries::Fetcher;
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_replica::bucket::restore::{Verified, verify_without};
@@ -32,7 +33,6 @@ use crate::context::uploads::{Extent, Uploads, Verification};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::errors::StartError;
 use crate::input::Input;
-use crate::range::now_ms;
 use crate::service::cluster_status::ask_other_member;
 use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 

@@ -24,11 +24,12 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use graven_net::peer::{Held, PeerEvent, PeerPlane};
 use graven_net::server::{DeferredWake, ForwardedClients};
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::Stage;
 use graven_raft::{NodeId, Tick};
 use graven_replica::id_map::IdMap;
@@ -213,11 +214,7 @@ impl Protocol {
     }
 
     fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Now {
-            tick: Tick(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)),
-            wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
-        }
+        Now { tick: Tick(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)), wall_ms: now_ms() }
     }
 
     fn tick_of(&self, moment: Instant) -> Tick {

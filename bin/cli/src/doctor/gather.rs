@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use graven_net::client::{Client, ClientConfig, ClusterStatus};
 use graven_net::tls::{Purpose, TlsError};
+use graven_net::wall_clock::now_ms;
 use graven_node::config::NodeConfig;
 use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
@@ -138,11 +139,6 @@ async fn ask(client: Client, name: String) -> Result<(String, NodeFacts), ErrorC
     let asked_ms = now_ms();
     let health = client.node_health(&name).await.map_err(|error| error.code())?;
     Ok((name, NodeFacts { health, asked_ms, answered_ms: now_ms() }))
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn files(file: &Path) -> CliResult<Facts> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_replica::Replica;
 use graven_replica::staged::copy::{Copier, CopyError, Part, Progress};
 use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal};
@@ -24,7 +25,6 @@ use crate::context::staged_state::StagedState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::with_permit;
 
-use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::service::Admitted;
 

@@ -13,6 +13,7 @@ use graven_frame::Group;
 use graven_net::server::{Ack, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::Role;
+use graven_net::wall_clock::now_ms;
 use graven_replica::shares::Submitter;
 use graven_replica::staged::table::{Listed, OpenTransactions};
 use graven_replica::staged::{Action, Claim, STAGE_BYTES_MAX, StagedBatches};
@@ -28,7 +29,6 @@ use crate::budget::Charge;
 
 use crate::handle::NodeHandle;
 use crate::input::Input;
-use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::replica_requests::ReplicaRequest;
 

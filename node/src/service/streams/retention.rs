@@ -13,6 +13,7 @@ use graven_frame::{Frame, Kind};
 use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
@@ -27,7 +28,6 @@ use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
 use crate::disk_calls::{Waiter, with_permit};
-use crate::range::now_ms;
 use crate::service::audit::record_retention;
 use crate::service::subscriptions::NodeFeed;
 

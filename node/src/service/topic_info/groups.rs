@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
 use graven_protocol::topics::split_partition;
 use graven_protocol::work::dead_letter_stream;
@@ -24,7 +25,6 @@ use graven_replica::work::queue::{State, WorkQueue};
 use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
 use crate::ask::{read_index, report};
 use crate::context::NodeContext;
-use crate::range::now_ms;
 use crate::refused::Refused;
 use crate::service::execute::Execute;
 use crate::service::work::allows;

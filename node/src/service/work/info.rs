@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
 use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
@@ -15,7 +16,6 @@ use super::reads::read;
 use super::{allows, named, stream_of};
 use crate::ask::{report, report_linearizable};
 use crate::context::NodeContext;
-use crate::range::now_ms;
 use crate::refused::Refused;
 use crate::service::execute::Execute;
 use crate::service::rights::streams_of;

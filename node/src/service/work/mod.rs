@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Outcome};
 use graven_net::task;
 use graven_net::tls::{Role, Scope};
+use graven_net::wall_clock::now_ms;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
     CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Taken, Terms, WorkRecord,
@@ -32,7 +33,6 @@ use super::streams::feed::{follow, unread};
 use crate::ask::{look, look_linearizable, submit};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_permit;
-use crate::range::now_ms;
 use crate::refused::Refused;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
