@@ -46,8 +46,7 @@ impl CheckpointError {
     /// Whether the disk or the user's quota is full, in which case a later retry may succeed.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        matches!(self, CheckpointError::Io { cause, .. } if full.contains(&cause.kind()))
+        matches!(self, CheckpointError::Io { cause, .. } if graven_wal::is_full(cause))
     }
 }
 

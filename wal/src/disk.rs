@@ -511,7 +511,8 @@ fn overwrite_in_place(file: &File) {
 }
 
 /// Whether this error means that the disk, or the quota, is full.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

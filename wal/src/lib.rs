@@ -40,7 +40,8 @@ mod walk;
 #[allow(deprecated, reason = "old names stay usable")]
 pub use deprecated::{Room, adopt, mend};
 pub use disk::{
-    DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, RealDisk, RealFile, RealLock, WriteMode, is_unreadable,
+    DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, RealDisk, RealFile, RealLock, WriteMode, is_full,
+    is_unreadable,
 };
 pub use error::{AppendError, CreateError, Damage, Location, OpenError, ReadError, SegmentId};
 pub use free_space::FreeSpace;

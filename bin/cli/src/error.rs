@@ -64,7 +64,7 @@ impl Failure {
     /// missing or forbidden file `Usage`, and anything else `Internal`.
     pub(crate) fn io(operation: impl fmt::Display, error: &io::Error) -> Failure {
         let code = match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorCode::DiskFull,
+            _ if graven_wal::is_full(error) => ErrorCode::DiskFull,
             io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound | io::ErrorKind::ReadOnlyFilesystem => {
                 ErrorCode::Usage
             }

@@ -123,8 +123,7 @@ impl BackupError {
     /// Whether the error was caused by a full disk or an exceeded quota.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        matches!(self, BackupError::Io { cause, .. } if full.contains(&cause.kind()))
+        matches!(self, BackupError::Io { cause, .. } if graven_wal::is_full(cause))
     }
 }
 

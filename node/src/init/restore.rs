@@ -100,12 +100,10 @@ impl RestoreError {
             return true;
         }
 
-        let full =
-            |cause: &io::Error| [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&cause.kind());
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(self);
         while let Some(error) = cause {
             let shared = error.downcast_ref::<Arc<io::Error>>().map(|shared| &**shared);
-            if error.downcast_ref().or(shared).is_some_and(full) {
+            if error.downcast_ref().or(shared).is_some_and(graven_wal::is_full) {
                 return true;
             }
             cause = error.source();

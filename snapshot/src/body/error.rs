@@ -88,7 +88,7 @@ impl BodyError {
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
-            BodyError::Io { cause, .. } => is_full(cause),
+            BodyError::Io { cause, .. } => graven_wal::is_full(cause),
             BodyError::Full { .. } => true,
             _ => false,
         }
@@ -106,10 +106,6 @@ impl BodyError {
     pub fn is_missing(&self) -> bool {
         matches!(self, BodyError::Io { cause, .. } if cause.kind() == io::ErrorKind::NotFound)
     }
-}
-
-fn is_full(cause: &io::Error) -> bool {
-    matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl From<BodyError> for io::Error {
