@@ -21,6 +21,8 @@ mod debug;
 #[cfg(feature = "peer")]
 mod admission;
 mod append_io;
+#[doc(hidden)]
+pub mod backoff;
 #[cfg(feature = "peer")]
 pub mod bulk;
 #[doc(hidden)]

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Args, ValueEnum};
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, try_join, try_join_all};
+use graven_net::backoff::Backoff;
 use graven_net::client::{
     Client, NamedStream, RequestError, StreamCursor, Task, Work as Worker, WorkOptions, WorkRecord,
 };
@@ -294,7 +295,7 @@ impl Work {
     /// stream is closed and drained.
     async fn work(&self, mut worker: Worker, shared: &Shared<'_>) -> CliResult {
         let Shared { global, stop, .. } = shared;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, PAUSE_MAX);
         while !*stop.borrow() {
             // Do not cancel this request on a signal: records that the request had already leased
             // would be blocked until the lease expires.
@@ -348,18 +349,18 @@ impl Work {
 
             match outcome? {
                 Outcome::Postponed => {
+                    let pause = backoff.peek();
                     note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
                 }
                 // Pause before the next record: with a full disk or an exhausted quota, the next
                 // command's output would be refused too.
                 Outcome::NotStored(error) if !error.failure().details.contains_key("offsets") => {}
                 _ => {
-                    pause = FIRST_PAUSE;
+                    backoff.reset();
                     continue;
                 }
             }
-            sleep(pause, stop).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff.next_pause(), stop).await;
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ use super::session::{Session, Verdict};
 use super::standby;
 use super::unexpected;
 use crate::append_io::{StreamReader, StreamWriter};
+use crate::backoff::Backoff;
 use crate::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
 
@@ -286,7 +287,7 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
         }
     };
 
-    let mut wait = SWITCH_DELAY_MIN;
+    let mut backoff = Backoff::new(SWITCH_DELAY_MIN, SWITCH_DELAY_MAX);
     loop {
         is_leaving.store(true, Ordering::Relaxed);
         if tokio::time::timeout(SWITCH_TIMEOUT + link.slack(), answered()).await.is_ok() {
@@ -302,8 +303,7 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
         // Postpones the switch, and resumes sending on the old stream.
         is_leaving.store(false, Ordering::Relaxed);
         sessions.work.notify_one();
-        tokio::time::sleep(wait).await;
-        wait = (2 * wait).min(SWITCH_DELAY_MAX);
+        tokio::time::sleep(backoff.next_pause()).await;
     }
 }
 

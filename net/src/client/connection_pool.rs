@@ -27,6 +27,7 @@ use super::link::{Link, Need};
 use super::maintenance::follow;
 use super::renewal::keep_renewed;
 use super::standby::Standby;
+use crate::backoff::Backoff;
 use crate::in_process::InProcess;
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
@@ -428,7 +429,7 @@ fn record_failed_dial(node: &mut Node, failure: &Failure, transports: Transports
 /// Exponential backoff after this many failed attempts, with jitter so that clients do not
 /// reconnect at the same moment.
 fn backoff(failures: u32) -> Duration {
-    let base = BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(BACKOFF_MAX);
+    let base = Backoff::new(BACKOFF_MIN, BACKOFF_MAX).pause_after(failures);
     base.mul_f32(rand::random_range(0.5..1.5))
 }
 

@@ -16,6 +16,7 @@ use super::connection_pool::ConnectionPool;
 use super::known_nodes::Node;
 use super::link::{Link, Need};
 use super::probe::{self, Finding};
+use crate::backoff::Backoff;
 use crate::lock::lock;
 
 impl ConnectionPool {
@@ -76,7 +77,7 @@ impl ConnectionPool {
     async fn better_node(&self, name: &str, address: &str, others: &[String]) -> usize {
         sleep(PROBE_DELAY).await;
         let mut patience = if self.is_announced(name) { LONG_PATIENCE } else { probe::PATIENCE };
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let addresses: Vec<String> = others.iter().map(|name| self.next_address(name)).collect();
             match probe::survey(address, patience, &addresses).await {
@@ -91,8 +92,7 @@ impl ConnectionPool {
                 Finding::Closed | Finding::Silent => {
                     self.mark_silent(name);
                     others.iter().for_each(|name| self.mark_silent(name));
-                    sleep(backoff.mul_f32(rand::random_range(0.5..1.5))).await;
-                    backoff = (2 * backoff).min(BACKOFF_MAX);
+                    sleep(backoff.next_pause().mul_f32(rand::random_range(0.5..1.5))).await;
                 }
             }
         }

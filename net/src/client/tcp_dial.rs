@@ -27,6 +27,7 @@ use super::dial::{BUSY_DIAL_TIMEOUT, DIAL_TIMEOUT, DialError, Greeted, Target, g
 use super::link::Connection;
 use super::probe;
 use super::tcp_connection::TcpConnection;
+use crate::backoff::Backoff;
 use crate::tcp_frames::{HANDSHAKE_QUEUED, read_greeting};
 use crate::tls::{ALPN_TCP, Verified, sentence, server_name};
 use crate::{append_io, wire};
@@ -54,7 +55,7 @@ enum TcpError {
 /// the TCP port must not look like a node with a bad certificate.
 pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, DIAL_TIMEOUT);
     loop {
         let stage = watch::Sender::new(Stage::Connecting);
         let mut tcp = pin!(attempt(target, &stage));
@@ -77,9 +78,8 @@ pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, D
             let waited = DIAL_TIMEOUT.as_millis();
             return Err(DialError::Other(format!("no answer from {} within {waited} ms", target.socket)));
         }
-        let retry_at = Instant::now() + backoff.mul_f32(rand::random_range(0.5..1.5));
+        let retry_at = Instant::now() + backoff.next_pause().mul_f32(rand::random_range(0.5..1.5));
         tokio::time::sleep_until(retry_at.min(deadline)).await;
-        backoff *= 2;
     }
 }
 

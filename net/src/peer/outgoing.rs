@@ -27,6 +27,7 @@ use super::links::{AddressSource, MOVED_AFTER, OtherAddress, PeerLinks};
 use super::refusals::{Refusal, RefusedBy};
 use super::roster::{Roster, RosterEntry};
 use super::write::{LaneError, write};
+use crate::backoff::Backoff;
 use crate::lock::lock;
 use crate::task::boxed;
 use crate::tls::{
@@ -72,7 +73,7 @@ fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
 }
 
 async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: Lane) {
-    let mut backoff = Backoff::default();
+    let mut backoff = DialBackoff::default();
     let mut disowned = None;
     let mut failures = FailedAttempts::default();
     let mut unanswered = 0;
@@ -300,7 +301,7 @@ async fn superseded(
     connection: &Connection,
 ) {
     let mut roster = context.roster.subscribe();
-    let mut backoff = Backoff::default();
+    let mut backoff = DialBackoff::default();
     let mut unanswered = 0;
     loop {
         let current = roster.borrow_and_update().members.get(&peer.node).cloned();
@@ -556,11 +557,11 @@ fn reason_of(error: &ConnectionError) -> String {
 /// The delay between dial attempts. The first few delays are short; then the delay doubles, up to
 /// [`BACKOFF_LONGEST`].
 #[derive(Default)]
-struct Backoff {
+struct DialBackoff {
     attempts: u32,
 }
 
-impl Backoff {
+impl DialBackoff {
     fn connected_for(&mut self, time: Duration) {
         // Only a connection that stayed up for a while resets the backoff. Otherwise two processes
         // with the same node id could displace each other's connections in a tight loop.
@@ -570,9 +571,9 @@ impl Backoff {
     }
 
     fn next(&mut self) -> Duration {
-        let doublings = self.attempts.saturating_sub(QUICK_ATTEMPTS).min(16);
+        let doublings = self.attempts.saturating_sub(QUICK_ATTEMPTS);
         self.attempts = self.attempts.saturating_add(1);
-        let wait = BACKOFF_FIRST.saturating_mul(1 << doublings).min(BACKOFF_LONGEST);
+        let wait = Backoff::new(BACKOFF_FIRST, BACKOFF_LONGEST).pause_after(doublings);
         wait.mul_f64(rand::random_range(0.5..1.0))
     }
 }

@@ -63,13 +63,13 @@ pub(crate) struct ObjectReader {
 struct State {
     /// The least recently used first.
     ranges: Vec<Requested>,
-    backoff: Option<Backoff>,
+    backoff: Option<RecentFault>,
     warned: Option<Instant>,
 }
 
 /// The archive thread's last error, which its reads return until the backoff ends.
 #[derive(Debug)]
-struct Backoff {
+struct RecentFault {
     fault: ObjectFault,
     until: Instant,
 }
@@ -253,7 +253,7 @@ impl Objects for ObjectReader {
             let mut state = lock(&self.state);
             if waiter == Waiter::Archive && matches!(fault, ObjectFault::Unavailable(_)) {
                 let until = Instant::now() + began.elapsed() * BACKOFF_FACTOR;
-                state.backoff = Some(Backoff { fault: fault.clone(), until });
+                state.backoff = Some(RecentFault { fault: fault.clone(), until });
             }
             if waiter != Waiter::Archive && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 state.warned = Some(Instant::now());

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use graven_net::backoff::Backoff;
 use graven_net::task;
 use object_store::CredentialProvider;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
@@ -54,7 +55,7 @@ struct LastKeys {
 struct Failing {
     why: Unusable,
     since: Instant,
-    pause: Duration,
+    backoff: Backoff,
     retry_at: Instant,
 }
 
@@ -134,9 +135,10 @@ impl State {
         match result {
             Ok(keys) => self.last = Some(LastKeys { keys, confirmed: now }),
             Err(why) => {
-                let pause = before.as_ref().map_or(PAUSE_MIN, |before| PAUSE_MAX.min(2 * before.pause));
+                let mut backoff = before.as_ref().map_or(Backoff::new(PAUSE_MIN, PAUSE_MAX), |before| before.backoff);
+                let retry_at = now + backoff.next_pause();
                 let since = before.map_or(now, |before| before.since);
-                self.failing = Some(Failing { why, since, pause, retry_at: now + pause });
+                self.failing = Some(Failing { why, since, backoff, retry_at });
             }
         }
     }

@@ -29,6 +29,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use graven_net::backoff::Backoff;
 use graven_net::task::Supervisor;
 use tokio::sync::watch;
 use tracing::error;
@@ -57,8 +58,9 @@ pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<J
 /// This suits work that rebuilds its state from the replica and the disk, and that only a leader
 /// does. A bug in such work would otherwise end one leader after the other.
 fn restart_after_panics(stopped: &watch::Receiver<bool>, report: impl Fn(String), mut run: impl FnMut()) {
-    let mut pause = RESTART_PAUSE_MIN;
+    let mut backoff = Backoff::new(RESTART_PAUSE_MIN, RESTART_PAUSE_MAX);
     while !*stopped.borrow() && catch_unwind(AssertUnwindSafe(&mut run)).is_err() {
+        let pause = backoff.next_pause();
         let thread = std::thread::current();
         let name = thread.name().unwrap_or_default();
         let problem =
@@ -70,7 +72,6 @@ fn restart_after_panics(stopped: &watch::Receiver<bool>, report: impl Fn(String)
         while Instant::now() < until && !*stopped.borrow() {
             std::thread::sleep(STOP_CHECK_EVERY);
         }
-        pause = RESTART_PAUSE_MAX.min(2 * pause);
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_net::backoff::Backoff;
 use graven_net::bulk::{
     BulkClient, BulkConfig, BulkError, BulkIdentity, Refusal, SnapshotResume, SnapshotStream, SnapshotWanted,
 };
@@ -159,7 +160,7 @@ impl SnapshotFetcher {
         // `failed` collects the peers that could not complete a download. If the download starts
         // over, those peers are asked last, so that the same snapshot is not picked again.
         let mut idle_rounds = 0;
-        let mut pause = self.pause;
+        let mut backoff = Backoff::new(self.pause, PAUSE_MAX);
         let mut failed = BTreeSet::new();
 
         loop {
@@ -181,13 +182,13 @@ impl SnapshotFetcher {
             idle_rounds += 1;
             if round.progress {
                 idle_rounds = 0;
-                pause = self.pause;
+                backoff.reset();
             } else if round.another && (!round.away || idle_rounds >= IDLE_ROUNDS_MAX || received_bytes(&received) == 0)
             {
                 let has_begun = received_bytes(&received) > 0;
                 start_over(&mut received, &round.reasons).await?;
                 failed.append(&mut round.failed);
-                pause = self.pause;
+                backoff.reset();
                 if has_begun {
                     idle_rounds = 0;
                 } else if idle_rounds >= IDLE_ROUNDS_MAX {
@@ -199,8 +200,7 @@ impl SnapshotFetcher {
                 return Err(FetchError::Later(round.reasons));
             }
 
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 

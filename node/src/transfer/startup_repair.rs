@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::Frame;
+use graven_net::backoff::Backoff;
 use graven_net::server::{DamagedRange, NodeState, Server, ServerConfig};
 use graven_net::task;
 use graven_net::tls::{Identity as Certified, NodeIdentity, TlsIdentity};
@@ -241,7 +242,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     }
 
     async fn close_holes(&self, fetcher: &Fetcher, log_repair: &mut LogRepair<RealDisk>) -> Result<(), StartError> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut turn = 0;
         while let Some(wanted) = log_repair.wanted() {
             let hole = log_repair.holes().get(wanted.hole).cloned();
@@ -253,7 +254,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
                 Round::Closed => {
                     info!("fetched the missing entries {} to {}", wanted.first, wanted.last);
                     self.publish_entries(log_repair);
-                    pause = PAUSE_MIN;
+                    backoff.reset();
                 }
                 Round::Nobody { reasons, never } => {
                     let reasons = reasons.join("; ");
@@ -282,8 +283,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
                         wanted.last,
                         reasons.join("; ")
                     );
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    tokio::time::sleep(backoff.next_pause()).await;
                 }
             }
         }
@@ -305,7 +305,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
 
         let base = wanted.base.index;
         error!("the checkpoint at the start of this log, at entry {base}, cannot be used: fetching another node's");
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let mut reasons = Vec::new();
             let mut all_answered = true;
@@ -345,8 +345,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
 
             self.publish_health(NodeState::Damaged, None);
             warn!("waiting for a node that has a matching checkpoint: {reasons}");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use graven_net::backoff::Backoff;
 use graven_replica::archive::table::ArchiveFile;
 use graven_replica::bucket::{BucketError, Name, Pending, Store};
 
@@ -65,7 +66,7 @@ impl<'a> Downloads<'a> {
 
     /// Repeats a request about `key` while its failure may be temporary.
     pub(super) async fn retry<T>(&self, key: &str, request: impl Fn() -> Request<T>) -> Result<T, BucketError> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let cause = match request().await {
                 Err(cause @ client::BucketError::Unavailable(_)) => cause,
@@ -80,8 +81,7 @@ impl<'a> Downloads<'a> {
             if self.has_timed_out() {
                 return Err(failure(key.to_owned(), &cause));
             }
-            tokio::time::sleep(pause.min(self.timeout.get().saturating_sub(since.elapsed()))).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            tokio::time::sleep(backoff.next_pause().min(self.timeout.get().saturating_sub(since.elapsed()))).await;
         }
     }
 
