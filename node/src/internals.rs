@@ -3,6 +3,7 @@
 pub use crate::disk_calls::{free_bytes, with_timeout};
 pub use crate::log_place::STDERR_FILE;
 pub use crate::open::check_may_start;
+pub use crate::replace_file::{replace_file, replace_users_file};
 pub use crate::service::status_fields::{
     ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL, CERTIFICATE_AUTHORITY,
     CERTIFICATE_WARNING, COMMIT_PROBLEM, FIELDS as STATUS_FIELDS, FIRST_CERTIFICATE_EXPIRES, OLD_AUTHORITY_CLIENTS,

@@ -48,6 +48,7 @@ pub mod receipts;
 mod refused;
 #[doc(hidden)]
 pub mod render;
+mod replace_file;
 mod replica_requests;
 mod scrub_pace;
 mod service;

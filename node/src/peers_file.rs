@@ -8,7 +8,6 @@
 //! If all nodes move at once, the log has only their old addresses. An operator then writes the new
 //! addresses into this file.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use graven_net::peer::{Roster, RosterEntry};
@@ -21,6 +20,7 @@ use tracing::warn;
 
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
+use crate::replace_file::replace_file;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peer {
@@ -172,11 +172,7 @@ fn write(path: &Path, peers: Vec<Peer>) -> std::io::Result<()> {
         return Ok(());
     }
 
-    let beside = path.with_extension("toml.new");
-    let mut file = std::fs::File::create(&beside)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_data()?;
-    std::fs::rename(&beside, path)
+    replace_file(path, text.as_bytes(), 0o666)
 }
 
 fn path(config: &NodeConfig) -> PathBuf {

@@ -18,13 +18,13 @@ use graven_net::tls::{
     self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, CLUSTER_ID, Holder, Replacement, Role, Signer,
 };
 use graven_node::config::NodeConfig;
+use graven_node::internals::replace_users_file;
 use graven_node::internals::{CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, TRUSTED_AUTHORITIES};
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::certs::{NAME_THE_DIR, replace};
-use super::client_file::replace_file;
 use super::context::{self, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::status::text_of;
@@ -310,12 +310,12 @@ impl Replace {
             let retired = ca.join("retired.crt");
             let earlier = if retired.exists() { fs::read_to_string(&retired)? } else { String::new() };
             if !earlier.contains(&first) && first != fs::read_to_string(second.join(AUTHORITY_CERTIFICATE))? {
-                replace_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
+                replace_users_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
             }
             for file in [AUTHORITY_KEY, CLUSTER_ID, AUTHORITY_CERTIFICATE] {
                 // An authority has either a key or, if it is an outside one, the cluster's id.
                 if second.join(file).exists() {
-                    replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
+                    replace_users_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
                 } else if ca.join(file).exists() {
                     fs::remove_file(ca.join(file))?;
                 }
@@ -461,7 +461,7 @@ impl Replace {
     fn publish(&self) -> CliResult<String> {
         let file = self.dir.join(AUTHORITY_CERTIFICATE);
         let authority = Signer::load(self.ca()).map_err(Failure::usage)?;
-        written(&file, replace_file(&file, authority.trusted_pem().as_bytes(), 0o644))?;
+        written(&file, replace_users_file(&file, authority.trusted_pem().as_bytes(), 0o644))?;
         Ok(quoted(&file))
     }
 
@@ -482,7 +482,7 @@ impl Replace {
 
     fn mark(&self, marker: &str) -> CliResult {
         let file = self.second().join(marker);
-        written(&file, replace_file(&file, b"", 0o600))
+        written(&file, replace_users_file(&file, b"", 0o600))
     }
 
     /// Removes the new CA's directory atomically, so that a crash cannot leave it partly removed.

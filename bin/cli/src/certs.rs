@@ -12,9 +12,10 @@ use graven_net::text_file;
 use graven_net::tls::{Authority, Holder, Issued, Leaves, Role, Scope, Signer, UnixTime};
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewNode, node_validity};
+use graven_node::internals::replace_users_file;
 use serde_json::json;
 
-use super::client_file::{endpoints_line, replace_file};
+use super::client_file::endpoints_line;
 use super::error::{CliResult, Failure};
 use super::{Global, certs_check, context, init, out, requests};
 
@@ -318,7 +319,7 @@ fn with_port(address: &str) -> String {
 pub(crate) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
     let pair = [(key, &issued.key_pem, 0o600), (certificate, &issued.certificate_pem, 0o644)];
     for (path, pem, mode) in pair {
-        replace_file(path, pem.as_bytes(), mode)
+        replace_users_file(path, pem.as_bytes(), mode)
             .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
     }
     // Best effort: an earlier request is for a key that is gone now.

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::io;
 use std::path::Path;
 
 use graven_net::client::MemberEntry;
 use graven_net::text_file;
+use graven_node::internals::replace_users_file;
 
 use super::error::CliResult;
 use super::out::note;
@@ -83,44 +83,12 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let edited: String = text.lines().map(replaced).collect();
     let is_correct = edited.parse::<toml::Table>().is_ok_and(|table| table == wanted);
     let text = if is_correct { edited } else { wanted.to_string() };
-    replace_file(file, text.as_bytes(), 0o644)
-}
-
-/// Replaces a file, or the target of a link, atomically and durably. Preserves the file's owner
-/// and mode if possible. A new file gets `mode`, narrowed by the umask.
-pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let path = match fs::canonicalize(path) {
-        Ok(target) => target,
-        Err(cause) if cause.kind() == ErrorKind::NotFound => path.to_owned(),
-        Err(cause) => return Err(cause),
-    };
-    let original = fs::metadata(&path).ok();
-    let mode = original.as_ref().map_or(mode, |original| original.mode());
-
-    // An interrupted run may have left the temporary file.
-    let temporary = path.with_extension("new");
-    let _ = fs::remove_file(&temporary);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    if let Some(original) = original {
-        let _ = fchown(&file, Some(original.uid()), Some(original.gid()));
-        // The umask may have narrowed the mode. Restore it only if the group is the original's, so
-        // that no other group gains access to a key. Best effort: some file systems have no modes.
-        if file.metadata()?.gid() == original.gid() {
-            let _ = file.set_permissions(original.permissions());
-        }
-    }
-
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, &path)?;
-
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::File::open(dir)?.sync_all()
+    replace_users_file(file, text.as_bytes(), 0o644)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, Holder, Identity, NodeIdentity, OutsideRoot};
+use graven_node::internals::replace_users_file;
 
 use super::Global;
-use super::client_file::replace_file;
 use super::error::{CliResult, Failure};
 use super::out::note;
 
@@ -21,7 +21,7 @@ pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<Pa
     let request = certificate.with_extension("csr");
     let requested = holder.request().map_err(Failure::internal)?.keeping_key_of(certificate, &key);
     for (path, pem, mode) in [(&key, &requested.key_pem, 0o600), (&request, &requested.request_pem, 0o644)] {
-        replace_file(path, pem.as_bytes(), mode)
+        replace_users_file(path, pem.as_bytes(), mode)
             .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
     }
     Ok(request)

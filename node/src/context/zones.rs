@@ -4,8 +4,8 @@
 //! data directory, which `graven member add --zone` writes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
@@ -14,6 +14,7 @@ use graven_protocol::zones::check_zone;
 use tracing::warn;
 
 use crate::config::NodeConfig;
+use crate::replace_file::replace_file;
 
 #[derive(Debug)]
 pub(crate) struct Zones {
@@ -48,14 +49,7 @@ impl Zones {
     /// Stores this node's zone durably. Blocks on the disk.
     pub(crate) fn assign(&self, data_dir: &Path, zone: String) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        let path = data_dir.join(FILE);
-        let temporary = path.with_extension("new");
-
-        let mut file = File::create(&temporary)?;
-        writeln!(file, "{zone}")?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(data_dir)?.sync_all()?;
+        replace_file(&data_dir.join(FILE), format!("{zone}\n").as_bytes(), 0o666)?;
 
         *lock(&self.own) = Some(zone);
         Ok(())

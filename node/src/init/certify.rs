@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use graven_net::tls::{self, Holder, Signer, Validity};
 
-use super::{InitError, sync_dir, write_file};
+use super::{InitError, write_file};
+use crate::replace_file::replace_file;
 
 /// The file in the authority's directory with a line `NAME SECONDS` for each node: when its newest
 /// certificate expires. It covers nodes whose directories have left the cluster's directory.
@@ -44,8 +45,7 @@ pub(super) fn certify(
 /// # Errors
 /// The record in `dir/ca` cannot be written.
 pub fn node_validity(dir: &Path, name: &str) -> Result<Validity, InitError> {
-    let ca = dir.join("ca");
-    let file = ca.join(EXPIRIES_FILE);
+    let file = dir.join("ca").join(EXPIRIES_FILE);
     let recorded = fs::read_to_string(&file).unwrap_or_default();
     let lines = recorded.lines().filter_map(|line| line.split_once(' '));
     let mut expiries: BTreeMap<&str, u32> = lines.filter_map(|(node, at)| Some((node, at.parse().ok()?))).collect();
@@ -61,15 +61,8 @@ pub fn node_validity(dir: &Path, name: &str) -> Result<Validity, InitError> {
     let validity = Validity::apart_from(&others.collect::<Vec<_>>());
 
     expiries.insert(name, seconds_of(validity.not_after));
-    let fresh = file.with_extension("new");
-    let write = || {
-        let mut out = fs::File::create(&fresh)?;
-        expiries.iter().try_for_each(|(node, at)| writeln!(out, "{node} {at}"))?;
-        out.sync_all()?;
-        fs::rename(&fresh, &file)
-    };
-    write().map_err(InitError::io("write", &file))?;
-    sync_dir(&ca)?;
+    let text: String = expiries.iter().map(|(node, at)| format!("{node} {at}\n")).collect();
+    replace_file(&file, text.as_bytes(), 0o666).map_err(InitError::io("write", &file))?;
     Ok(validity)
 }
 

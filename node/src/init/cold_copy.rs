@@ -10,11 +10,12 @@ use graven_protocol::FEATURE_LEVEL;
 use graven_replica::histories::{ColdCopy, HISTORIES_LEVEL};
 use graven_wal::{Options, RealDisk, Wal};
 
+use super::InitError;
 use super::recover::RecoverError;
 use super::survivor::{Tokens, state_of};
-use super::{InitError, remove, sync_dir, write_file};
 use crate::config::NodeConfig;
 use crate::errors::StartError;
+use crate::replace_file::replace_file;
 
 const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";
@@ -44,11 +45,8 @@ pub fn mark(config: &NodeConfig, tokens: Tokens) -> Result<Vec<String>, RecoverE
         Tokens::Void => (VOID_TOKENS, state.tokens()),
     };
     let path = config.data_dir.join(FILE);
-    let fresh = path.with_extension("new");
-    remove(&fresh, fs::remove_file)?;
-    write_file(&fresh, format!("{} {word}\n", state.history()).as_bytes())?;
-    fs::rename(&fresh, &path).map_err(InitError::io("replace", &path))?;
-    sync_dir(&config.data_dir)?;
+    let line = format!("{} {word}\n", state.history());
+    replace_file(&path, line.as_bytes(), 0o644).map_err(InitError::io("replace", &path))?;
 
     wal.close()?;
     Ok(voided)

@@ -6,13 +6,13 @@
 //! but never assigns one twice.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, CertReport, Signer};
 use graven_wal::Identity;
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
+use crate::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that holds the highest node id assigned so
 /// far, in decimal.
@@ -94,15 +94,7 @@ impl JoiningNode {
         };
 
         let id = written.max(self.highest_id()) + 1;
-        let fresh = file.with_extension("new");
-        let write = || -> std::io::Result<()> {
-            let mut out = fs::File::create(&fresh)?;
-            writeln!(out, "{id}")?;
-            out.sync_all()?;
-            fs::rename(&fresh, &file)
-        };
-        write().map_err(InitError::io("write", &file))?;
-        sync_dir(ca)?;
+        replace_file(&file, format!("{id}\n").as_bytes(), 0o666).map_err(InitError::io("write", &file))?;
         Ok(id)
     }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewCluster, NewNode, Setting, restore_client_files};
+use graven_node::internals::replace_file;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -313,15 +314,8 @@ impl Record {
 
     fn write(&self, dir: &Path) -> CliResult {
         let path = dir.join(RECORD_FILE);
-        let fresh = dir.join(format!("{RECORD_FILE}.new"));
         let text = serde_json::to_string(self).map_err(|error| Failure::internal(error.to_string()))?;
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&fresh)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&fresh, &path)
-        };
-        write().map_err(|error| cannot("write", &path, &error))
+        replace_file(&path, text.as_bytes(), 0o666).map_err(|error| cannot("write", &path, &error))
     }
 
     fn new_nodes(&self) -> CliResult<Vec<NewNode>> {
