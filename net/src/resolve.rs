@@ -34,15 +34,15 @@ struct Resolver {
 
 struct Name {
     /// The last successful answer, or the last error if there was none.
-    answer: Answer,
+    answer: Resolution,
     /// When the running lookup began. At most one lookup runs for each name.
     asked_at: Option<Instant>,
 }
 
-type Answer = Result<Vec<SocketAddr>, String>;
+type Resolution = Result<Vec<SocketAddr>, String>;
 
 impl Resolver {
-    async fn lookup(&self, address: &str, ask: impl FnOnce(&str) -> Answer + Send + 'static) -> Answer {
+    async fn lookup(&self, address: &str, ask: impl FnOnce(&str) -> Resolution + Send + 'static) -> Resolution {
         let mut name = self.maybe_start(address, ask);
 
         let deadline = match &*name.borrow() {
@@ -55,7 +55,11 @@ impl Resolver {
     }
 
     /// Starts a lookup of `address`, unless one is running.
-    fn maybe_start(&self, address: &str, ask: impl FnOnce(&str) -> Answer + Send + 'static) -> watch::Receiver<Name> {
+    fn maybe_start(
+        &self,
+        address: &str,
+        ask: impl FnOnce(&str) -> Resolution + Send + 'static,
+    ) -> watch::Receiver<Name> {
         let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX {
             names.retain(|_, name| name.borrow().asked_at.is_some());
@@ -80,7 +84,7 @@ impl Resolver {
     }
 }
 
-fn finish(name: &watch::Sender<Name>, answer: Answer) {
+fn finish(name: &watch::Sender<Name>, answer: Resolution) {
     name.send_modify(|name| {
         name.asked_at = None;
         if answer.is_ok() || name.answer.is_err() {
@@ -89,7 +93,7 @@ fn finish(name: &watch::Sender<Name>, answer: Answer) {
     });
 }
 
-fn ask_system(address: &str) -> Answer {
+fn ask_system(address: &str) -> Resolution {
     address.to_socket_addrs().map(Iterator::collect).map_err(|cause| cause.to_string())
 }
 
@@ -105,7 +109,7 @@ const NAMES_MAX: usize = 1024;
 mod tests {
     use super::*;
 
-    fn answer(port: u16) -> Answer {
+    fn answer(port: u16) -> Resolution {
         Ok(vec![([127, 0, 0, 1], port).into()])
     }
 

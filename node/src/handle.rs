@@ -46,7 +46,7 @@ pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{
-    AppendRounds, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+    AppendForwarder, AppendRounds, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -62,13 +62,13 @@ pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
     /// The network streams on which this HTTP or Kafka port forwards appends to the leader. Their
     /// tasks run on the port's threads.
-    pub(crate) forwarded: Arc<ForwardedCallers>,
+    pub(crate) forwarder: Arc<AppendForwarder>,
     pub(crate) rounds: Arc<AppendRounds>,
 }
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), rounds: Arc::default() }
+        NodeHandle { context: Arc::clone(context), forwarder: Arc::default(), rounds: Arc::default() }
     }
 
     /// The supervisor that ends the node when a task that it watches panics.

@@ -37,9 +37,11 @@ pub(crate) enum Input {
     Report(Report),
     /// The tables thread has run a job of the replica.
     JobDone(Done),
-    /// The download of a named snapshot's file has ended: the snapshot's id, and whether it
-    /// succeeded.
-    SnapshotFetched(u64, bool),
+    /// The download of a named snapshot's file has ended.
+    SnapshotFetched {
+        id: u64,
+        succeeded: bool,
+    },
     /// A file is missing, or was set aside as damaged.
     FileLost(NeededFile),
     /// The result of a round of the archive thread.
@@ -51,7 +53,10 @@ pub(crate) enum Input {
     /// Reports the offsets of the state machine snapshots that this node has on disk.
     StatesKept(StatesKept),
     /// The download of a checkpoint from another node has ended; `None` if it failed.
-    Fetched(u64, Option<Box<Checkpoint>>),
+    CheckpointFetched {
+        token: u64,
+        checkpoint: Option<Box<Checkpoint>>,
+    },
     /// The result of comparing logs after this node's log diverged from the leader's. It tells for
     /// each other member whether that member's log matches this node's log.
     Compared(Vec<Said>),
@@ -78,10 +83,10 @@ impl Input {
             Input::Look(_) => "a lookup",
             Input::Report(_) => "taking a view of the tables",
             Input::JobDone(_) => "the result of a job on the tables",
-            Input::SnapshotFetched(..) | Input::StatesKept(_) => "news of snapshots",
+            Input::SnapshotFetched { .. } | Input::StatesKept(_) => "news of snapshots",
             Input::ArchiveKept(_) | Input::SizeSurveyed(_) => "news of the archive",
             Input::Bucket(_) => "news of the bucket",
-            Input::Fetched(..) => "news of a checkpoint",
+            Input::CheckpointFetched { .. } => "news of a checkpoint",
             Input::Compared(_) | Input::Damaged(_) | Input::FileLost(_) => "news of damage",
             Input::Applied(_) => "the state machine's progress",
             Input::Loaded(..) => "entries for a follower",

@@ -15,7 +15,7 @@ use crate::open::{
     Surveyed, begun, check_successor, check_unlocked, identify, io_at, judge, list_segments, refuse, survey,
 };
 use crate::recovery::SegmentVerdict;
-use crate::repair::{Refused, TolerantDisk};
+use crate::repair::{TolerantDisk, UnreadableRange};
 use crate::replay::{Ending, Replay};
 use crate::scan::{Content, Probe, Scanner};
 use crate::types::{HardState, Identity, LogBase, Options, TermRun};
@@ -214,8 +214,8 @@ fn fill_in_entries(segments: &mut [SegmentInfo], replay: &Replay) {
 /// Reports the unreadable disk blocks that `damage` does not cover yet. These blocks held no log
 /// entries.
 fn refused_elsewhere<D: Disk>(disk: &TolerantDisk<D>, damage: &[Damage], last_index: u64) -> Vec<Damage> {
-    let damage_of = |refused: Refused| {
-        let Refused { name, from, to } = refused;
+    let damage_of = |refused: UnreadableRange| {
+        let UnreadableRange { name, from, to } = refused;
         let segment = SegmentId(segment_of(&name)?);
         let known = damage.iter().any(|other| other.segment == segment && other.from <= from && to <= other.to);
         let found = Damage { segment, from, to, first_index: last_index + 1, last_index, what: UNREADABLE };

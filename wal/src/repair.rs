@@ -72,7 +72,7 @@ pub use marker::{Marker, MarkerError};
 pub use readable_entries::{EntryUnavailable, ReadableEntries};
 pub(crate) use replacement::{REPLACEMENT_PREFIX, remove_unfinished};
 pub use sealed_segment::{RepairStep, SegmentRepair};
-pub(crate) use tolerant_disk::{Refused, TolerantDisk};
+pub(crate) use tolerant_disk::{TolerantDisk, UnreadableRange};
 
 /// Recommended size of the batches of fetched entries passed to a repair. Larger batches only use
 /// more memory.

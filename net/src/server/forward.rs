@@ -78,19 +78,19 @@ async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> 
 }
 
 /// A handle through which requests reach the client listener when another node forwards them, or
-/// when they arrive over HTTP. Such requests are refused until
+/// when they come from another port or from the node's own process. Such requests are refused until
 /// [`Server::serve_forwarded`](super::Server::serve_forwarded) attaches the listener. Clones share
 /// their state.
 #[derive(Clone, Default)]
-pub struct ForwardedClients(Arc<OnceLock<Weak<dyn Serve>>>);
+pub struct ListenerHandle(Arc<OnceLock<Weak<dyn Serve>>>);
 
-impl std::fmt::Debug for ForwardedClients {
+impl std::fmt::Debug for ListenerHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ForwardedClients")
+        f.write_str("ListenerHandle")
     }
 }
 
-impl ForwardedClients {
+impl ListenerHandle {
     /// Serves a stream that another node forwards. Resets the stream if no listener is running.
     pub async fn serve(self, stream: ForwardedStream) {
         match self.get() {

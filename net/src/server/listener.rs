@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::client_limits::{ClientLimits, DOWNLOADS_MAX};
 use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, SEND_WINDOW_MIN};
-use super::forward::{self, ForwardedClients};
+use super::forward::{self, ListenerHandle};
 use super::tcp_executor::TcpExecutor;
 use super::{CallerLimits, Service, connection, tcp_listener};
 use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
@@ -256,7 +256,7 @@ impl Server {
 
     /// Attaches this listener to `clients`. Requests that arrive over HTTP or from other nodes are
     /// then served with the same checks and limits as requests from directly connected clients.
-    pub fn serve_forwarded(&self, clients: &ForwardedClients) {
+    pub fn serve_forwarded(&self, clients: &ListenerHandle) {
         clients.set(self.forwarded.clone());
     }
 

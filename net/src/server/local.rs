@@ -16,14 +16,14 @@ use super::answers::Answers;
 use super::append::{check_quota, never_stored};
 use super::caller_limits::{AppendPermit, CallerLimits, charged_bytes};
 use super::context::{ServerContext, check_role};
-use super::forward::{ForwardedClients, Serve};
+use super::forward::{ListenerHandle, Serve};
 use super::{Ack, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
 use crate::in_process::InProcess;
 
-/// Receives the result of each append of [`ForwardedClients::append_all`], in order.
+/// Receives the result of each append of [`ListenerHandle::append_all`], in order.
 pub type AppendsDone = Box<dyn FnOnce(Vec<Result<Ack, Rejection>>) + Send>;
 
-impl ForwardedClients {
+impl ListenerHandle {
     /// Appends a batch of records on behalf of an HTTP client. It needs no session. The records
     /// must be validated already: [`Service::check`] is not called.
     ///
@@ -38,7 +38,7 @@ impl ForwardedClients {
         answered.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(Rejection::Unsure))
     }
 
-    /// Hands several appends to the service at once, each as in [`ForwardedClients::append`]. The
+    /// Hands several appends to the service at once, each as in [`ListenerHandle::append`]. The
     /// future ends when the service has accepted them. A caller's appends reach the service in the
     /// order in which their futures were first polled.
     ///

@@ -19,7 +19,7 @@ use bytes::Bytes;
 pub use caller::Caller;
 pub use caller_limits::{AppendPermit, CallerLimits};
 pub use forward::{
-    AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, operation_at,
+    AnswerReceiver, ForwardedAppends, GroupSender, ListenerHandle, ask_leader, ask_node, change_key_at, operation_at,
     request_at,
 };
 use graven_frame::{Frame, Group};
@@ -66,6 +66,10 @@ mod subscribe;
 mod tcp_connection;
 mod tcp_executor;
 mod tcp_listener;
+
+/// The former name of [`ListenerHandle`].
+#[deprecated(note = "renamed to `ListenerHandle`")]
+pub type ForwardedClients = ListenerHandle;
 
 /// Executes the requests of clients. Called on the listener's tokio runtime, from many tasks
 /// concurrently.

@@ -330,16 +330,16 @@ fn of_another(identity: &Identity, cluster: u128) -> String {
 }
 
 fn refused(sentence: String) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(sentence)))))
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Explanation(sentence)))))
 }
 
 #[derive(thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct Explanation(String);
 
 /// Prints the bare message, without quotes or escapes. rustls puts this `Debug` output into the
 /// connection's close reason, from which [`sentence`] extracts it on the other side.
-impl std::fmt::Debug for Refused {
+impl std::fmt::Debug for Explanation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_net::client::Outcome;
-use graven_net::server::{Caller, ForwardedClients};
+use graven_net::server::{Caller, ListenerHandle};
 use graven_net::tls::Role;
 use tokio::task::JoinSet;
 
@@ -20,7 +20,7 @@ fn group(bytes: usize) -> Group {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_caller_with_many_appends_in_flight_does_not_block_others() {
     let cluster = Cluster::start(1).await;
-    let clients = ForwardedClients::default();
+    let clients = ListenerHandle::default();
     cluster.server("n1").serve_forwarded(&clients);
     let faults = &cluster.nodes["n1"].0.faults;
     // No append is answered, so all of them stay in flight.

@@ -4,7 +4,7 @@
 //! number only if no attempt with that number can still arrive. The node never repeats an attempt
 //! whose outcome is unknown, so the caller knows of every attempt that can still arrive.
 
-use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_net::server::{ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_node::handle::Admitted;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_protocol::transactions::Retry;
@@ -35,7 +35,7 @@ pub(crate) async fn open(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 
     match by.request(&Request::OpenSession).await? {
-        Answer::SessionOpened { session } => {
+        NodeResponse::SessionOpened { session } => {
             Ok(json_response(&json!({"session": format!("{:x}-{session:x}", by.node.identity().cluster)})))
         }
         other => Err(Failure::unexpected(&other).into()),

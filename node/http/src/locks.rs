@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_net::server::{ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_net::task;
 use graven_node::config::{parse_duration, parse_ttl};
 use graven_node::handle::Admitted;
@@ -114,15 +114,15 @@ pub(crate) async fn answer(
 async fn begin(by: &Admitted, ttl: Duration) -> Result<u64, HttpError> {
     let ttl_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
     match by.request(&Request::OpenLease { ttl_ms }).await? {
-        Answer::LeaseOpened { lease } => Ok(lease),
+        NodeResponse::LeaseOpened { lease } => Ok(lease),
         other => Err(Failure::unexpected(&other).into()),
     }
 }
 
 async fn renew(by: &Admitted, lease: u64) -> Result<(), HttpError> {
     match by.request(&Request::RenewLeases { leases: vec![lease] }).await? {
-        Answer::LeasesRenewed { ended } if ended.is_empty() => Ok(()),
-        Answer::LeasesRenewed { .. } => {
+        NodeResponse::LeasesRenewed { ended } if ended.is_empty() => Ok(()),
+        NodeResponse::LeasesRenewed { .. } => {
             let message = "the session has ended, and its locks are released; begin a new one";
             Err(Failure::refused(ErrorCode::SessionExpired, message).into())
         }
@@ -176,7 +176,7 @@ async fn take(
     let claim = Request::ClaimLock(LockClaim { lease, number: 1, lock: lock.clone(), value });
     let claimed = async {
         let mut fence = match by.request(&claim).await? {
-            Answer::LockClaimed { fence } => fence,
+            NodeResponse::LockClaimed { fence } => fence,
             other => return Err(Failure::unexpected(&other).into()),
         };
         while fence.is_none() && Instant::now() < until {
@@ -184,7 +184,7 @@ async fn take(
             // session can be renewed before it expires.
             let pause = (ttl / 4).min(until.saturating_duration_since(Instant::now()));
             if let Ok(answered) = timeout(pause, by.request(&claim)).await
-                && let Answer::LockClaimed { fence: Some(granted) } = answered?
+                && let NodeResponse::LockClaimed { fence: Some(granted) } = answered?
             {
                 fence = Some(granted);
             }
@@ -215,7 +215,7 @@ async fn claim_in_session(by: &Admitted, claim: LockClaim, wait: Duration) -> Re
     let until = Instant::now() + wait;
     let request = Request::ClaimLock(claim.clone());
     let ask = async || match by.request(&request).await? {
-        Answer::LockClaimed { fence } => Ok(fence),
+        NodeResponse::LockClaimed { fence } => Ok(fence),
         other => Err(Failure::unexpected(&other)),
     };
 
@@ -240,7 +240,7 @@ async fn claim_in_session(by: &Admitted, claim: LockClaim, wait: Duration) -> Re
 
 async fn holder(by: &Admitted, lock: &LockName) -> Result<Option<LockHolder>, HttpError> {
     match by.query(&Request::LockHolder { lock: lock.clone(), known: None }).await? {
-        Answer::LockHolder(holder) => Ok(holder),
+        NodeResponse::LockHolder(holder) => Ok(holder),
         other => Err(Failure::unexpected(&other).into()),
     }
 }
@@ -252,7 +252,7 @@ async fn list(by: &Admitted, kind: LockKind, selection: Selection) -> Result<Res
     let mut after = after.max(just_before(&prefix));
     loop {
         let (holders, more) = match by.query(&Request::Locks { kind, after }).await? {
-            Answer::Locks { holders, more } => (holders, more),
+            NodeResponse::Locks { holders, more } => (holders, more),
             other => return Err(Failure::unexpected(&other).into()),
         };
         for holder in holders.iter().filter(|holder| holder.name.starts_with(&prefix)).take(left) {

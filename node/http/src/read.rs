@@ -96,14 +96,14 @@ impl Range {
     }
 
     /// The limits of this read, in a log or stream that currently ends at `next`.
-    fn limits(&self, next: u64, tells_gaps: bool) -> Limits {
+    fn limits(&self, next: u64, tells_gaps: bool) -> ReadBounds {
         let until = match self.until {
             Some(Until::Offset(until)) => Some(if self.is_live { until } else { until.min(next) }),
             Some(Until::End) => Some(next),
             Some(Until::Time(_)) | None => (!self.is_live).then_some(next),
         };
         let until_ms = if let Some(Until::Time(ms)) = self.until { Some(ms) } else { None };
-        Limits { until, until_ms, is_at_end: false, left: self.count.unwrap_or(u64::MAX), tells_gaps }
+        ReadBounds { until, until_ms, is_at_end: false, left: self.count.unwrap_or(u64::MAX), tells_gaps }
     }
 
     /// Where the read begins. `next` is the end of the source.
@@ -226,7 +226,7 @@ fn check_not_beyond(offset: u64, next: u64) -> Result<(), Failure> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Limits {
+struct ReadBounds {
     /// The offset before which the read ends.
     until: Option<u64>,
     /// The read ends before the first record with this timestamp or a later one.
@@ -239,7 +239,7 @@ struct Limits {
     tells_gaps: bool,
 }
 
-impl Limits {
+impl ReadBounds {
     fn is_endless(&self) -> bool {
         self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
     }
@@ -354,7 +354,7 @@ struct RangeBody {
     node: NodeHandle,
     feed: ClientFeed,
     position: Position,
-    limits: Limits,
+    limits: ReadBounds,
     format: Format,
     selection: Selection,
     /// When the last data or keep-alive was sent.
@@ -368,7 +368,7 @@ fn body(
     node: &NodeHandle,
     feed: ClientFeed,
     position: Position,
-    limits: Limits,
+    limits: ReadBounds,
     format: Format,
     selection: Selection,
     replay: Option<Replay>,
@@ -394,7 +394,7 @@ impl ChunkSource for RangeBody {
                     Ok(feed) => feed?,
                     Err(failure) => return Some(Err(BodyError(failure.message))),
                 };
-                self.limits = Limits { until: Some(replay.end), is_at_end: false, ..self.limits };
+                self.limits = ReadBounds { until: Some(replay.end), is_at_end: false, ..self.limits };
             }
 
             let item = self.feed.next(READ_BYTES).await;

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use graven_frame::{Group, GroupHeaderSpec, MAX_GROUP_BYTES};
-use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as Answer};
+use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
@@ -136,7 +136,7 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     let mut lines = String::new();
     loop {
         let (mut streams, more) = match by.query(&Request::Streams { prefix: prefix.clone(), after }).await? {
-            Answer::Streams { streams, more } => (streams, more),
+            NodeResponse::Streams { streams, more } => (streams, more),
             other => return Err(Failure::unexpected(&other).into()),
         };
         streams.truncate(left);
@@ -732,8 +732,8 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
-fn changed(answer: &Answer) -> Result<(), HttpError> {
-    if matches!(answer, Answer::StreamChanged) { Ok(()) } else { Err(Failure::unexpected(answer).into()) }
+fn changed(answer: &NodeResponse) -> Result<(), HttpError> {
+    if matches!(answer, NodeResponse::StreamChanged) { Ok(()) } else { Err(Failure::unexpected(answer).into()) }
 }
 
 #[cfg(test)]

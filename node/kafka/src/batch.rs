@@ -48,7 +48,7 @@ const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
 #[derive(Debug)]
-pub(crate) struct Batch<'a> {
+pub(crate) struct RecordBatch<'a> {
     pub(crate) codec: i16,
     base_timestamp: i64,
     pub(crate) producer: Option<Producer>,
@@ -57,14 +57,14 @@ pub(crate) struct Batch<'a> {
     records: &'a [u8],
 }
 
-impl<'a> Batch<'a> {
+impl<'a> RecordBatch<'a> {
     /// Parses one partition's data in a produce request, which must be exactly one batch.
-    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Batch<'a>, Error> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<RecordBatch<'a>, Error> {
         let too_short = || Code::InvalidRecord.because("the records are shorter than the header of a batch");
-        Batch::read(bytes).map_err(|_| too_short())?
+        RecordBatch::read(bytes).map_err(|_| too_short())?
     }
 
-    fn read(bytes: &'a [u8]) -> Decoded<Result<Batch<'a>, Error>> {
+    fn read(bytes: &'a [u8]) -> Decoded<Result<RecordBatch<'a>, Error>> {
         let invalid = |why| Ok(Err(Code::InvalidRecord.because(why)));
         let mut from = Reader::new(bytes);
         let _offset = from.i64()?;
@@ -108,10 +108,10 @@ impl<'a> Batch<'a> {
         if is_transactional && producer.is_none() {
             return invalid("the batch is in a transaction, but has no producer");
         }
-        Ok(Ok(Batch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
+        Ok(Ok(RecordBatch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
     }
 
-    /// Upper bound on the memory that the result of [`Batch::into_append`] needs; `None` if the
+    /// Upper bound on the memory that the result of [`RecordBatch::into_append`] needs; `None` if the
     /// batch is compressed.
     pub(crate) fn append_bytes(&self) -> Option<usize> {
         let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
@@ -390,7 +390,7 @@ fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
         source: None,
         is_dropped: false,
     };
-    let group = Batch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
+    let group = RecordBatch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
     let mut records: Vec<_> = group.records().map(|record| (record.meta(), record.payload())).collect();
     let (first_meta, _) = &mut records[0];
     let (_, head_bytes) = StreamHead::decode(first_meta)?;
@@ -425,7 +425,7 @@ mod tests {
             builder.take(codec)
         };
         for codec in 1..=4 {
-            assert_eq!(Batch::parse(&batch(codec)).expect("valid").codec, codec);
+            assert_eq!(RecordBatch::parse(&batch(codec)).expect("valid").codec, codec);
             assert!(batch(codec).len() < batch(0).len() * 2 / 5, "codec {codec}");
             assert_eq!(records_of(&batch(codec)), records_of(&batch(0)));
         }
@@ -458,7 +458,10 @@ mod tests {
         for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = valid.clone();
             changed[at] = byte;
-            assert!(at < CRC_END || changed == valid || Batch::parse(&changed).is_err(), "byte {at} is not checked");
+            assert!(
+                at < CRC_END || changed == valid || RecordBatch::parse(&changed).is_err(),
+                "byte {at} is not checked"
+            );
             fuzz(&changed);
             fuzz(&changed[..at]);
         }

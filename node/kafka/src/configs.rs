@@ -13,7 +13,7 @@ use super::errors::{Code, Error};
 use super::session::Session;
 use super::setting_kinds::{DEFAULTS, Kind};
 use super::settings::{
-    COMPACTION_LAGS, Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE,
+    COMPACTION_LAGS, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, SettingLimits, TIMESTAMP_TYPE,
     check_compaction_lags, clock, deletes, items, retention_of,
 };
 use super::wire::{Decoded, Reader, Writer};
@@ -246,7 +246,7 @@ async fn change(
             let topic = lookup.find_current(name, 0, Access::Write).await?.topic;
             let stored = settings_of(&topic);
             let edits = if unnamed == Unnamed::Kept { edits } else { differences(&topic, &stored, edits) };
-            let change = edited(&topic, &stored, &edits, Limits::of(&session.port.node))?;
+            let change = edited(&topic, &stored, &edits, SettingLimits::of(&session.port.node))?;
             if validate_only { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
         };
         results.push((alter.await, kind, name));
@@ -291,7 +291,7 @@ fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a
     wanted
 }
 
-fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTopic, Error> {
+fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: SettingLimits) -> Result<ChangeTopic, Error> {
     let mut settings = stored.clone();
     for &Edit { name, operation, value } in edits {
         let before = settings.remove(name).unwrap_or_else(|| if name == POLICY { "delete" } else { "" }.to_owned());

@@ -24,7 +24,7 @@ use super::errors::Code;
 use super::first_commits::FirstCommits;
 use super::session::{KafkaPort, Session};
 use super::teams::{Teams, is_visible};
-use crate::groups::{Group, Room, Written, member_id};
+use crate::groups::{Group, GrowthLimit, Written, member_id};
 
 /// Memory limit for the members of all groups, beyond which new members are refused. A single
 /// caller may use three quarters of this limit.
@@ -133,7 +133,7 @@ impl Session {
     }
 
     /// The memory that the caller may add to its group `name`.
-    pub(crate) fn room(&self, name: &str) -> Room {
+    pub(crate) fn room(&self, name: &str) -> GrowthLimit {
         let state = self.port.coordinator.lock();
         let caller = &self.service.caller;
         let mut all = 0;
@@ -151,7 +151,7 @@ impl Session {
             let limits = [(BYTES_MAX, all), (BYTES_MAX / 4 * 3, own), (GROUP_BYTES_MAX, size)];
             limits.into_iter().map(|(limit, used)| (factor * limit).saturating_sub(used)).min().unwrap_or(0)
         };
-        Room { newcomer: left(1), member: left(MEMBERS_FACTOR) }
+        GrowthLimit { newcomer: left(1), member: left(MEMBERS_FACTOR) }
     }
 
     pub(crate) fn new_member_id(&self, prefix: &str) -> String {

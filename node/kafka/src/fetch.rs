@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::deflate::codec_of;
 use super::errors::{Code, Error};
-use super::fill::{Answer, Outcome, PartitionKey, PartitionReader};
+use super::fill::{FetchResponse, Outcome, PartitionKey, PartitionReader};
 use super::produce::DELETED_MAX;
 use super::session::{Lookup, Session};
 use super::settings::clock;
@@ -53,7 +53,7 @@ pub(crate) struct Readers {
     /// The open partition readers, by topic name and partition number. During a read-ahead, the
     /// readers of the last fetch are in `ahead` instead.
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
-    ahead: Option<Reading<Answer>>,
+    ahead: Option<Reading<FetchResponse>>,
     reads: Option<StreamReads>,
     /// The memory reserved for large responses, while the consumer is catching up.
     large_answers: Option<Charge>,
@@ -179,7 +179,7 @@ impl Readers {
         self.find_names(session, &mut lookup, &mut topics).await;
         let readers = self.readers(session, &mut lookup, &reads, &topics, max_bytes).await;
         let max_bytes = self.reserve_answer(session, &readers, max_bytes);
-        let mut answer = Answer::new(readers, max_bytes);
+        let mut answer = FetchResponse::new(readers, max_bytes);
 
         // A consumer that is sent to a node in its own zone gets no records here.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
@@ -245,7 +245,7 @@ impl Readers {
         &mut self,
         to: &mut Writer,
         topics: &[Topic<'_>],
-        answer: &mut Answer,
+        answer: &mut FetchResponse,
         is_read_committed: bool,
         read_replica: Option<i32>,
         now: Instant,
@@ -415,12 +415,12 @@ impl Readers {
     /// Reads ahead for a consumer that is catching up, while the consumer processes the current
     /// response. To bound memory, the read-ahead is skipped if other partitions already buffer a
     /// full response's worth of records.
-    fn read_ahead_or_keep(&mut self, reads: &StreamReads, mut answer: Answer) {
+    fn read_ahead_or_keep(&mut self, reads: &StreamReads, mut answer: FetchResponse) {
         let may_read_ahead = answer.bytes >= READ_AHEAD_BYTES_MIN && self.held_bytes() < answer.max_bytes;
         match answer.reads_from().filter(|_| may_read_ahead) {
             Some(log_offset) => {
                 answer.readers.retain(|reader| reader.as_ref().is_ok_and(|reader| reader.kept.is_some()));
-                let mut next = Answer::new(answer.readers, answer.max_bytes);
+                let mut next = FetchResponse::new(answer.readers, answer.max_bytes);
                 self.ahead = Some(reads.spawn(log_offset, move |reads| {
                     next.fill_ahead(reads);
                     next
@@ -432,7 +432,7 @@ impl Readers {
 
     /// Keeps the partition readers of a fetch response open for later fetches, up to the port's
     /// limit on open partitions.
-    fn keep(&mut self, answer: Answer) {
+    fn keep(&mut self, answer: FetchResponse) {
         let mut readers = answer.readers.into_iter().flatten().filter(|reader| reader.kept.is_some()).peekable();
         while let Some(topic) = readers.peek().map(|reader| Arc::clone(&reader.key.topic)) {
             let of_topic = std::iter::from_fn(|| readers.next_if(|reader| Arc::ptr_eq(&reader.key.topic, &topic)));
@@ -474,7 +474,7 @@ async fn find(
 /// Reads records for a fetch response. Stops when `min_bytes` are read, the response is full, a
 /// partition fails, or the wait time expires. A partition whose records the bucket has not
 /// delivered by then stays empty.
-async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
+async fn gather(reads: &StreamReads, mut answer: FetchResponse, min_bytes: usize, deadline: Instant) -> FetchResponse {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // If the response was prepared by a read-ahead, send it without adding records, so that the
     // next read-ahead can start.
@@ -490,7 +490,7 @@ async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadl
             Some(log_offset) if !reads.is_in_memory(log_offset) => {
                 let mut filling = reads.spawn(log_offset, move |reads| (answer.fill(reads), answer));
                 let outcome;
-                (outcome, answer) = filling.result().await.unwrap_or((Outcome::Ready, Answer::default()));
+                (outcome, answer) = filling.result().await.unwrap_or((Outcome::Ready, FetchResponse::default()));
                 outcome
             }
             _ => answer.fill(reads),

@@ -34,7 +34,7 @@ const RECORD_OVERHEAD_BYTES: usize = 48;
 
 /// A fetch response under construction: its partitions in request order, with their records so far.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct FetchResponse {
     pub(crate) readers: Vec<Result<Box<PartitionReader>, Code>>,
     /// The size of the batches that will be sent.
     pub(crate) bytes: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Answer {
     needs_one: bool,
 }
 
-/// The result of [`Answer::fill`].
+/// The result of [`FetchResponse::fill`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The response can be sent now. Waiting would not add records, because a size limit is reached
@@ -61,15 +61,15 @@ enum Full {
     Answer,
 }
 
-impl Answer {
+impl FetchResponse {
     /// Begins a fetch response. It starts with the batches that were read ahead, as many as fit.
-    pub(crate) fn new(mut readers: Vec<Result<Box<PartitionReader>, Code>>, max_bytes: usize) -> Answer {
+    pub(crate) fn new(mut readers: Vec<Result<Box<PartitionReader>, Code>>, max_bytes: usize) -> FetchResponse {
         let mut bytes = 0;
         for reader in readers.iter_mut().flatten() {
             reader.is_deferred = bytes > 0 && reader.batch.len() > 0 && bytes + reader.batch.len() > max_bytes;
             bytes += if reader.is_deferred { 0 } else { reader.batch.len() };
         }
-        Answer { readers, bytes, max_bytes, needs_one: true }
+        FetchResponse { readers, bytes, max_bytes, needs_one: true }
     }
 
     /// Reloads the state of the partitions' streams after waiting for new records.
@@ -84,13 +84,14 @@ impl Answer {
         }
     }
 
-    /// A lower bound of the log offsets that [`Answer::fill`] will read; `None` if there is nothing
-    /// to read.
+    /// A lower bound of the log offsets that [`FetchResponse::fill`] will read; `None` if there is
+    /// nothing to read.
     pub(crate) fn reads_from(&self) -> Option<u64> {
         self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
     }
 
-    /// Like [`Answer::fill`], but as a read-ahead for a fetch request that has not arrived yet.
+    /// Like [`FetchResponse::fill`], but as a read-ahead for a fetch request that has not arrived
+    /// yet.
     pub(crate) fn fill_ahead(&mut self, reads: &StreamReads) {
         self.needs_one = false;
         self.fill(reads);

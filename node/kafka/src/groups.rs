@@ -37,7 +37,7 @@ const OVERHEAD_BYTES: usize = 256;
 const WRITE_AGAIN_MS: u64 = 5000;
 
 /// The receiver of a response that may have to wait for other members' requests.
-pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
+pub(crate) type PendingResponse<T> = oneshot::Receiver<Result<T, Code>>;
 type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 
 /// A consumer group. It is written to the log as a [`StoredGroup`].
@@ -100,7 +100,7 @@ pub(crate) enum Detail {
 /// The number of bytes that a request may add to a group. Existing members get a higher limit, so
 /// that a full group refuses only new members.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct GrowthLimit {
     pub(crate) newcomer: usize,
     pub(crate) member: usize,
 }
@@ -264,7 +264,7 @@ fn answer<T>(waiter: &mut Waiter<T>, result: Result<T, Code>) {
 
 /// Registers a waiting request. If the member already has a waiting request, the older request is
 /// told to rejoin.
-fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
+fn wait<T>(waiter: &mut Waiter<T>) -> PendingResponse<T> {
     answer(waiter, Err(Code::RebalanceInProgress));
     let (sender, receiver) = oneshot::channel();
     *waiter = Some(sender);
@@ -301,7 +301,7 @@ impl Group {
     }
 
     /// Reserves the id of `member`, so that the client can join the group with that id later.
-    pub(crate) fn promise(&mut self, member: Member, room: Room, now: u64) -> Result<(), Code> {
+    pub(crate) fn promise(&mut self, member: Member, room: GrowthLimit, now: u64) -> Result<(), Code> {
         self.check_newcomer(member.bytes(), room)?;
         self.promised.insert(member.id, now + member.session_ms);
         Ok(())
@@ -329,9 +329,9 @@ impl Group {
         mut member: Member,
         protocol_type: &str,
         is_new: bool,
-        room: Room,
+        room: GrowthLimit,
         now: u64,
-    ) -> Result<Answer<Joined>, Code> {
+    ) -> Result<PendingResponse<Joined>, Code> {
         self.check_protocols(&member, protocol_type)?;
 
         let at = if is_new || self.promised.remove(&member.id).is_some() {
@@ -425,9 +425,9 @@ impl Group {
         &mut self,
         claim: Claim<'_>,
         assignments: &HashMap<&str, &[u8]>,
-        room: Room,
+        room: GrowthLimit,
         now: u64,
-    ) -> Result<Answer<Vec<u8>>, Code> {
+    ) -> Result<PendingResponse<Vec<u8>>, Code> {
         self.heartbeat(claim, now)?;
         let at = self.find(claim)?;
         let assigned = wait(&mut self.members[at].session.syncing);
@@ -659,7 +659,7 @@ impl Group {
     }
 
     /// Resolves when all changes made to the group so far have been written to the log.
-    pub(crate) fn flushed(&mut self) -> Answer<()> {
+    pub(crate) fn flushed(&mut self) -> PendingResponse<()> {
         let mut waiter = None;
         let flushed = wait(&mut waiter);
         if self.is_dirty() {
@@ -717,7 +717,7 @@ impl Group {
         }
     }
 
-    fn check_newcomer(&self, bytes: usize, room: Room) -> Result<(), Code> {
+    fn check_newcomer(&self, bytes: usize, room: GrowthLimit) -> Result<(), Code> {
         let fits = self.members.len() + self.promised.len() < MEMBERS_MAX && bytes <= room.newcomer;
         if fits { Ok(()) } else { Err(Code::GroupMaxSizeReached) }
     }

@@ -9,7 +9,7 @@ use super::errors::Code;
 use super::session::Session;
 use super::teams::{TEAMS_LEVEL, is_visible};
 use super::wire::{Decoded, Reader, Writer};
-use crate::groups::{Answer, Claim, Joined, JoinedMember, Member, Room, subscription};
+use crate::groups::{Claim, GrowthLimit, Joined, JoinedMember, Member, PendingResponse, subscription};
 
 /// The longest time that a rebalance waits for a member to rejoin: one day.
 const REBALANCE_MS_MAX: i32 = 86_400_000;
@@ -28,7 +28,7 @@ pub(crate) fn read_claim<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<Cla
 
 /// Waits for the answer to a group request. The answer's sender is dropped if this node loses the
 /// leadership.
-async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
+async fn answered<T>(answer: Result<PendingResponse<T>, Code>) -> Result<T, Code> {
     answer?.await.unwrap_or(Err(Code::NotCoordinator))
 }
 
@@ -44,13 +44,13 @@ pub(crate) enum Waiting {
 #[derive(Debug)]
 pub(crate) struct PendingJoin {
     /// Resolves when the group has been written to the log.
-    flushed: Answer<()>,
-    joined: Answer<Joined>,
+    flushed: PendingResponse<()>,
+    joined: PendingResponse<Joined>,
 }
 
 #[derive(Debug)]
 pub(crate) struct PendingSync {
-    assignment: Answer<Vec<u8>>,
+    assignment: PendingResponse<Vec<u8>>,
     protocol_type: String,
     protocol: String,
 }
@@ -187,7 +187,7 @@ pub(crate) fn sync(session: &Session, from: &mut Reader<'_>) -> Decoded<Waiting>
     let expected_protocol = from.since(5, Reader::nullable_string)?.flatten();
     let assignments: HashMap<_, _> = from.array(|from| Ok((from.string()?, from.bytes()?)))?.into_iter().collect();
 
-    let room = if assignments.is_empty() { Room { newcomer: 0, member: 0 } } else { session.room(name) };
+    let room = if assignments.is_empty() { GrowthLimit { newcomer: 0, member: 0 } } else { session.room(name) };
     Ok(Waiting::Sync(session.with_group(name, |group, now| {
         group.heartbeat(claim, now)?;
         let protocol_type = group.protocol_type.clone();

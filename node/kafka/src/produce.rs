@@ -19,7 +19,7 @@ use graven_replica::topics::producers::OLDEST_BIT;
 use tokio::time::{Instant, timeout_at};
 
 use super::apis::Request;
-use super::batch::{Batch, Clock, INFLATED_BYTES_MAX};
+use super::batch::{Clock, INFLATED_BYTES_MAX, RecordBatch};
 use super::brokers::await_leader;
 use super::errors::{Code, Error};
 use super::inflate::ZSTD;
@@ -57,7 +57,7 @@ struct Stored {
 /// A batch with a valid header, whose records are not decoded yet.
 #[derive(Debug)]
 struct Checked<'a> {
-    batch: Batch<'a>,
+    batch: RecordBatch<'a>,
     stream: Arc<Stream>,
     topic: Arc<Stream>,
     sent: Sent,
@@ -151,7 +151,7 @@ impl Unit {
 }
 
 /// Decodes a batch into an append.
-fn decode(session: &Session, batch: Batch<'_>, stream: &Stream, topic: &Stream) -> Result<Group, Error> {
+fn decode(session: &Session, batch: RecordBatch<'_>, stream: &Stream, topic: &Stream) -> Result<Group, Error> {
     let max_record_bytes = session.port.node.config().limits.max_record_bytes;
     let group = batch.into_append(&stream.info, max_record_bytes, &allowed_timestamps(topic.settings()))?;
     if is_json_type(&stream.info.attributes.content_type) {
@@ -191,7 +191,7 @@ impl Produced {
             return Err(Code::MessageTooLarge.because(why));
         }
 
-        let mut batch = Batch::parse(records)?;
+        let mut batch = RecordBatch::parse(records)?;
         let sequence = batch.producer.as_ref().and_then(Sequence::of);
         let mut is_oldest = false;
         if let Some(sequence) = sequence {

@@ -33,7 +33,7 @@ const DIFFERENCE_MS: &str = "message.timestamp.difference.max.ms";
 
 /// The properties of the cluster against which a topic's settings are validated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct SettingLimits {
     record_bytes: usize,
     /// The quorum size: the minimum number of nodes that store an acknowledged record.
     majority: usize,
@@ -41,12 +41,12 @@ pub(crate) struct Limits {
     compacts_by_age: bool,
 }
 
-impl Limits {
-    pub(crate) fn of(node: &NodeHandle) -> Limits {
+impl SettingLimits {
+    pub(crate) fn of(node: &NodeHandle) -> SettingLimits {
         let majority = voters(&node.members().borrow()).len() / 2 + 1;
         let compacts_by_age =
             node.config().archive.after.is_some() && node.members().borrow().feature_level >= PACKED_LEVEL;
-        Limits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
+        SettingLimits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
     }
 
     /// Refuses unknown settings, invalid values, and settings that ask for a guarantee which the

@@ -164,13 +164,13 @@ mod tests {
     use graven_replica::groups::table::MEMBERS_BYTES_MAX;
 
     use super::*;
-    use crate::groups::{Claim, Member, Room, Written};
+    use crate::groups::{Claim, GrowthLimit, Member, Written};
 
     const CLAIM: Claim<'_> = Claim { generation: 1, member: "a", instance: None };
 
     /// A team whose only member has metadata and an assignment of these sizes.
     fn team(metadata_bytes: usize, assignment_bytes: usize) -> Team {
-        let (mut group, room) = (Group::default(), Room { newcomer: 8 << 20, member: 8 << 20 });
+        let (mut group, room) = (Group::default(), GrowthLimit { newcomer: 8 << 20, member: 8 << 20 });
         let protocols = vec![Protocol { name: "range".to_owned(), metadata: vec![1; metadata_bytes] }];
         let member = Member { id: "a".to_owned(), session_ms: 10_000, protocols, ..Member::default() };
         group.join(member, "consumer", true, room, 0).expect("valid");

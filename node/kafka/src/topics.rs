@@ -13,7 +13,7 @@ use super::brokers::voters;
 use super::configs::{self, ConfigEntry};
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_internal_name, is_topic_name};
-use super::settings::{Limits, check_compaction_lags, retention_of};
+use super::settings::{SettingLimits, check_compaction_lags, retention_of};
 use super::topic_ids::{TopicId, unknown_id};
 use super::wire::{Decoded, Reader, Writer};
 
@@ -93,7 +93,7 @@ fn validate(
         let value = value.ok_or_else(|| Code::InvalidConfig.because(format!("{name} has no value")))?;
         settings.insert(name.to_owned(), value.to_owned());
     }
-    Limits::of(&session.port.node).check(&settings)?;
+    SettingLimits::of(&session.port.node).check(&settings)?;
     check_compaction_lags(&settings)?;
 
     if replicas == 0 || replicas < -1 {

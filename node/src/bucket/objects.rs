@@ -79,7 +79,7 @@ struct Requested {
     key: String,
     range: Range<u64>,
     used: Instant,
-    answer: Arc<Answer>,
+    answer: Arc<ResponseSlot>,
     request: Request,
 }
 
@@ -88,7 +88,7 @@ struct Requested {
 struct Request(AbortHandle);
 
 #[derive(Debug, Default)]
-struct Answer {
+struct ResponseSlot {
     result: Mutex<Option<Result<Bytes, BucketError>>>,
     arrived: Condvar,
     ended: OnceLock<Instant>,
@@ -132,7 +132,7 @@ impl ObjectReader {
         wanted: Range<u64>,
         limit: u64,
         timeout: Duration,
-    ) -> Result<(u64, Arc<Answer>), ObjectFault> {
+    ) -> Result<(u64, Arc<ResponseSlot>), ObjectFault> {
         let mut state = lock(&self.state);
         let kept = if timeout.is_zero() { FAILURE_KEPT } else { Duration::ZERO };
         state.ranges.retain(|cached| cached.key != key || !cached.has_failed_for(kept));
@@ -168,7 +168,7 @@ impl ObjectReader {
             bytes -= length(&state.ranges.remove(oldest).range);
         }
 
-        let answer = Arc::new(Answer::default());
+        let answer = Arc::new(ResponseSlot::default());
         let request = self.bucket.get_range(key, range.clone());
         let weak_answer = Arc::downgrade(&answer);
         let hangs = self.hangs.clone();
@@ -195,7 +195,7 @@ impl ObjectReader {
         }
     }
 
-    fn wait(&self, answer: &Answer, timeout: Duration) -> Result<Bytes, ObjectFault> {
+    fn wait(&self, answer: &ResponseSlot, timeout: Duration) -> Result<Bytes, ObjectFault> {
         let mut result = lock(&answer.result);
         let began = Instant::now();
         if result.is_none() && timeout.is_zero() {

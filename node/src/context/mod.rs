@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use graven_net::byte_budget::{ByteBudget, Charge};
-use graven_net::server::{Caller, CallerLimits, Failure, ForwardedClients, KeyPage, ServerConfig, TcpExecutor};
+use graven_net::server::{Caller, CallerLimits, Failure, KeyPage, ListenerHandle, ServerConfig, TcpExecutor};
 use graven_net::task::Supervisor;
 use graven_replica::Stages;
 use graven_replica::snapshots::table::SnapshotCatalogue;
@@ -129,9 +129,9 @@ pub(crate) struct ClientsState {
     /// Runs TCP append streams on the protocol thread. This field is set once that thread has
     /// started.
     pub(crate) tcp_executor: OnceLock<TcpExecutor>,
-    /// Serves clients that other nodes forward to this node. This works only after the client
-    /// listener has started.
-    pub(crate) forwarded: ForwardedClients,
+    /// Serves callers that have no connection of their own: those that other nodes forward, those
+    /// of the ports, and the embedding program. This works only after the listener has started.
+    pub(crate) listener: ListenerHandle,
     /// The handler for clients' calls to the program that embeds this node. That program sets the
     /// handler.
     pub(crate) calls: OnceLock<Box<CallHandler>>,
@@ -144,7 +144,7 @@ impl ClientsState {
             limits: CallerLimits::new(&listener_config(config)),
             disk_shares: DiskShares::default(),
             tcp_executor: OnceLock::new(),
-            forwarded: ForwardedClients::default(),
+            listener: ListenerHandle::default(),
             calls: OnceLock::new(),
         }
     }

@@ -25,16 +25,16 @@ pub(super) type RecordParts<'a> = (&'a [u8], &'a [u8]);
 
 /// The limits on a program's records. Clones share the count of waiting bytes.
 #[derive(Debug, Clone)]
-pub(super) struct Limits {
+pub(super) struct ProposalLimits {
     max_record_bytes: usize,
     queue_bytes: usize,
     /// The bytes of all records that are proposed and not answered yet.
     waiting_bytes: Arc<AtomicUsize>,
 }
 
-impl Limits {
-    pub(super) fn new(config: &config::Limits) -> Limits {
-        Limits {
+impl ProposalLimits {
+    pub(super) fn new(config: &config::Limits) -> ProposalLimits {
+        ProposalLimits {
             max_record_bytes: config.max_record_bytes,
             queue_bytes: config.queue_bytes,
             waiting_bytes: Arc::default(),
@@ -87,17 +87,17 @@ pub(super) struct Callers<R> {
     records: usize,
     /// The offset of the batch's first record, once it is committed.
     pub(super) first: Arc<OnceLock<Offset>>,
-    charge: Charge,
+    charge: WaitingBytes,
 }
 
-/// A part of [`Limits::waiting_bytes`], which is given back on drop.
+/// A part of [`ProposalLimits::waiting_bytes`], which is given back on drop.
 #[derive(Debug)]
-struct Charge {
+struct WaitingBytes {
     bytes: usize,
     of: Arc<AtomicUsize>,
 }
 
-impl Drop for Charge {
+impl Drop for WaitingBytes {
     fn drop(&mut self) {
         self.of.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -132,7 +132,7 @@ impl<R> Callers<R> {
 
 /// Encoded records, and the calls that wait for their responses.
 #[derive(Debug)]
-pub(super) struct Batch<R> {
+pub(super) struct ProposalBatch<R> {
     pub(super) builder: GroupBuilder,
     pub(super) callers: Callers<R>,
     /// Whether later calls may join. A leader may refuse large metadata, which must not fail
@@ -157,12 +157,12 @@ impl Place {
 /// The batches that have not been sent yet, oldest first. The newest one takes further records.
 #[derive(Debug)]
 pub(super) struct Batches<R> {
-    queue: VecDeque<Batch<R>>,
-    limits: Limits,
+    queue: VecDeque<ProposalBatch<R>>,
+    limits: ProposalLimits,
 }
 
 impl<R> Batches<R> {
-    pub(super) fn new(limits: Limits) -> Batches<R> {
+    pub(super) fn new(limits: ProposalLimits) -> Batches<R> {
         Batches { queue: VecDeque::new(), limits }
     }
 
@@ -177,13 +177,13 @@ impl<R> Batches<R> {
         self.limits.charge(charged)?;
 
         let is_shared = records.iter().all(|(meta, _)| meta.len() <= MAX_META_BYTES);
-        let has_room = |batch: &Batch<R>| batch.is_shared && batch.builder.len_bytes() + bytes <= BATCH_BYTES;
+        let has_room = |batch: &ProposalBatch<R>| batch.is_shared && batch.builder.len_bytes() + bytes <= BATCH_BYTES;
         if !is_shared || !self.queue.back().is_some_and(has_room) {
             self.begin_batch(bytes, is_shared);
         }
 
         let newest = self.queue.len() - 1;
-        let Batch { builder, callers, .. } = &mut self.queue[newest];
+        let ProposalBatch { builder, callers, .. } = &mut self.queue[newest];
         callers.charge.bytes += charged;
         for (meta, payload) in records {
             if let Err(cause) = builder.push(meta, payload) {
@@ -200,14 +200,14 @@ impl<R> Batches<R> {
     }
 
     fn begin_batch(&mut self, bytes: usize, is_shared: bool) {
-        let charge = Charge { bytes: 0, of: Arc::clone(&self.limits.waiting_bytes) };
+        let charge = WaitingBytes { bytes: 0, of: Arc::clone(&self.limits.waiting_bytes) };
         let callers = Callers { replies: Vec::new(), records: 0, first: Arc::default(), charge };
         let builder = GroupBuilder::with_capacity(GROUP_HEADER_BYTES + bytes);
-        self.queue.push_back(Batch { builder, callers, is_shared });
+        self.queue.push_back(ProposalBatch { builder, callers, is_shared });
     }
 
     /// Removes the oldest batches, at most `max` of them.
-    pub(super) fn take(&mut self, max: usize) -> Vec<Batch<R>> {
+    pub(super) fn take(&mut self, max: usize) -> Vec<ProposalBatch<R>> {
         self.queue.drain(..max.min(self.queue.len())).collect()
     }
 }
@@ -218,8 +218,8 @@ pub(super) mod tests {
 
     type Answered = oneshot::Receiver<Result<u8, NodeError>>;
 
-    pub(in crate::embedded) fn limits(queue_bytes: usize) -> Limits {
-        Limits { max_record_bytes: 1 << 20, queue_bytes, waiting_bytes: Arc::default() }
+    pub(in crate::embedded) fn limits(queue_bytes: usize) -> ProposalLimits {
+        ProposalLimits { max_record_bytes: 1 << 20, queue_bytes, waiting_bytes: Arc::default() }
     }
 
     fn push(batches: &mut Batches<u8>, meta_bytes: usize, payload_bytes: usize) -> Result<Answered, NodeError> {

@@ -29,7 +29,7 @@ use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::apply::Channels;
-use self::batches::Limits;
+use self::batches::ProposalLimits;
 pub use self::counters::Counters;
 pub use self::local_stream::LocalStream;
 use self::machine_context::MachineContext;
@@ -79,7 +79,7 @@ impl<M: StateMachine> Machine<M> {
         let fatal = threads.fatal_sender.clone();
         let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, channels, &fatal))?;
 
-        let limits = Limits::new(&context.local.config.limits);
+        let limits = ProposalLimits::new(&context.local.config.limits);
         let proposer = Proposer::new(context.log.inputs.clone(), limits.clone(), Arc::clone(&waiting));
         let submitter = Submitter::start(Box::new(OwnAppends::new(threads.handle())), limits, waiting);
         Ok((Machine { context, commands, proposer, submitter, applied }, thread))
@@ -154,7 +154,7 @@ impl<M: StateMachine> Machine<M> {
             let endpoint = self
                 .context
                 .clients
-                .forwarded
+                .listener
                 .serve_in_process(caller)
                 .map_err(|failure| if self.has_stopped() { NodeError::Stopped } else { failure.into() })?;
 

@@ -11,7 +11,7 @@ use graven_replica::append::sessions::Placed;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::batches::{Batch, Batches, Limits, Place, Reply};
+use super::batches::{Batches, Place, ProposalBatch, ProposalLimits, Reply};
 use super::state_machine::{NodeError, Offset};
 use super::waiting::Waiting;
 use crate::input::{Input, PendingAppend};
@@ -61,7 +61,7 @@ impl<R> Shared<R> {
 }
 
 impl<R: Send + 'static> Proposer<R> {
-    pub(super) fn new(inputs: mpsc::Sender<Input>, limits: Limits, waiting: Arc<Waiting<R>>) -> Proposer<R> {
+    pub(super) fn new(inputs: mpsc::Sender<Input>, limits: ProposalLimits, waiting: Arc<Waiting<R>>) -> Proposer<R> {
         Proposer { inputs, shared: Arc::new(Shared { batches: Mutex::new(Batches::new(limits)), waiting }) }
     }
 
@@ -110,8 +110,8 @@ impl<R> Drop for Collector<R> {
     }
 }
 
-fn append_of<R: Send + 'static>(batch: Batch<R>, waiting: Arc<Waiting<R>>) -> (Group, PendingAppend) {
-    let Batch { mut builder, callers, .. } = batch;
+fn append_of<R: Send + 'static>(batch: ProposalBatch<R>, waiting: Arc<Waiting<R>>) -> (Group, PendingAppend) {
+    let ProposalBatch { mut builder, callers, .. } = batch;
     // The protocol thread answers before it publishes the commit, so the callers are registered
     // before the machine's thread sees their records.
     let on_answer = move |answer: Result<Placed, Rejection>| match answer {

@@ -20,7 +20,7 @@ use graven_net::task;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::batches::{Batch, Batches, Limits, RecordParts, Reply};
+use super::batches::{Batches, ProposalBatch, ProposalLimits, RecordParts, Reply};
 use super::state_machine::{NodeError, Offset};
 use super::waiting::{AppendId, Waiting};
 use crate::service::LeaderLink;
@@ -45,7 +45,7 @@ impl<R> Queue<R> {
         lock(&self.batches)
     }
 
-    fn take(&self, max: usize) -> Vec<Batch<R>> {
+    fn take(&self, max: usize) -> Vec<ProposalBatch<R>> {
         self.batches().as_mut().map_or_else(Vec::new, |batches| batches.take(max))
     }
 
@@ -59,7 +59,7 @@ impl<R> Queue<R> {
 
 impl<R: Send + 'static> Submitter<R> {
     /// Starts the task, which ends when the node stops.
-    pub(super) fn start(link: Box<dyn LeaderLink>, limits: Limits, waiting: Arc<Waiting<R>>) -> Submitter<R> {
+    pub(super) fn start(link: Box<dyn LeaderLink>, limits: ProposalLimits, waiting: Arc<Waiting<R>>) -> Submitter<R> {
         let queue = Arc::new(Queue { batches: Mutex::new(Some(Batches::new(limits))), filled: Notify::new() });
         let sender = Sender { link, queue: Arc::clone(&queue), waiting };
         task::spawn(async move {
@@ -148,7 +148,7 @@ impl<R> Sender<R> {
 }
 
 /// The sequence number of an append, and the offset of its first record.
-type Answer = (u64, Result<Offset, Failure>);
+type AppendResult = (u64, Result<Offset, Failure>);
 
 struct Session<'a, R> {
     sender: &'a Sender<R>,
@@ -156,7 +156,7 @@ struct Session<'a, R> {
     next_sequence: u64,
     /// The appends that no leader has confirmed, by sequence number.
     unconfirmed: BTreeMap<u64, Unconfirmed>,
-    in_flight: FuturesUnordered<BoxFuture<'static, Answer>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, AppendResult>>,
     /// The most telling failure since the appends were last sent.
     failure: Option<Failure>,
     /// When the last append was confirmed, or the first of the unconfirmed ones was sent.
@@ -223,7 +223,7 @@ impl<'a, R> Session<'a, R> {
 
         // Tasks that were woken together with the first caller add their records meanwhile.
         tokio::task::yield_now().await;
-        for Batch { mut builder, callers, .. } in self.sender.queue.take(room) {
+        for ProposalBatch { mut builder, callers, .. } in self.sender.queue.take(room) {
             let sequence = self.next_sequence;
             self.next_sequence += 1;
             self.sender.waiting.insert_sent(AppendId { session: self.id, sequence }, callers);
@@ -248,7 +248,7 @@ impl<'a, R> Session<'a, R> {
         self.in_flight.push(Box::pin(answered.map(move |result| (sequence, result))));
     }
 
-    fn on_answer(&mut self, (sequence, result): Answer) {
+    fn on_answer(&mut self, (sequence, result): AppendResult) {
         let failure = match result {
             Ok(first) => {
                 self.unconfirmed.remove(&sequence);

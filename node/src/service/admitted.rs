@@ -49,11 +49,11 @@ impl Admitted {
 
     /// Appends a batch of records through the leader. `again` says which failures are retried.
     pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
-        let Admitted { node: NodeHandle { context: node, forwarded, rounds, .. }, caller } = self;
+        let Admitted { node: NodeHandle { context: node, forwarder, rounds, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => rounds.append(node, caller, group).await,
-                Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
+                Leader::There(_, leader) => forwarder.append(node, leader, caller, group).await,
             }
         };
         at_leader(&node.log, again, attempt).await
@@ -66,7 +66,7 @@ impl Admitted {
             let caller = &self.caller;
             let attempt = |leader| async move {
                 let response = match leader {
-                    Leader::Here => node.clients.forwarded.ask(caller, request).await,
+                    Leader::Here => node.clients.listener.ask(caller, request).await,
                     Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
                 };
                 match response {
@@ -86,7 +86,7 @@ impl Admitted {
             let caller = &self.caller;
             let attempt = |leader| async move {
                 match leader {
-                    Leader::Here => node.clients.forwarded.change_key(caller, write).await.into_revision(),
+                    Leader::Here => node.clients.listener.change_key(caller, write).await.into_revision(),
                     Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
                 }
             };

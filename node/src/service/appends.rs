@@ -31,7 +31,7 @@ impl Admitted {
             Ok(Leader::Here) => {
                 start(Box::pin(leader_appends::submit(Arc::clone(node), self.caller.clone(), groups, reply)))
             }
-            Ok(Leader::There(_, leader)) => start(self.node.forwarded.queue(node, leader, &self.caller, groups, reply)),
+            Ok(Leader::There(_, leader)) => start(self.node.forwarder.queue(node, leader, &self.caller, groups, reply)),
             Err(failure) => reply.fail(&failure),
         }
         appending

@@ -33,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The network streams on which this node forwards appends to the leader, one per caller name.
 #[derive(Debug, Default)]
-pub(crate) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
+pub(crate) struct AppendForwarder(Mutex<HashMap<Arc<str>, Stream>>);
 
 #[derive(Debug)]
 struct Stream {
@@ -56,7 +56,7 @@ struct Forwarded {
     reply: UnitReply,
 }
 
-impl ForwardedCallers {
+impl AppendForwarder {
     /// Forwards an append to `leader` on behalf of `caller`, and waits for the answer.
     pub(super) fn append<'a>(
         &'a self,

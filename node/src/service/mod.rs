@@ -60,7 +60,7 @@ use std::sync::Arc;
 pub use admitted::Admitted;
 pub(crate) use append_rounds::AppendRounds;
 use bytes::Bytes;
-pub(crate) use forward::ForwardedCallers;
+pub(crate) use forward::AppendForwarder;
 use graven_frame::Group;
 use graven_net::peer::ForwardedStream;
 use graven_net::server::{
@@ -113,7 +113,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     };
     let limits = context.clients.limits.clone();
     let server = Server::start_with_limits(config, context.local.tls.clone(), service, Some(bulk), limits).await?;
-    server.serve_forwarded(&context.clients.forwarded);
+    server.serve_forwarded(&context.clients.listener);
 
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.local.config.limits.port_threads == 1;

@@ -82,7 +82,7 @@ impl LeaderLink for OwnAppends {
             };
 
             let (reply, appending) = UnitReply::new(1, None);
-            node.forwarded.queue(&node.context, leader, caller, vec![group], reply).await;
+            node.forwarder.queue(&node.context, leader, caller, vec![group], reply).await;
             let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered())));
             result.map(|result| result.map(|ack| ack.first)).boxed()
         })

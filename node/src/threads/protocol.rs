@@ -27,7 +27,7 @@ use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use graven_net::peer::{Held, PeerEvent, PeerPlane};
-use graven_net::server::{DeferredWake, ForwardedClients};
+use graven_net::server::{DeferredWake, ListenerHandle};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::Stage;
@@ -69,7 +69,7 @@ struct Protocol {
     peer_status: Arc<PeerStatus>,
     peer_watch: PeerWatch,
     space: Arc<SpaceState>,
-    forwarded_clients: ForwardedClients,
+    listener: ListenerHandle,
     forwarding: ForwardingThread,
     started: Instant,
     data_dir: PathBuf,
@@ -121,7 +121,7 @@ impl Protocol {
             peer_status: Arc::clone(&context.log.peer_status),
             peer_watch: PeerWatch::new(Arc::clone(&context.log.peer_status), &context.telemetry.metrics),
             space: Arc::clone(&context.storage.space),
-            forwarded_clients: context.clients.forwarded.clone(),
+            listener: context.clients.listener.clone(),
             forwarding: ForwardingThread::default(),
             started: context.local.started,
             data_dir: context.local.config.data_dir.clone(),
@@ -307,13 +307,15 @@ impl Protocol {
             Input::Report(report) => self.start_report(now, report),
             Input::JobDone(done) => self.replica.job_done(now, done),
 
-            Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
+            Input::SnapshotFetched { id, succeeded } => self.replica.snapshot_fetched(now, id, succeeded),
             Input::FileLost(file) => self.replica.file_lost(now, file),
             Input::SizeSurveyed(excess) => self.replica.size_surveyed(now, excess),
             Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
             Input::Bucket(call) => call(&mut self.replica, now),
             Input::StatesKept(kept) => self.replica.states_kept(now, kept),
-            Input::Fetched(token, checkpoint) => self.replica.fetched(now, token, checkpoint.map(|boxed| *boxed)),
+            Input::CheckpointFetched { token, checkpoint } => {
+                self.replica.fetched(now, token, checkpoint.map(|boxed| *boxed))
+            }
             Input::Compared(said) => self.replica.compared(now, &said),
             Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
 

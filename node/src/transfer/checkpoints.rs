@@ -145,7 +145,7 @@ async fn fetch_all<F: Future<Output = Option<Download>>>(
             last = download(wanted).await;
         }
         let fetched = last.as_ref().map(|download| Box::new(download.checkpoint.clone()));
-        if inputs.send(Input::Fetched(token, fetched)).await.is_err() {
+        if inputs.send(Input::CheckpointFetched { token, checkpoint: fetched }).await.is_err() {
             return;
         }
     }
@@ -289,7 +289,10 @@ mod tests {
             let fetch = Fetch { token: 7, from: NodeId(1), base: LogId { index: Index(index), term: Term(1) } };
             assert!(fetches.send(Wanted { fetch, guest: None }).await.is_ok());
             let answer = fetched.recv().await;
-            assert!(matches!(answer, Some(Input::Fetched(7, Some(checkpoint))) if checkpoint.base.index == index));
+            let Some(Input::CheckpointFetched { token: 7, checkpoint }) = answer else {
+                panic!("no answer for token 7")
+            };
+            assert_eq!(checkpoint.map(|checkpoint| checkpoint.base.index), Some(index));
             downloads.load(Ordering::Relaxed)
         };
 

@@ -102,7 +102,7 @@ async fn keep(
             last_warning = Some((id, Instant::now()));
         }
 
-        if log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
+        if log.inputs.send(Input::SnapshotFetched { id, succeeded: fetched }).await.is_err() {
             return;
         }
     }

@@ -9,14 +9,14 @@ use crate::open::Surveyed;
 use crate::recovery::RecordsIn;
 use crate::repair::Place;
 use crate::repair::survey::{Part, Segment};
-use crate::repair::tolerant_disk::{Refused, TolerantDisk};
+use crate::repair::tolerant_disk::{TolerantDisk, UnreadableRange};
 use crate::view::UNREADABLE;
 
 /// Records every unreadable block as damage of its segment, even if it held no records. Returns the
 /// unreadable ranges of spare files, which are not in `segments`.
 pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [Segment]) -> Vec<Place> {
     let mut prepared = Vec::new();
-    for Refused { name, from, to } in tolerant.refused() {
+    for UnreadableRange { name, from, to } in tolerant.refused() {
         let Some(segment) = segments.iter_mut().find(|segment| segment_name(segment.id) == name) else {
             prepared.extend(segment_of(&name).map(|id| Place { segment: SegmentId(id), from, to }));
             continue;

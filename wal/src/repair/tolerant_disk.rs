@@ -18,11 +18,11 @@ const BLOCK_BYTES: u64 = 4096;
 #[derive(Clone)]
 pub(crate) struct TolerantDisk<D> {
     disk: D,
-    refused: Arc<Mutex<Vec<Refused>>>,
+    refused: Arc<Mutex<Vec<UnreadableRange>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refused {
+pub(crate) struct UnreadableRange {
     pub(crate) name: String,
     pub(crate) from: u64,
     pub(crate) to: u64,
@@ -49,7 +49,7 @@ impl<D: Disk> TolerantDisk<D> {
         self.refused().iter().any(|range| range.name == name && (range.from..range.to).contains(&at))
     }
 
-    pub(crate) fn refused(&self) -> Vec<Refused> {
+    pub(crate) fn refused(&self) -> Vec<UnreadableRange> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -57,7 +57,7 @@ impl<D: Disk> TolerantDisk<D> {
 pub(crate) struct TolerantFile<F> {
     file: F,
     name: String,
-    refused: Arc<Mutex<Vec<Refused>>>,
+    refused: Arc<Mutex<Vec<UnreadableRange>>>,
 }
 
 impl<F: DiskFile> TolerantFile<F> {
@@ -69,7 +69,7 @@ impl<F: DiskFile> TolerantFile<F> {
             last.from = last.from.min(from);
             last.to = last.to.max(to);
         } else {
-            refused.push(Refused { name: self.name.clone(), from, to });
+            refused.push(UnreadableRange { name: self.name.clone(), from, to });
         }
     }
 

@@ -4,8 +4,8 @@ use graven_replica::groups::stored::{decode, encode};
 
 use super::*;
 
-const ROOM: Room = Room { newcomer: 1 << 20, member: 1 << 20 };
-const FULL: Room = Room { newcomer: 0, member: 0 };
+const ROOM: GrowthLimit = GrowthLimit { newcomer: 1 << 20, member: 1 << 20 };
+const FULL: GrowthLimit = GrowthLimit { newcomer: 0, member: 0 };
 
 fn member(id: &str, instance: Option<&str>) -> Member {
     let protocols = vec![Protocol { name: "range".to_owned(), metadata: id.as_bytes().to_vec() }];
@@ -13,7 +13,7 @@ fn member(id: &str, instance: Option<&str>) -> Member {
     Member { id: id.to_owned(), instance, session_ms: 10_000, rebalance_ms: 60_000, protocols, ..Member::default() }
 }
 
-fn join(group: &mut Group, id: &str, instance: Option<&str>, now: u64) -> Answer<Joined> {
+fn join(group: &mut Group, id: &str, instance: Option<&str>, now: u64) -> PendingResponse<Joined> {
     let is_new = group.members.iter().all(|member| member.id != id);
     group.join(member(id, instance), "consumer", is_new, ROOM, now).expect("a valid request")
 }

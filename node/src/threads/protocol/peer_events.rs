@@ -54,7 +54,7 @@ impl Protocol {
             PeerEvent::ReachedAt { node, address } => {
                 drop(self.channels.reached.try_send(Reached { id: node.0, peer_address: address }))
             }
-            PeerEvent::Forwarded(stream) => self.forwarding.spawn(self.forwarded_clients.clone().serve(stream)),
+            PeerEvent::Forwarded(stream) => self.forwarding.spawn(self.listener.clone().serve(stream)),
             PeerEvent::Disowned { by, refusal } => {
                 let fatal = Fatal::Disowned { by: by.0, refusal: refusal.to_string() };
                 let _ = self.channels.fatal.try_send(fatal);

@@ -1,7 +1,7 @@
 //! Submits appends and other requests to the replica, and sends the answers to their callers.
 
 use graven_frame::Group;
-use graven_net::server::{Ack, Rejection as Rejected};
+use graven_net::server::{self, Ack};
 use graven_replica::append::sessions::Placed;
 use graven_replica::transactions::Transacted;
 use graven_replica::{Answer, Now, Rejection, RequestId};
@@ -93,13 +93,13 @@ impl Protocol {
         drop(charge);
     }
 
-    fn rejected(&self, rejection: Rejection) -> Rejected {
+    fn rejected(&self, rejection: Rejection) -> server::Rejection {
         match rejection {
-            Rejection::NotLeader { .. } => Rejected::NotLeader(leader_view(&self.replica)),
-            Rejection::LostLeadership { .. } => Rejected::Unsure,
-            Rejection::Gap { expected } => Rejected::Gap { expected },
-            Rejection::Transferring | Rejection::ReadFailed => Rejected::Again,
-            other => Rejected::Failed(client_error(other)),
+            Rejection::NotLeader { .. } => server::Rejection::NotLeader(leader_view(&self.replica)),
+            Rejection::LostLeadership { .. } => server::Rejection::Unsure,
+            Rejection::Gap { expected } => server::Rejection::Gap { expected },
+            Rejection::Transferring | Rejection::ReadFailed => server::Rejection::Again,
+            other => server::Rejection::Failed(client_error(other)),
         }
     }
 }
