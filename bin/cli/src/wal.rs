@@ -1,7 +1,8 @@
 //! `graven wal`: inspects, verifies and repairs the log in a data directory.
 //!
-//! `inspect` and `verify` read through [`ReadOnlyDisk`], which cannot modify any file. `repair`
-//! uses it too, unless `--accept-data-loss` is given.
+//! Only `repair --accept-data-loss` modifies files. Otherwise the log is scanned through
+//! [`ReadOnlyDisk`], which refuses every write. The list of `inspect --entries` is read without
+//! that wrapper, and so without its progress bar.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -136,12 +137,22 @@ fn unread(error: &CheckError, dir: &Path) -> Failure {
 /// The error for a damaged data directory. Its message names a few of the flaws, and its JSON
 /// details list all damaged ranges and files.
 fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
-    let holes = || flaws.iter().filter_map(|flaw| if let Flaw::Hole(hole) = flaw { Some(hole) } else { None });
-    // If any damaged range destroyed log entries, the message omits the damaged ranges that
-    // destroyed no entries.
-    let is_costly = holes().any(Hole::needs_frames);
-    let is_named = |flaw: &&Flaw| !matches!(flaw, Flaw::Hole(hole) if is_costly && !hole.needs_frames());
-    let (files, log): (Vec<&Flaw>, Vec<&Flaw>) = flaws.iter().filter(is_named).partition(|flaw| flaw.file().is_some());
+    let mut holes: Vec<&Hole> = Vec::new();
+    for flaw in flaws {
+        if let Flaw::Hole(hole) = flaw {
+            holes.push(hole);
+        }
+    }
+
+    // If any damaged range destroyed log entries, the message names only such ranges.
+    let destroyed_entries = holes.iter().any(|hole| hole.needs_frames());
+    let is_named = |hole: &Hole| hole.needs_frames() || !destroyed_entries;
+    let named = flaws.iter().filter(|flaw| match flaw {
+        Flaw::Hole(hole) => is_named(hole),
+        _ => true,
+    });
+    let (files, log): (Vec<&Flaw>, Vec<&Flaw>) = named.partition(|flaw| flaw.file().is_some());
+
     let shown: Vec<&Flaw> = log.iter().take(NAMED_MAX).chain(files.iter().take(NAMED_MAX)).copied().collect();
     let more = log.len() + files.len() - shown.len();
     let more = if more > 0 { format!("; and {more} more places") } else { String::new() };
@@ -156,8 +167,9 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     let message = format!("{} is damaged: {}{more}; next: {}", dir.display(), shown.join("; "), next.join("; "));
 
     let mut failure = Failure::new(ErrorCode::Damaged, message);
-    if let Some(hole) = holes().find(|hole| hole.needs_frames() || !is_costly) {
-        failure = failure.with("damage", hole_json(hole)).with("holes", holes().map(hole_json).collect::<Vec<_>>());
+    if let Some(hole) = holes.iter().find(|hole| is_named(hole)) {
+        let all: Vec<Value> = holes.iter().copied().map(hole_json).collect();
+        failure = failure.with("damage", hole_json(hole)).with("holes", all);
     }
     if let Some(Flaw::Checkpoint { file, .. }) = files.iter().find(|flaw| matches!(flaw, Flaw::Checkpoint { .. })) {
         failure = failure.with("checkpoint", file.as_str());

@@ -1,9 +1,9 @@
 //! Subscriptions to the whole log.
 //!
-//! One thread serves all clients, so a blocking read on it would delay everybody's appends. Records
-//! are therefore read inline only if they are known to be in memory: in the active segment or in
-//! the page cache. All other reads run on the blocking pool, as does a subscription's first read
-//! from an older segment.
+//! Each thread of a port serves many clients, so a blocking read on it would delay their appends.
+//! Records are therefore read inline only if they are known to be in memory: in the active segment
+//! or in the page cache. All other reads run on the blocking pool, as does a subscription's first
+//! read from an older segment.
 
 use std::sync::Arc;
 
