@@ -88,6 +88,8 @@ use self::link::Need;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
+#[doc(hidden)]
+pub use self::status::DialRefusal;
 pub use self::streams::NamedStream;
 pub use self::subscribe_options::SubscribeOptions;
 pub use self::subscription::{Item, Subscription};

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
-use graven_protocol::{ClusterStatus, NodeHealth, NodeReport, NodeStats, NodeValues, Request, Response, StageTimes};
+use graven_protocol::{
+    ClusterStatus, ErrorCode, NodeHealth, NodeReport, NodeStats, NodeValues, Request, Response, StageTimes,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -12,6 +14,16 @@ use super::dial::BUSY;
 use super::{Client, Inner, RequestError, probe, unexpected};
 use crate::cluster_status::{self, Nodes};
 use crate::resolve;
+
+/// Why a client gets no connection to a running node, with the error message.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum DialRefusal {
+    /// One side refuses the other's certificate.
+    Certificate(String),
+    /// The node takes no further connection of this client.
+    Busy(String),
+}
 
 impl Client {
     /// Asks all nodes for their status. A node that does not answer within a second and a few round
@@ -53,12 +65,15 @@ impl Client {
         }
     }
 
-    /// The reason if `node` runs, but takes no further connection of this client. Public only for
-    /// the `graven` command.
+    /// Dials `node`, and returns the reason if the node runs but the dial is refused. Public only
+    /// for the `graven` command.
     #[doc(hidden)]
-    pub async fn busy_reason(&self, node: &str) -> Option<String> {
+    pub async fn dial_refusal(&self, node: &str) -> Option<DialRefusal> {
         let failure = self.inner.pool.link_to(node).await.err()?;
-        failure.number(BUSY).map(|_| failure.message)
+        if failure.code == ErrorCode::Unauthenticated {
+            return Some(DialRefusal::Certificate(failure.message));
+        }
+        failure.number(BUSY).map(|_| DialRefusal::Busy(failure.message))
     }
 
     /// The metrics of `node` and the status fields added in later versions, as pairs of name and

@@ -1,13 +1,12 @@
 //! Collects the input of `graven doctor`, either from a cluster through a client, or from the files
 //! of a node.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use graven_net::client::{Client, ClientConfig, ClusterStatus};
+use graven_net::client::{Client, ClientConfig, ClusterStatus, DialRefusal};
 use graven_net::tls::{Purpose, TlsError};
 use graven_net::wall_clock::now_ms;
 use graven_node::config::NodeConfig;
@@ -69,11 +68,11 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
 
     let mut facts = ClusterFacts::new(earlier, status, credentials);
     let Some(client) = client else {
-        facts.busy = busy_nodes(&Client::lazy(config.clone())?, &facts.status).await;
+        probe_unreachable(&Client::lazy(config.clone())?, &mut facts).await;
         return Ok(facts);
     };
 
-    facts.busy = busy_nodes(&client, &facts.status).await;
+    probe_unreachable(&client, &mut facts).await;
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
@@ -93,10 +92,6 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     for node in facts.status.nodes.iter().filter(|node| node.reachable) {
         asked.spawn(ask(client.clone(), node.name.clone()));
     }
-    let mut silent = JoinSet::new();
-    for node in facts.status.nodes.iter().filter(|node| !node.reachable) {
-        silent.spawn(refusal(client.clone(), node.name.clone()));
-    }
 
     while let Some(answer) = asked.join_next().await {
         match answer {
@@ -105,32 +100,27 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
             _ => {}
         }
     }
-    while let Some(answer) = silent.join_next().await {
-        facts.refusals.extend(answer.ok().flatten());
-    }
     Ok(facts)
 }
 
-/// The unreachable nodes that run, but turn this client away, with their reasons.
-async fn busy_nodes(client: &Client, status: &ClusterStatus) -> BTreeMap<String, String> {
-    let mut asked = JoinSet::new();
-    for node in status.nodes.iter().filter(|node| !node.reachable) {
+/// Dials each unreachable node, and records the reason if that node runs but refuses.
+async fn probe_unreachable(client: &Client, facts: &mut ClusterFacts) {
+    let mut probes = JoinSet::new();
+    for node in facts.status.nodes.iter().filter(|node| !node.reachable) {
         let client = client.clone();
         let name = node.name.clone();
-        asked.spawn(async move {
-            let reason = tokio::time::timeout(REFUSAL_TIMEOUT, client.busy_reason(&name)).await.ok()??;
-            Some((name, reason))
+        probes.spawn(async move {
+            let refusal = tokio::time::timeout(REFUSAL_TIMEOUT, client.dial_refusal(&name)).await.ok()??;
+            Some((name, refusal))
         });
     }
-    asked.join_all().await.into_iter().flatten().collect()
-}
 
-/// Tests whether a refused certificate is the reason why a node is unreachable. If so, returns the
-/// node's name and the error message.
-async fn refusal(client: Client, name: String) -> Option<(String, String)> {
-    let report = tokio::time::timeout(REFUSAL_TIMEOUT, client.node_report(&name)).await.ok()?;
-    let failure = report.err()?.into_failure();
-    (failure.code == ErrorCode::Unauthenticated).then_some((name, failure.message))
+    for (name, refusal) in probes.join_all().await.into_iter().flatten() {
+        match refusal {
+            DialRefusal::Certificate(message) => facts.refusals.insert(name, message),
+            DialRefusal::Busy(message) => facts.busy.insert(name, message),
+        };
+    }
 }
 
 async fn ask(client: Client, name: String) -> Result<(String, NodeFacts), ErrorCode> {
@@ -264,7 +254,7 @@ fn sync_times(file: &mut fs::File) -> std::io::Result<Vec<u64>> {
 /// How many times the status is polled before a missing leader is reported. The polls take two
 /// seconds in total, which is several election timeouts.
 const LEADER_ATTEMPTS: usize = 4;
-/// How long to wait for a node to refuse a certificate. A refusal takes one round trip, and a node
+/// How long to wait for a node to refuse a connection. A refusal takes one round trip, and a node
 /// that is down must not delay the command.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of syncs that are timed. A healthy disk needs milliseconds for all of them.
