@@ -6,8 +6,12 @@
 //! has caught up, so that it never counts towards a quorum before it has the log (thesis 4.2.1).
 //! The leader decides whether the learner has caught up, and whether enough of the new voters are
 //! alive.
+//!
+//! This module resolves names and checks the operator's request. The new sets of voters and
+//! learners are computed by Raft's [`Membership`], and the members' roles follow from those sets.
 
 pub use graven_protocol::{MemberChange, NewMember};
+use graven_raft::{Change, ChangeError, Membership, NodeId};
 
 use super::{Member, MemberRole, Members};
 
@@ -96,6 +100,9 @@ pub enum ChangeRefused {
         voters: usize,
         needed: usize,
     },
+    /// Raft does not allow the change, for example because the membership is joint.
+    #[error(transparent)]
+    Raft(#[from] ChangeError),
     #[error("the members cannot be stored: {reason}")]
     Encoding { reason: String },
     /// The request asks for a kind of membership change that only a newer software version
@@ -134,7 +141,7 @@ impl Members {
                 // Removing an unknown member is an error. The request may be the retry of a removal
                 // that succeeded, but the leader cannot tell that from a wrong name.
                 let Some(member) = self.by_name(name) else { return Err(self.unknown(name)) };
-                next.remove(member)?;
+                next.remove(member, None)?;
             }
             MemberChange::Replace { old, new } => next.replace(old, new)?,
             MemberChange::Move { name, peer_address, client_address } => {
@@ -150,14 +157,9 @@ impl Members {
     /// leaving members are removed.
     #[must_use]
     pub fn settled(&self) -> Members {
+        let membership = self.membership();
         let mut next = self.clone();
-        for member in &mut next.nodes {
-            member.role = match member.role {
-                MemberRole::Joining => MemberRole::Voter,
-                MemberRole::Leaving => MemberRole::Removed,
-                role => role,
-            };
-        }
+        next.assign_roles(&membership.leave_joint().unwrap_or(membership));
         next.forget_removed();
         next
     }
@@ -229,13 +231,9 @@ impl Members {
     }
 
     fn promote(&mut self, name: &str) -> Result<(), ChangeRefused> {
-        let Some(member) =
-            self.nodes.iter_mut().find(|member| member.name == name && member.role != MemberRole::Removed)
-        else {
-            return Err(self.unknown(name));
-        };
+        let Some(member) = self.by_name(name) else { return Err(self.unknown(name)) };
         match member.role {
-            MemberRole::Learner => member.role = MemberRole::Joining,
+            MemberRole::Learner => self.change_roles(&[Change::Voter(NodeId(member.id))])?,
             MemberRole::Voter => {}
             role => return Err(ChangeRefused::NotALearner { name: name.to_owned(), role: role.as_str() }),
         }
@@ -260,23 +258,49 @@ impl Members {
             (MemberRole::Learner, _) => {
                 "a learner has no vote to hand over; `graven member remove` removes it, `graven member promote` gives a vote"
             }
-            _ => {
-                self.promote(new)?;
-                return self.remove(&leaving);
-            }
+            _ => return self.remove(&leaving, Some(NodeId(coming.id))),
         };
         Err(ChangeRefused::CannotReplace { old: old.to_owned(), new: new.to_owned(), reason })
     }
 
-    fn remove(&mut self, gone: &Member) -> Result<(), ChangeRefused> {
-        for member in self.nodes.iter_mut().filter(|member| member.id == gone.id) {
-            member.role = if member.role == MemberRole::Learner { MemberRole::Removed } else { MemberRole::Leaving };
-        }
-        if !self.nodes.iter().any(|member| matches!(member.role, MemberRole::Voter | MemberRole::Joining)) {
-            return Err(ChangeRefused::LastVoter { name: gone.name.clone() });
-        }
+    /// Removes the member `gone`. The learner `successor` becomes a voter in the same step.
+    fn remove(&mut self, gone: &Member, successor: Option<NodeId>) -> Result<(), ChangeRefused> {
+        let mut changes = vec![Change::Remove(NodeId(gone.id))];
+        changes.extend(successor.map(Change::Voter));
+
+        self.change_roles(&changes).map_err(|error| match error {
+            ChangeError::NoVoters => ChangeRefused::LastVoter { name: gone.name.clone() },
+            error => error.into(),
+        })?;
         self.forget_removed();
         Ok(())
+    }
+
+    /// Applies `changes` at once if they leave the voters alone, and otherwise enters a joint
+    /// membership, even for a single voter.
+    fn change_roles(&mut self, changes: &[Change]) -> Result<(), ChangeError> {
+        let current = self.membership();
+        let next = match current.simple(changes) {
+            Ok(next) if next.voters == current.voters => next,
+            _ => current.enter_joint(changes)?,
+        };
+        self.assign_roles(&next);
+        Ok(())
+    }
+
+    /// Gives each member its role in `membership`: the inverse of [`Members::membership`].
+    fn assign_roles(&mut self, membership: &Membership) {
+        let old_voters = if membership.is_joint() { &membership.outgoing } else { &membership.voters };
+        for member in self.nodes.iter_mut().filter(|member| member.role != MemberRole::Removed) {
+            let node = NodeId(member.id);
+            member.role = match (old_voters.contains(&node), membership.voters.contains(&node)) {
+                (true, true) => MemberRole::Voter,
+                (false, true) => MemberRole::Joining,
+                (true, false) => MemberRole::Leaving,
+                (false, false) if membership.learners.contains(&node) => MemberRole::Learner,
+                (false, false) => MemberRole::Removed,
+            };
+        }
     }
 
     /// Deletes removed members from the list. A removed member stays in the list if it has the
