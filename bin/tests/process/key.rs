@@ -1,6 +1,6 @@
 //! Keys with values on real nodes: durability, concurrent changes, and gapless watches.
 
-use graven::{Client, ErrorCode, If};
+use graven::{Client, ErrorCode, If, Transaction};
 use serde_json::{Value, json};
 
 use crate::common::{Dev, connect, run, wait_for};
@@ -38,6 +38,27 @@ fn apply_changes_all_keys_or_none() {
     let changes = [graven::Change::put("c", "3"), graven::Change::delete("b").at(2)];
     assert_eq!(with_client(&dev, async |client| client.apply(changes).await).expect("applied"), 4);
     dev.run(&["key", "get", "b"]).expect(4);
+}
+
+#[test]
+fn a_transaction_commits_only_at_the_expected_revision_of_a_key() {
+    let dev = Dev::start(1, &[]);
+    assert_eq!(json_of(&dev, &["put", "price", "5"])["revision"], 1);
+
+    with_client(&dev, async |client| {
+        let sale = |key: &str| Transaction::new().change(graven::Change::put(key, "sold"));
+        for (key, revision) in [("price", 0), ("price", 2), ("missing", 1)] {
+            let error = client.transact(sale("refused").expect_key(key, revision)).await.expect_err("stale");
+            assert_eq!(error.code(), ErrorCode::Conflict, "{key} at {revision}");
+        }
+
+        let current = sale("accepted").expect_key("price", 1).expect_key("missing", 0);
+        client.transact(current).await.expect("both conditions hold");
+    });
+
+    dev.run(&["key", "get", "refused"]).expect(4);
+    assert_eq!(json_of(&dev, &["get", "accepted"])["value"], "sold");
+    assert_eq!(json_of(&dev, &["get", "price"])["revision"], 1);
 }
 
 #[test]
