@@ -30,7 +30,7 @@ pub use node::{ApplyError, Node, Offset, StateMachine, WriteSnapshot};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-#[cfg(feature = "node")]
+#[cfg(any(feature = "fuzzing", all(test, feature = "node")))]
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(feature = "node")]

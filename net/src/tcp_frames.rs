@@ -235,10 +235,10 @@ pub(crate) async fn read_greeting<const LIMIT: usize, T: DeserializeOwned>(
 }
 
 /// Bytes that arrive in given pieces, for tests and fuzzing.
-#[cfg(any(test, feature = "peer"))]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) struct Pieces(pub(crate) VecDeque<Bytes>);
 
-#[cfg(any(test, feature = "peer"))]
+#[cfg(any(test, feature = "fuzzing"))]
 impl StreamReader for Pieces {
     async fn read(&mut self, parts: &mut [Bytes]) -> usize {
         let Some(piece) = self.0.pop_front() else { return 0 };

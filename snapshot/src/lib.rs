@@ -4,6 +4,7 @@
 
 pub mod body;
 mod format;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod released;

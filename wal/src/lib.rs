@@ -9,6 +9,7 @@ mod disk;
 mod error;
 mod format;
 mod free_space;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod index;

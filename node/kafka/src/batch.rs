@@ -111,8 +111,8 @@ impl<'a> RecordBatch<'a> {
         Ok(Ok(RecordBatch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
     }
 
-    /// Upper bound on the memory that the result of [`RecordBatch::into_append`] needs; `None` if the
-    /// batch is compressed.
+    /// Upper bound on the memory that the result of [`RecordBatch::into_append`] needs; `None` if
+    /// the batch is compressed.
     pub(crate) fn append_bytes(&self) -> Option<usize> {
         let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
         (self.codec == 0).then(|| (1 + growth) * self.records.len())
@@ -359,6 +359,7 @@ impl Header {
 /// Fuzzing entry point: decodes arbitrary bytes as a batch, after correcting its length and
 /// checksum. Asserts that the records of a valid batch stay the same after being fetched and
 /// produced again.
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn fuzz(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     if bytes.len() >= CRC_END {
@@ -378,6 +379,7 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 /// The metadata and payload of each record that would be stored if a producer sent `batch`.
+#[cfg(any(test, feature = "fuzzing"))]
 fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
     let stream = StreamInfo {
         name: "topic".to_owned(),

@@ -31,6 +31,7 @@ mod evictions;
 mod fetch;
 mod fill;
 mod first_commits;
+#[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
 mod group_admin;
 mod groups;
@@ -58,8 +59,10 @@ use graven_net::{task, transport};
 use graven_node::handle::{NodeHandle, PortThreads, StartError};
 use tokio::sync::oneshot;
 
+#[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+#[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub use self::fuzzing::fuzz as fuzz_request;
 use self::session::KafkaPort;
