@@ -21,6 +21,8 @@ mod debug;
 #[cfg(feature = "peer")]
 mod admission;
 mod append_io;
+#[doc(hidden)]
+pub mod backoff;
 #[cfg(feature = "peer")]
 pub mod bulk;
 #[doc(hidden)]
@@ -36,13 +38,14 @@ pub mod cluster_status;
 mod congestion;
 #[cfg(feature = "peer")]
 mod fair_schedule;
-#[cfg(feature = "peer")]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 #[cfg(feature = "peer")]
 mod handshake_threads;
 #[doc(hidden)]
 pub mod in_process;
-mod lock;
+#[doc(hidden)]
+pub mod lock;
 #[cfg(feature = "peer")]
 #[doc(hidden)]
 pub mod open_files;
@@ -68,6 +71,8 @@ mod tcp_frames;
 pub mod text_file;
 pub mod tls;
 pub mod transport;
+#[doc(hidden)]
+pub mod wall_clock;
 pub mod wire;
 
 #[doc(hidden)]

@@ -34,9 +34,10 @@ pub use super::last_answer::LastAnswer;
 use super::metrics::Stat;
 pub use super::open::load_tls;
 pub use super::refused::client_error;
+pub use super::service::client_feed::ClientFeed;
 pub use super::service::positions::{IssuedPosition, ReadPosition, lost_in_stream};
 pub use super::service::status_fields::KAFKA_ADDRESS;
-pub use super::service::streams::feed::{ClientFeed, StreamFeed};
+pub use super::service::streams::feed::StreamFeed;
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 use super::service::subscriptions::Expired;
@@ -45,7 +46,7 @@ pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{
-    AppendRounds, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+    AppendForwarder, AppendRounds, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -61,13 +62,13 @@ pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
     /// The network streams on which this HTTP or Kafka port forwards appends to the leader. Their
     /// tasks run on the port's threads.
-    pub(crate) forwarded: Arc<ForwardedCallers>,
+    pub(crate) forwarder: Arc<AppendForwarder>,
     pub(crate) rounds: Arc<AppendRounds>,
 }
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), rounds: Arc::default() }
+        NodeHandle { context: Arc::clone(context), forwarder: Arc::default(), rounds: Arc::default() }
     }
 
     /// The supervisor that ends the node when a task that it watches panics.
@@ -263,7 +264,7 @@ impl NodeHandle {
         offset: u64,
         further: (u32, bool),
     ) -> BoxFuture<'_, Result<StreamSource, Failure>> {
-        Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
+        Box::pin(streams::fork::fork_point(&self.context, id, offset, further))
     }
 
     /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds

@@ -48,6 +48,7 @@ pub mod receipts;
 mod refused;
 #[doc(hidden)]
 pub mod render;
+mod replace_file;
 mod replica_requests;
 mod roll_calls;
 mod scrub_pace;

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_node::handle::NodeHandle;
@@ -23,7 +24,7 @@ use super::errors::Code;
 use super::first_commits::FirstCommits;
 use super::session::{KafkaPort, Session};
 use super::teams::{Teams, is_visible};
-use crate::groups::{Group, Room, Written, member_id};
+use crate::groups::{Group, GrowthLimit, Written, member_id};
 
 /// Memory limit for the members of all groups, beyond which new members are refused. A single
 /// caller may use three quarters of this limit.
@@ -70,7 +71,7 @@ impl Coordinator {
     /// group therefore stays valid until the next `await`, however many threads the Kafka port has.
     pub(crate) async fn serially<T>(&self, mut work: BoxFuture<'_, T>) -> T {
         poll_fn(|cx| {
-            let _alone = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
+            let _alone = lock(&self.polling);
             work.as_mut().poll(cx)
         })
         .await
@@ -85,7 +86,7 @@ impl Coordinator {
     }
 
     fn lock(&self) -> MutexGuard<'_, LeaderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn lead(&self, node: &NodeHandle) -> Result<MutexGuard<'_, LeaderState>, Code> {
@@ -132,7 +133,7 @@ impl Session {
     }
 
     /// The memory that the caller may add to its group `name`.
-    pub(crate) fn room(&self, name: &str) -> Room {
+    pub(crate) fn room(&self, name: &str) -> GrowthLimit {
         let state = self.port.coordinator.lock();
         let caller = &self.service.caller;
         let mut all = 0;
@@ -150,7 +151,7 @@ impl Session {
             let limits = [(BYTES_MAX, all), (BYTES_MAX / 4 * 3, own), (GROUP_BYTES_MAX, size)];
             limits.into_iter().map(|(limit, used)| (factor * limit).saturating_sub(used)).min().unwrap_or(0)
         };
-        Room { newcomer: left(1), member: left(MEMBERS_FACTOR) }
+        GrowthLimit { newcomer: left(1), member: left(MEMBERS_FACTOR) }
     }
 
     pub(crate) fn new_member_id(&self, prefix: &str) -> String {

@@ -5,10 +5,11 @@
 //! the blocking pool, but holds no lock and no permit for the disk meanwhile.
 
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use graven_net::lock::lock;
 use graven_replica::archive::RecordReader;
 use graven_replica::archive::remote::{ObjectFault, Objects};
 use tokio::sync::{Semaphore, watch};
@@ -62,13 +63,13 @@ pub(crate) struct ObjectReader {
 struct State {
     /// The least recently used first.
     ranges: Vec<Requested>,
-    backoff: Option<Backoff>,
+    backoff: Option<RecentFault>,
     warned: Option<Instant>,
 }
 
 /// The archive thread's last error, which its reads return until the backoff ends.
 #[derive(Debug)]
-struct Backoff {
+struct RecentFault {
     fault: ObjectFault,
     until: Instant,
 }
@@ -78,7 +79,7 @@ struct Requested {
     key: String,
     range: Range<u64>,
     used: Instant,
-    answer: Arc<Answer>,
+    answer: Arc<ResponseSlot>,
     request: Request,
 }
 
@@ -87,7 +88,7 @@ struct Requested {
 struct Request(AbortHandle);
 
 #[derive(Debug, Default)]
-struct Answer {
+struct ResponseSlot {
     result: Mutex<Option<Result<Bytes, BucketError>>>,
     arrived: Condvar,
     ended: OnceLock<Instant>,
@@ -131,7 +132,7 @@ impl ObjectReader {
         wanted: Range<u64>,
         limit: u64,
         timeout: Duration,
-    ) -> Result<(u64, Arc<Answer>), ObjectFault> {
+    ) -> Result<(u64, Arc<ResponseSlot>), ObjectFault> {
         let mut state = lock(&self.state);
         let kept = if timeout.is_zero() { FAILURE_KEPT } else { Duration::ZERO };
         state.ranges.retain(|cached| cached.key != key || !cached.has_failed_for(kept));
@@ -167,7 +168,7 @@ impl ObjectReader {
             bytes -= length(&state.ranges.remove(oldest).range);
         }
 
-        let answer = Arc::new(Answer::default());
+        let answer = Arc::new(ResponseSlot::default());
         let request = self.bucket.get_range(key, range.clone());
         let weak_answer = Arc::downgrade(&answer);
         let hangs = self.hangs.clone();
@@ -194,7 +195,7 @@ impl ObjectReader {
         }
     }
 
-    fn wait(&self, answer: &Answer, timeout: Duration) -> Result<Bytes, ObjectFault> {
+    fn wait(&self, answer: &ResponseSlot, timeout: Duration) -> Result<Bytes, ObjectFault> {
         let mut result = lock(&answer.result);
         let began = Instant::now();
         if result.is_none() && timeout.is_zero() {
@@ -252,7 +253,7 @@ impl Objects for ObjectReader {
             let mut state = lock(&self.state);
             if waiter == Waiter::Archive && matches!(fault, ObjectFault::Unavailable(_)) {
                 let until = Instant::now() + began.elapsed() * BACKOFF_FACTOR;
-                state.backoff = Some(Backoff { fault: fault.clone(), until });
+                state.backoff = Some(RecentFault { fault: fault.clone(), until });
             }
             if waiter != Waiter::Archive && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 state.warned = Some(Instant::now());
@@ -331,10 +332,6 @@ fn length(range: &Range<u64>) -> u64 {
 
 fn too_many() -> ObjectFault {
     ObjectFault::Unavailable("too many readers are waiting for the bucket; try again".to_owned())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -4,15 +4,17 @@
 //! data directory, which `graven member add --zone` writes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use graven_net::lock::lock;
 use graven_protocol::zones::check_zone;
 use tracing::warn;
 
 use crate::config::NodeConfig;
+use crate::replace_file::replace_file;
 
 #[derive(Debug)]
 pub(crate) struct Zones {
@@ -47,14 +49,7 @@ impl Zones {
     /// Stores this node's zone durably. Blocks on the disk.
     pub(crate) fn assign(&self, data_dir: &Path, zone: String) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        let path = data_dir.join(FILE);
-        let temporary = path.with_extension("new");
-
-        let mut file = File::create(&temporary)?;
-        writeln!(file, "{zone}")?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(data_dir)?.sync_all()?;
+        replace_file(&data_dir.join(FILE), format!("{zone}\n").as_bytes(), 0o666)?;
 
         *lock(&self.own) = Some(zone);
         Ok(())
@@ -70,10 +65,6 @@ fn read_assigned(data_dir: &Path) -> Option<String> {
     };
 
     zone.inspect_err(|why| warn!("{} {why}; set `zone` in graven.toml", path.display())).ok()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 const FILE: &str = "zone";

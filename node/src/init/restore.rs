@@ -27,6 +27,7 @@ use std::{fs, io};
 
 use graven_frame::Frame;
 use graven_net::tls::Signer;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::archive::file::store;
 use graven_replica::archive::remote::store_index;
@@ -38,7 +39,7 @@ use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, OpenError, Options, RealDisk};
 
 use super::restored::{End, RestoredLog};
-use super::{Created, InitError, NewCluster, OutsideRoot, STAGING, now_ms};
+use super::{Created, InitError, NewCluster, OutsideRoot, STAGING};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 
@@ -99,12 +100,10 @@ impl RestoreError {
             return true;
         }
 
-        let full =
-            |cause: &io::Error| [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&cause.kind());
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(self);
         while let Some(error) = cause {
             let shared = error.downcast_ref::<Arc<io::Error>>().map(|shared| &**shared);
-            if error.downcast_ref().or(shared).is_some_and(full) {
+            if error.downcast_ref().or(shared).is_some_and(graven_wal::is_full) {
                 return true;
             }
             cause = error.source();

@@ -6,12 +6,14 @@
 //! part of the log only once. Trimming adds at most one entry a second to the log.
 
 use std::collections::HashMap;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use graven_frame::{Frame, Kind};
+use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_net::task;
+use graven_net::wall_clock::now_ms;
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
@@ -26,7 +28,6 @@ use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
 use crate::disk_calls::{Waiter, with_permit};
-use crate::range::now_ms;
 use crate::service::audit::record_retention;
 use crate::service::subscriptions::NodeFeed;
 
@@ -138,7 +139,7 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
 }
 
 fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
-    streams.log_front.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&streams.log_front)
 }
 
 /// Moves `front` forward to the oldest record that is still needed, but not beyond the offset
