@@ -158,7 +158,7 @@ impl ConnectionPool {
             None => Some(node.failure.as_ref()?.message.clone()),
             Some(link) if link.tcp().is_some() && node.failure.is_some() => {
                 let cause = &node.failure.as_ref()?.message;
-                Some(format!("node {name} answers only over TCP, which carries only appends: {cause}"))
+                Some(format!("node {name} answers only over TCP, which carries only appends; over UDP, {cause}"))
             }
             Some(link) => Some(match &link.view.borrow().leader {
                 None => format!("node {name} at {} answers and knows no leader", link.address),
