@@ -21,6 +21,10 @@ impl LeasedKeys for Tables {
     fn next_lease(&self, first: u64) -> Option<u64> {
         self.keys.latest().next_lease(first)
     }
+
+    fn has_leased(&self, lease: u64) -> bool {
+        self.keys.latest().has_leased(lease)
+    }
 }
 
 impl ArchiveGaps for Tables {

@@ -206,7 +206,7 @@ impl LockQueue {
                     Answer::LeaseOpened { lease }
                 }
                 LockCommand::End { lease } => {
-                    leader.features.leases.ended(*lease, leader.tables.keys.latest());
+                    leader.features.leases.ended(*lease, leader.tables);
                     Answer::LeaseEnded
                 }
                 LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {

@@ -40,6 +40,9 @@ pub(crate) struct LeaseTimers {
 pub(crate) trait LeasedKeys {
     /// The lowest id from `first` on of a lease that has keys, as of the end of the log.
     fn next_lease(&self, first: u64) -> Option<u64>;
+
+    /// Whether a key is bound to `lease`, as of the end of the log.
+    fn has_leased(&self, lease: u64) -> bool;
 }
 
 /// The leases that a new leader has not looked at yet.
@@ -101,7 +104,7 @@ impl LeaseTimers {
     }
 
     /// Removes the timer of a lease, because the log now has an entry that ends the lease.
-    pub(crate) fn ended(&mut self, lease: u64, keys: &Keys) {
+    pub(crate) fn ended(&mut self, lease: u64, keys: &impl LeasedKeys) {
         if keys.has_leased(lease) {
             self.ended_with_keys.insert(lease);
         }
