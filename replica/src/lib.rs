@@ -58,6 +58,7 @@ pub use append::stage_times::Stages;
 pub use commands::queue::Command;
 pub use config::{ReplicaConfig, Retention};
 pub use disk::checkpoint::StateError;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use disk::checkpoint::state_again;
 pub use disk::found::{Kept, LostEnd, Restored, StatesKept};

@@ -146,6 +146,7 @@ impl State {
 }
 
 /// Decodes and re-encodes a checkpoint's state, for fuzzing; `None` if it is malformed.
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 #[must_use]
 pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {

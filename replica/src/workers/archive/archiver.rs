@@ -488,7 +488,7 @@ impl<D: Disk> Archiver<D> {
     /// Writes a file durably. On a full disk, deletes reserve files to make room.
     fn write(&mut self, name: &str, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
         while let Err(cause) = store_as(&self.disk, name, bytes, pace) {
-            if !is_full(&cause) || self.reserve.is_empty() {
+            if !graven_wal::is_full(&cause) || self.reserve.is_empty() {
                 return Err(cause);
             }
             self.shrink_reserve()?;
@@ -650,10 +650,6 @@ impl<D: Disk> Archiver<D> {
         }
         Ok(())
     }
-}
-
-fn is_full(cause: &io::Error) -> bool {
-    matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// The former name of [`Archiver`].

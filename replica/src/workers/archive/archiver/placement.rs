@@ -12,7 +12,7 @@ use std::sync::Arc;
 use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
-use super::{Archiver, FETCHES_MAX, Round, is_full};
+use super::{Archiver, FETCHES_MAX, Round};
 use crate::features::archive::holders::ArchiveTask;
 use crate::features::archive::object_names::Name;
 use crate::features::archive::table::{Archive, ArchiveFile, FileId, FileList};
@@ -188,7 +188,7 @@ impl Unfetched {
             Unfetched::Bucket(fault) => format!("cannot read {} from the bucket: {fault}", file.id.name()),
             Unfetched::Disk(cause) => format!("cannot write {}: {cause}", file.id.name()),
         });
-        matches!(self, Unfetched::Disk(cause) if is_full(&cause))
+        matches!(self, Unfetched::Disk(cause) if graven_wal::is_full(&cause))
     }
 }
 
