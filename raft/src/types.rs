@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::{Add, Sub};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,11 @@ pub struct NodeId(pub u64);
 pub struct Tick(pub u64);
 
 impl Index {
+    /// The position before the first entry.
+    pub const ZERO: Index = Index(0);
+    /// An index after every entry.
+    pub const MAX: Index = Index(u64::MAX);
+
     /// The index of the following entry; 1 for the zero index of an empty log.
     #[must_use]
     pub fn next(self) -> Index {
@@ -34,6 +40,30 @@ impl Index {
     #[must_use]
     pub fn previous(self) -> Index {
         Index(self.0.saturating_sub(1))
+    }
+
+    /// The number of entries after `earlier`, up to this index; zero when `earlier` is later.
+    #[must_use]
+    pub fn since(self, earlier: Index) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+impl Add<u64> for Index {
+    type Output = Index;
+
+    #[inline]
+    fn add(self, entries: u64) -> Index {
+        Index(self.0 + entries)
+    }
+}
+
+impl Sub for Index {
+    type Output = u64;
+
+    #[inline]
+    fn sub(self, earlier: Index) -> u64 {
+        self.0 - earlier.0
     }
 }
 

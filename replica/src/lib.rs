@@ -39,6 +39,7 @@ pub mod id_map;
 pub(crate) mod journal;
 pub mod log_view;
 pub mod membership;
+pub(crate) mod offsets;
 pub(crate) mod propose;
 mod public;
 pub(crate) mod replica;
@@ -68,6 +69,7 @@ pub use effect::{
 pub use features::reports::view::TableView;
 pub use features::{audit, cursors, keys, locks, snapshots, staged, tokens, transactions};
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+pub use offsets::{LogOffset, LogPosition, StreamOffset};
 pub use public::{archive, bucket, groups, scheduled, streams, topics, work};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
