@@ -98,7 +98,7 @@ impl Leader {
                 match effect {
                     Effect::Disk(job) => written = Some(job.sequence),
                     Effect::SendAppend { to, head, frames } => {
-                        let matched = Index(head.prev.index.0 + frames.len() as u64);
+                        let matched = head.prev.index + frames.len() as u64;
                         self.replies.push((to, appended(head.term, head.request, head.epoch, matched)));
                     }
                     Effect::Send { to, message } => {
@@ -253,8 +253,8 @@ fn replica(nodes: u64, now: Now) -> Replica {
         hard_state: HardState { term: Term(1), vote: None },
         base: LogBase::default().into(),
         term_runs: vec![(Term(1), Index(1))],
-        known_commit: 1,
-        last_index: 1,
+        known_commit: Index(1),
+        last_index: Index(1),
         checkpoint: None,
         kept: Vec::new(),
         waypoints: Vec::new(),

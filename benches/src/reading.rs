@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use graven::replica::View;
 use graven::replica::archive::RecordReader;
 use graven::replica::log_reader::{ReadCursor, Step};
+use graven::replica::{LogOffset, View};
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_raft::{Role, Term};
 use graven_wal::{Identity, Options, RealDisk, Wal};
@@ -73,7 +73,8 @@ impl Reading {
             recovering: false,
             unsynced_since: None,
         };
-        Reading { reader: RecordReader::without_archive(wal.reader()), _wal: wal, view, feed: ReadCursor::new(0) }
+        let feed = ReadCursor::new(LogOffset::ZERO);
+        Reading { reader: RecordReader::without_archive(wal.reader()), _wal: wal, view, feed }
     }
 
     /// Reads and verifies the next frames. Returns the number of their records; 0 at the end, after
@@ -84,7 +85,7 @@ impl Reading {
     #[inline(never)]
     pub fn read_next(&mut self) -> u64 {
         if self.feed.step(&self.view) != Step::Read {
-            self.feed = ReadCursor::new(0);
+            self.feed = ReadCursor::new(LogOffset::ZERO);
             return 0;
         }
         let frames = self.feed.read(&self.reader, &self.view, READ_BYTES).expect("intact log");

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
 use graven_replica::shares::Submitter;
-use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId, TableView};
+use graven_replica::{Answer, Command, LogOffset, Now, Rejection, Replica, RequestId, TableView};
 use tokio::sync::{oneshot, watch};
 
 use super::refused::{Refused, client_error};
@@ -55,7 +55,7 @@ pub(crate) fn response(answer: Answer) -> Response {
         Answer::MembersChanged => Response::MembersChanged,
         Answer::UpgradeFinished { feature_level } => Response::UpgradeFinished { feature_level },
         Answer::Fence { fence } => Response::Fence { fence },
-        Answer::Trimmed { first_offset } => Response::Trimmed { first_offset },
+        Answer::Trimmed { first_offset } => Response::Trimmed { first_offset: first_offset.0 },
         Answer::SnapshotDropped => Response::SnapshotDropped,
         Answer::TokenChanged => Response::TokenChanged,
         Answer::LeaseOpened { lease } => Response::LeaseOpened { lease },
@@ -65,8 +65,8 @@ pub(crate) fn response(answer: Answer) -> Response {
         Answer::LockReleased => Response::LockReleased,
         Answer::StreamOpened { id, is_new } => Response::StreamOpened { id, is_new },
         Answer::StreamChanged => Response::StreamChanged,
-        Answer::CursorAt { offset } => Response::Cursor { offset: Some(offset) },
-        Answer::CursorDropped { offset } => Response::CursorDropped { offset },
+        Answer::CursorAt { offset } => Response::Cursor { offset: Some(offset.0) },
+        Answer::CursorDropped { offset } => Response::CursorDropped { offset: offset.map(|offset| offset.0) },
         other => Response::Failed(Failure::unexpected(&other)),
     }
 }
@@ -148,7 +148,7 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
 ///
 /// # Errors
 /// No leader confirmed the read, this node lags too far behind, or it is stopping.
-pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
+pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<LogOffset, Failure>> {
     Box::pin(async move {
         let reached = async {
             // The replica replies when this node has applied everything below the read index.
@@ -165,7 +165,7 @@ pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failu
             // Also wait until the node's published `view` has reached the offset of the read index.
             // The protocol thread may reply before it publishes the view.
             let mut view = log.view.clone();
-            let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
+            let _ = view.wait_for(|view| LogOffset(view.next_offset) >= next_offset).await;
             Ok(next_offset)
         };
 

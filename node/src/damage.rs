@@ -3,6 +3,7 @@
 
 use graven_frame::Frame;
 use graven_net::server::{DamagedRange, NodeState};
+use graven_raft::Index;
 use graven_wal::Damage;
 use tokio::sync::mpsc;
 
@@ -36,26 +37,26 @@ fn range_of(damage: &Damage) -> DamagedRange {
 
 /// Cuts `frames` off at the first frame that fails verification. Returns the intact frames, and the
 /// log index of the damaged frame, if any.
-pub(crate) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<u64>) {
+pub(crate) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<Index>) {
     let Some(at) = frames.iter().position(|frame| frame.verify(None).is_err()) else { return (frames, None) };
-    let index = frames[at].header().index;
+    let index = Index(frames[at].header().index);
     frames.truncate(at);
     (frames, Some(index))
 }
 
 /// Sends the scrubber the indexes of entries that a reader found damaged.
 #[derive(Debug, Clone)]
-pub(crate) struct DamageReports(mpsc::Sender<u64>);
+pub(crate) struct DamageReports(mpsc::Sender<Index>);
 
 impl DamageReports {
-    pub(crate) fn new() -> (DamageReports, mpsc::Receiver<u64>) {
+    pub(crate) fn new() -> (DamageReports, mpsc::Receiver<Index>) {
         let (sender, receiver) = mpsc::channel(REPORTS_MAX);
         (DamageReports(sender), receiver)
     }
 
     /// Reports that log entry `index` cannot be read. If the queue is full, the report is
     /// discarded, and the scrubber finds the damage on its own.
-    pub(crate) fn report(&self, index: u64) {
+    pub(crate) fn report(&self, index: Index) {
         let _ = self.0.try_send(index);
     }
 }

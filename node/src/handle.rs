@@ -16,9 +16,9 @@ use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
-use graven_replica::View;
 use graven_replica::membership::Members;
 use graven_replica::topics::producers::KafkaProducer;
+use graven_replica::{LogOffset, StreamOffset, View};
 use tokio::sync::watch;
 
 pub use super::append_unit::{AppendResults, Appending};
@@ -206,7 +206,7 @@ impl NodeHandle {
     }
 
     /// The offset of the first record of the log that was appended at or after `time_ms`.
-    pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<u64, Failure>> {
+    pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<LogOffset, Failure>> {
         Box::pin(async move {
             subscriptions::start_offset(&self.context, StreamStart::Time(time_ms), Expired::AreTrimmed).await
         })
@@ -214,7 +214,7 @@ impl NodeHandle {
 
     /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights
     /// with [`Admitted::read_log`].
-    pub fn log_feed(&self, from: u64, until: Option<u64>) -> NodeFeed {
+    pub fn log_feed(&self, from: LogOffset, until: Option<LogOffset>) -> NodeFeed {
         NodeFeed::new(&self.context.log, &self.context.storage, from, until)
     }
 
@@ -238,7 +238,7 @@ impl NodeHandle {
     }
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.
-    pub fn share_records(&self, ids: [u64; 2], offset: u64) -> BoxFuture<'_, Result<bool, Failure>> {
+    pub fn share_records(&self, ids: [u64; 2], offset: StreamOffset) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(ask::look(&self.context.log, move |replica| {
             let [one, other] = ids.map(|id| replica.streams().get(id).map(|stream| stream.origin(offset)));
             one.is_some() && one == other
@@ -261,7 +261,7 @@ impl NodeHandle {
     pub fn fork_point(
         &self,
         id: u64,
-        offset: u64,
+        offset: StreamOffset,
         further: (u32, bool),
     ) -> BoxFuture<'_, Result<StreamSource, Failure>> {
         Box::pin(streams::fork::fork_point(&self.context, id, offset, further))

@@ -5,6 +5,7 @@ use std::time::Instant;
 use graven_frame::{Frame, Group};
 use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
+use graven_raft::Index;
 use graven_replica::append::sessions::Placed;
 use graven_replica::archive::{ArchiveReport, Excess};
 use graven_replica::background::Done;
@@ -64,7 +65,7 @@ pub(crate) enum Input {
     Damaged(bool),
 
     /// The state machine has applied the log up to this index.
-    Applied(u64),
+    Applied(Index),
     /// Log entries that were read from disk in order to send them to a lagging follower.
     Loaded(u64, Vec<Frame>),
     /// The node is about to stop. The protocol thread transfers the leadership if this node leads,

@@ -1,6 +1,6 @@
 //! The saved states of the embedded state machine: their files, and their places in the log.
 
-use graven_replica::StatesKept;
+use graven_replica::{LogOffset, StatesKept};
 use graven_snapshot::body;
 use graven_wal::{LogBase, LogReader, RealDisk};
 use tracing::warn;
@@ -12,13 +12,13 @@ pub(crate) const PREFIX: &str = "state-";
 pub(crate) const KEPT: usize = 2;
 
 /// Intact snapshots of the node's own state machine, in ascending order of their offsets.
-pub(crate) fn stored(disk: &RealDisk) -> Vec<(u64, String)> {
+pub(crate) fn stored(disk: &RealDisk) -> Vec<(LogOffset, String)> {
     let stored = body::stored(disk).unwrap_or_else(|cause| {
         warn!("cannot list the snapshots: {cause}");
         Vec::new()
     });
     let own = stored.into_iter().filter_map(|stored| match stored.info {
-        Ok(info) if info.header.name.is_own() => Some((info.header.offset, stored.file)),
+        Ok(info) if info.header.name.is_own() => Some((LogOffset(info.header.offset), stored.file)),
         _ => None,
     });
     let mut own: Vec<_> = own.collect();
@@ -31,24 +31,24 @@ pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     let mut own = stored(disk);
     // Ignores all but the newest `KEPT` snapshots, because the others are about to be removed.
     own.drain(..own.len().saturating_sub(KEPT));
-    let offset = |state: Option<&(u64, String)>| state.map_or(0, |(offset, _)| *offset);
+    let offset = |state: Option<&(LogOffset, String)>| state.map_or(LogOffset::ZERO, |(offset, _)| *offset);
     // With only one snapshot, `oldest` is 0 so that the log is not trimmed. The full log is needed
     // if the only snapshot turns out to be unreadable.
-    let oldest = if own.len() < KEPT { 0 } else { offset(own.first()) };
+    let oldest = if own.len() < KEPT { LogOffset::ZERO } else { offset(own.first()) };
     StatesKept { newest: offset(own.last()), oldest }
 }
 
 /// Moves `states` back by `keep_bytes` of log. The replica trims and deletes up to the offsets that
 /// it is told, so that much log stays for followers and subscribers.
 pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64) -> StatesKept {
-    let front = reader.base().next_offset;
+    let front = LogOffset(reader.base().next_offset);
     let points = entry_before(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
     let points = points.unwrap_or_default();
 
     let end_bytes = points.last().map_or(0, |point| point.bytes);
     let tail = points.iter().rfind(|point| end_bytes.saturating_sub(point.bytes) >= keep_bytes);
     // A state that reaches the log's front must be reported as such, however short the log is.
-    let newest = tail.map_or(front, |point| point.next_offset.max(front)).min(states.newest);
+    let newest = tail.map_or(front, |point| LogOffset(point.next_offset).max(front)).min(states.newest);
     StatesKept { newest, oldest: states.oldest.min(newest) }
 }
 
@@ -60,9 +60,9 @@ pub(crate) struct LogSpan {
 }
 
 /// The size of the log between two offsets, as far as it is stored.
-pub(crate) fn span(reader: &LogReader, from: u64, to: u64) -> LogSpan {
-    let before = |offset: u64| {
-        let entry = entry_before(reader, offset.max(reader.base().next_offset))?;
+pub(crate) fn span(reader: &LogReader, from: LogOffset, to: LogOffset) -> LogSpan {
+    let before = |offset: LogOffset| {
+        let entry = entry_before(reader, offset.max(LogOffset(reader.base().next_offset)))?;
         Some(LogSpan { bytes: reader.waypoints(&entry).ok()?.last()?.bytes, entries: entry.index })
     };
 
@@ -73,11 +73,12 @@ pub(crate) fn span(reader: &LogReader, from: u64, to: u64) -> LogSpan {
 
 /// The entry with the record before `offset`, or the log's base if the log begins at `offset`.
 /// `None` if the log does not have that record, or cannot be read there.
-pub(crate) fn entry_before(reader: &LogReader, offset: u64) -> Option<LogBase> {
+pub(crate) fn entry_before(reader: &LogReader, offset: LogOffset) -> Option<LogBase> {
     let base = reader.base();
-    if offset <= base.next_offset {
-        return (offset == base.next_offset).then_some(base);
+    let front = LogOffset(base.next_offset);
+    if offset <= front {
+        return (offset == front).then_some(base);
     }
-    let index = reader.index_of_offset(offset - 1).ok()??;
+    let index = reader.index_of_offset(offset.0 - 1).ok()??;
     Some(LogBase::after(&reader.header(index).ok()?))
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use graven_frame::FrameError;
 use graven_net::tls::{Identity as Certified, TlsIdentity};
 use graven_net::transport::ResetKey;
-use graven_raft::{NodeId, Tick};
+use graven_raft::{Index, NodeId, Tick};
 use graven_replica::disk::restore;
 use graven_replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 use graven_wal::repair::Marker;
@@ -93,7 +93,7 @@ fn read_marker<D: Disk>(disk: &D, config: &NodeConfig) -> Result<Option<LostEnd>
                 have acknowledged there",
                 marker.last_kept
             );
-            Ok(Some(LostEnd { index: marker.highest_index, term: marker.highest_term }))
+            Ok(Some(LostEnd { index: Index(marker.highest_index), term: marker.highest_term }))
         }
         Err(cause) => doubt(format!("the file that describes the damage cannot be read: {cause}")),
     }
@@ -150,8 +150,8 @@ pub(crate) fn restore<D: Disk>(
     raft.election_us = config.raft.election_ms * 1000;
     raft.disk_stall_us = config.raft.disk_stall_ms * 1000;
 
-    let frames =
-        Frames { reader, next: restored.next_index(), last: recovered.last_index, ready: Vec::new().into_iter() };
+    let last = Index(recovered.last_index);
+    let frames = Frames { reader, next: restored.next_index(), last, ready: Vec::new().into_iter() };
     let now = Now { tick: Tick(0), wall_ms: 0 };
     let replica_config = ReplicaConfig {
         raft,
@@ -180,8 +180,8 @@ enum FrameOrRead {
 /// Iterates over all frames of the log, reading [`START_READ_BYTES`] at a time.
 struct Frames<'a> {
     reader: &'a LogReader,
-    next: u64,
-    last: u64,
+    next: Index,
+    last: Index,
     ready: std::vec::IntoIter<graven_frame::Frame>,
 }
 
@@ -195,14 +195,14 @@ impl Iterator for Frames<'_> {
         if self.next > self.last {
             return None;
         }
-        match self.reader.frames(self.next, self.last, START_READ_BYTES) {
+        match self.reader.frames(self.next.0, self.last.0, START_READ_BYTES) {
             Ok(frames) => {
-                self.next += frames.len() as u64;
+                self.next = self.next + frames.len() as u64;
                 self.ready = frames.into_iter();
                 self.ready.next().map(Ok)
             }
             Err(cause) => {
-                self.next = self.last + 1;
+                self.next = self.last.next();
                 Some(Err(cause.into()))
             }
         }

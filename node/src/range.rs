@@ -9,6 +9,7 @@ use time::format_description::well_known::Iso8601;
 pub enum From {
     Start,
     End,
+    /// A log offset or a stream offset, depending on what is read.
     Offset(u64),
     Last(u64),
     Time(u64),
@@ -17,6 +18,7 @@ pub enum From {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     End,
+    /// A log offset or a stream offset, depending on what is read.
     Offset(u64),
     Time(u64),
 }

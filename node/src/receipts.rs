@@ -7,19 +7,21 @@ use graven_frame::{Frame, Group};
 use graven_protocol::receipts::{Finding, Receipt};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::split_partition;
+use graven_raft::Index;
 use graven_replica::archive::file::FEATURE_COMPACTED;
 use graven_replica::audit::table::Audit;
 use graven_replica::streams::table::{Streams, stream_of};
+use graven_replica::{LogOffset, StreamOffset};
 use ring::digest::{SHA256, digest};
 
 /// The committed part of a node's or a backup's log, against which a receipt is checked.
 pub struct LogCopy<'a> {
     /// Index, term and timestamp of the last entry.
-    pub last: (u64, u64, u64),
-    pub first_offset: u64,
+    pub last: (Index, u64, u64),
+    pub first_offset: LogOffset,
     /// The offset up to which the log is archived. Below this offset, the log lacks the records
     /// that streams have trimmed or compacted.
-    pub archived: u64,
+    pub archived: LogOffset,
     pub streams: &'a Streams,
     pub audit: &'a Audit,
 }
@@ -43,8 +45,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Iterates over the appends in a log entry. Each item has the log offset of the append's first
 /// record, the append itself, and, for an append to a stream, the stream's id and header.
-pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option<(u64, StreamHead)>)> {
-    frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
+pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (LogOffset, Group, Option<(u64, StreamHead)>)> {
+    frame.groups().map_while(Result::ok).scan(LogOffset(frame.header().base_offset), |next, group| {
         let first = std::mem::replace(next, *next + u64::from(group.header().count));
         let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta())).map(|(head, _)| head);
         let stream = stream_of(group.header().fence).zip(head);
@@ -55,18 +57,18 @@ pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option
 impl Statement {
     /// Computes the receipt contents for `count` records starting at `log_offset`. Returns `None`
     /// unless a single append in `frame` contains all these records.
-    pub fn of(frame: &Frame, log_offset: u64, count: u64) -> Option<Statement> {
+    pub fn of(frame: &Frame, log_offset: LogOffset, count: u64) -> Option<Statement> {
         let end = log_offset.checked_add(count).filter(|_| count > 0)?;
         let (first, group, stream) = appends(frame)
-            .find(|(first, group, _)| *first <= log_offset && end <= first + u64::from(group.header().count))?;
+            .find(|(first, group, _)| *first <= log_offset && end <= *first + u64::from(group.header().count))?;
 
         let header = frame.header();
         let skipped = log_offset - first;
         let records = group.records().skip(skipped as usize).take(count as usize);
         let receipt = Receipt {
             stream: stream.as_ref().map(|(_, head)| head.name.clone()),
-            offset: stream.as_ref().map_or(log_offset, |(_, head)| head.number + skipped),
-            log_offset,
+            offset: stream.as_ref().map_or(log_offset.0, |(_, head)| head.number + skipped),
+            log_offset: log_offset.0,
             index: header.index,
             term: header.term,
             time: header.timestamp_ms,
@@ -79,7 +81,7 @@ impl Statement {
 
     /// Computes the `Statement` for the records that a receipt names, from the log entry `frame`;
     /// see [`LogCopy::compare`]. Returns `None` if compaction has removed some of these records.
-    pub fn about(frame: &Frame, log_offset: u64, count: u64) -> Option<Option<Statement>> {
+    pub fn about(frame: &Frame, log_offset: LogOffset, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)
     }
@@ -102,20 +104,21 @@ impl LogCopy<'_> {
     /// Checks a receipt against this log copy. `entry` holds the receipt contents computed from the
     /// log entry at the receipt's index, or `None` if the log copy lacks that entry.
     pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
-        let index = receipt.index;
+        let index = Index(receipt.index);
         let (last_index, last_term, last_ms) = self.last;
         if last_index < index {
             // Terms and timestamps never decrease along a log.
             if last_term > receipt.term || last_ms > receipt.time {
                 return Finding::Contradicted(format!("its log went on without entry {index}"));
             }
-            return Finding::EndsBefore(last_index);
+            return Finding::EndsBefore(last_index.0);
         }
 
-        let is_trimmed = receipt.log_offset < self.first_offset;
+        let log_offset = LogOffset(receipt.log_offset);
+        let is_trimmed = log_offset < self.first_offset;
         let found = match entry {
             Some(Some(found)) => found,
-            None if is_trimmed || (receipt.stream.is_some() && receipt.log_offset < self.archived) => {
+            None if is_trimmed || (receipt.stream.is_some() && log_offset < self.archived) => {
                 return self.removed(receipt);
             }
             _ => return Finding::Contradicted(format!("its entry {index} does not have such records")),
@@ -127,7 +130,7 @@ impl LogCopy<'_> {
         let is_kept = |id| {
             self.streams
                 .get(id)
-                .is_some_and(|stream| !stream.info.is_dropped && stream.first_offset() <= receipt.offset)
+                .is_some_and(|stream| !stream.info.is_dropped && stream.first_offset() <= StreamOffset(receipt.offset))
         };
         if is_trimmed || !found.stream_id.is_none_or(is_kept) { self.removed(receipt) } else { Finding::Confirmed }
     }
@@ -135,7 +138,7 @@ impl LogCopy<'_> {
     fn removed(&self, receipt: &Receipt) -> Finding {
         let stream = receipt.stream.as_deref();
         let find = |stream| {
-            self.audit.after(receipt.index).find(move |event| {
+            self.audit.after(Index(receipt.index)).find(move |event| {
                 event.removed.is_some_and(|removed| {
                     removed.covers(None, receipt.log_offset) || removed.covers(stream, receipt.offset)
                 })

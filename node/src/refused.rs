@@ -74,14 +74,14 @@ pub fn client_error(rejection: Rejection) -> Failure {
         }
         Rejection::TrimBeyond { next_offset } => {
             let message = format!("nothing was trimmed: the log ends at offset {next_offset}");
-            Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset)
+            Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset.0)
         }
         Rejection::NeededBySnapshot { name, offset } => {
             let message = format!(
                 "nothing was trimmed: the snapshot {name} needs the records from offset {offset} on; trim before \
                 that, put a newer snapshot, or drop it with `graven snapshot drop {name}`"
             );
-            Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", offset)
+            Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", offset.0)
         }
 
         Rejection::Beyond { next_offset } => {
@@ -90,13 +90,13 @@ pub fn client_error(rejection: Rejection) -> Failure {
         }
         Rejection::TrimmedAway { first_offset } => {
             let message = format!("records after that offset are trimmed; the first record is at {first_offset}");
-            Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
+            Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset.0)
         }
         Rejection::OlderSnapshot { current } => {
             let message = format!(
                 "the snapshot of that name has the later offset {current}; to replace it by an older one, drop it first"
             );
-            Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", current)
+            Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", current.0)
         }
         Rejection::SnapshotComing => Failure::refused(
             ErrorCode::Conflict,

@@ -191,6 +191,7 @@ impl JsonMeta<'_> {
 /// after a stream is dropped or a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordId {
+    /// A log offset or a stream offset, depending on what is read.
     pub offset: u64,
     pub(crate) timestamp: u64,
 }

@@ -16,6 +16,7 @@ use crate::features::archive::table::{ArchiveCommand, PackedStep, Step};
 use crate::features::retention::stop::reach;
 use crate::features::streams::table::{StreamCommand, encode_excluded};
 use crate::features::work::slowest::Slowest;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::testing::{TestNode, Work};
 use crate::{Now, Replica, RequestId};
 
@@ -144,23 +145,23 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     finish_outage(&mut node);
     node.most_work = Work::default();
     node.input(|replica, now| replica.submit(now, RequestId(1), "", put(3)));
-    let last = node.replica.view().last_index;
+    let last = Index(node.replica.view().last_index);
     assert!(node.replica.tables.keys.pending().next().is_some());
     node.input(|replica, _| replica.tables.truncate(last, &mut replica.ctx.background));
     node.settle();
     note("a truncation", &mut node);
 
     // A leader of a later term offers the same state under a later entry.
-    let mut checkpoint = graven_snapshot::load(&disk, newest.index).expect("saved");
-    checkpoint.base.index = last + 100;
+    let mut checkpoint = graven_snapshot::load(&disk, newest.index.0).expect("saved");
+    let base = LogId { term: Term(100), index: last + 100 };
+    checkpoint.base.index = base.index.0;
     checkpoint.base.term = 100;
-    let base = LogId { term: Term(100), index: Index(last + 100) };
     node.input(|replica, now| replica.receive(now, NodeId(2), Message::Install { term: Term(100), base }));
     node.settle();
     let token = node.replica.ctx.last_token;
     node.input(|replica, now| replica.fetched(now, token, Some(checkpoint)));
     node.settle();
-    assert_eq!(node.replica.view().last_index, last + 100);
+    assert_eq!(node.replica.view().last_index, base.index.0);
     note("an install", &mut node);
 
     work
@@ -176,7 +177,7 @@ fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode
     node.input(|replica, now| (replica.table_usage(now.wall_ms), replica.shortfalls(now.tick), replica.needed_files()));
     note("the usage of tables, and the inventory", node);
 
-    let _tasks = node.input(|replica, _| (replica.deferred_archive_task(Some(u64::MAX)), replica.repair_task()));
+    let _tasks = node.input(|replica, _| (replica.deferred_archive_task(Some(LogOffset::MAX)), replica.repair_task()));
     note("the tasks of archive and bucket", node);
 
     let _survey = node.input(|replica, _| replica.deferred_hold_survey());
@@ -191,17 +192,17 @@ fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode
 fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     node.input(|replica, now| replica.due_streams(now, RequestId(1), 16));
     node.settle();
-    node.input(|replica, _| reach(&replica.tables, u64::MAX));
+    node.input(|replica, _| reach(&replica.tables, LogOffset::MAX));
     let queue = node.replica.streams().named("queue").expect("created").info.id;
     let slowest = node.input(|replica, _| Slowest::new(replica.streams(), replica.stream_cursors()).of(queue));
-    assert_eq!(slowest, 1);
+    assert_eq!(slowest, StreamOffset(1));
     note("retention", node);
 
     // Readers and the archive's thread share the list of files.
     let read = node.replica.archive().clone();
     let file = archive_file(read.front);
     let replaces = file.first_offset..file.next_offset;
-    let step = Step { serial: 2, replaces, as_of: 1, file: Some(file), packed: Some(PackedStep::default()) };
+    let step = Step { serial: 2, replaces, as_of: Index(1), file: Some(file), packed: Some(PackedStep::default()) };
     for command in [ArchiveCommand::Offer(step), ArchiveCommand::Complete(2)] {
         let entry = ControlEntry::new(Kind::RESERVE_COMMAND, command.encode());
         node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
@@ -211,7 +212,7 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
     note("a step of the archive", node);
 
     let read = node.replica.archive().clone();
-    node.input(|replica, now| replica.trim(now, RequestId(1), 1));
+    node.input(|replica, now| replica.trim(now, RequestId(1), LogOffset(1)));
     node.settle();
     assert_eq!(node.replica.archive().files.len(), read.files.len() - 1);
     note("a trim", node);

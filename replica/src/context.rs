@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use graven_frame::Kind;
-use graven_raft::{ClusterSpace, Core, Membership, NodeId, ProposeError, Role};
+use graven_raft::{ClusterSpace, Core, Index, Membership, NodeId, ProposeError, Role};
 
 use crate::append::pending_replies::{PendingReplies, Ready};
 use crate::background::Background;
@@ -31,10 +31,10 @@ pub(crate) struct Context {
     pub(crate) replies: PendingReplies,
     /// The commit index, as of the Raft core's outputs that the replica has processed so far. The
     /// core's own commit index may be higher, and may cover entries that are not in `log` yet.
-    pub(crate) committed: u64,
+    pub(crate) committed: Index,
     /// The last index that the embedded state machine has applied. If there is no state machine,
     /// this is the last index that is committed and durable on this node.
-    pub(crate) applied: u64,
+    pub(crate) applied: Index,
     /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
     /// serves no requests and does not vote.
     pub(crate) diverged: bool,
@@ -90,7 +90,7 @@ impl Context {
     /// leader know all committed entries (Raft paper 5.4.3).
     pub(crate) fn knows_its_term(&self) -> bool {
         let readable = self.log.readable();
-        readable.term == self.core.term().0 && readable.index > 0
+        readable.term == self.core.term().0 && readable.index > Index::ZERO
     }
 
     pub(crate) fn next_token(&mut self) -> u64 {
@@ -168,7 +168,7 @@ impl Context {
     ///
     /// The commit alone is not enough: delayed acknowledgements can complete the commit even after
     /// another leader was elected.
-    pub(crate) fn hold(&mut self, now: Now, index: u64, unlogged: Vec<Ready>) {
+    pub(crate) fn hold(&mut self, now: Now, index: Index, unlogged: Vec<Ready>) {
         if unlogged.is_empty() {
             return;
         }

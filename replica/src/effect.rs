@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use graven_frame::Frame;
 use graven_protocol::{ErrorCode, Failure};
-use graven_raft::{AppendHead, HardState, LogId, Message, NodeId, Role, Term, Tick};
+use graven_raft::{AppendHead, HardState, Index, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
 use self::values::{SnapshotMeta, StreamRefusal};
 pub use crate::alarm::{Alarm, Standing};
 use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
+use crate::offsets::LogOffset;
 
 /// The time at which an input arrives. The caller passes it in, because the replica reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +84,7 @@ pub struct DiskJob {
     pub sequence: u64,
     /// The commit index when this disk job was created. The log stores it as a hint for the next
     /// startup.
-    pub commit: u64,
+    pub commit: Index,
     /// Term and vote to write before the frames.
     pub hard_state: Option<HardState>,
     /// Log entries to append. If the log already has an entry at the first frame's index, the log
@@ -104,7 +105,7 @@ pub enum Chore {
     Install(Arc<Checkpoint>),
     /// Delete the log up to this index, and delete the checkpoints before this index. A durable
     /// checkpoint covers the deleted entries.
-    Release(u64),
+    Release(Index),
     /// Remove the marker file which records that the end of the log was lost. This operation runs
     /// once all entries that this node may have acknowledged are durable again.
     Recovered,
@@ -125,7 +126,7 @@ pub struct Fetch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compare {
     /// The index at which this node's log differs from the leader's.
-    pub index: u64,
+    pub index: Index,
     /// The leader whose entry differs from this node's entry. The host need not ask this leader for
     /// its entry.
     pub leader: NodeId,
@@ -140,9 +141,9 @@ pub struct Load {
     /// Identifies the read in [`crate::replica::Replica::loaded`].
     pub token: u64,
     /// Index of the first log entry to read, which is the next entry that the follower needs.
-    pub first: u64,
+    pub first: Index,
     /// The last index to read, inclusive. `max_bytes` may end the read earlier.
-    pub last: u64,
+    pub last: Index,
     /// Limit on the total size of the frames read. At least one frame is returned, even if it
     /// exceeds the limit.
     pub max_bytes: usize,
@@ -156,11 +157,11 @@ pub enum Answer {
     Typed(Typed),
     /// The append is committed, and durable on a majority.
     Appended(Placed),
-    /// A session was opened. Its id is the index of the log entry that opened it.
+    /// A session was opened, with the id `session`.
     SessionOpened { session: u64 },
     /// The result of a linearizable read. Every append acknowledged before the request has an
     /// offset below `next_offset`, and can be read on this node.
-    ReadIndex { next_offset: u64 },
+    ReadIndex { next_offset: LogOffset },
     /// The target of the leadership transfer is now the leader, or was the leader already.
     Transferred,
     /// The membership change is committed, or the cluster already had the requested members.
@@ -176,11 +177,11 @@ pub enum Answer {
     /// The trim is committed, or the records were already trimmed.
     Trimmed {
         /// Offset of the oldest record that the log still has.
-        first_offset: u64,
+        first_offset: LogOffset,
     },
     /// The uploaded snapshot is committed under its name. A majority of the voters stores it, and
     /// clients that read that name now get this snapshot.
-    SnapshotNamed { offset: u64 },
+    SnapshotNamed { offset: LogOffset },
     /// The snapshot's name was deleted. Each node then deletes its copy of the file.
     SnapshotDropped,
     /// The entry that adds or revokes the access token is committed.
@@ -223,12 +224,12 @@ pub enum Answer {
     /// The position of a named cursor after a request to move it.
     CursorAt {
         /// The offset of the next record to read.
-        offset: u64,
+        offset: LogOffset,
     },
     /// The named cursor was deleted, or did not exist.
     CursorDropped {
         /// The cursor's offset before the deletion; `None` if it did not exist.
-        offset: Option<u64>,
+        offset: Option<LogOffset>,
     },
 }
 
@@ -290,33 +291,35 @@ pub enum Rejection {
     /// Refused: the append is conditional on an expected offset, and the log ends at a different
     /// offset.
     Conflict {
-        /// The offset that the next appended record will get.
+        /// The offset that the next appended record will get: a stream offset for an append to a
+        /// stream, else a log offset.
         next_offset: u64,
     },
     /// Refused: the trim offset is beyond the end of the log.
     TrimBeyond {
         /// The end of the log, which is the highest offset that a trim may name.
-        next_offset: u64,
+        next_offset: LogOffset,
     },
     /// Refused: the trim would remove records that come after the named snapshot `name`. A client
     /// that loads that snapshot needs those records to catch up.
-    NeededBySnapshot { name: String, offset: u64 },
+    NeededBySnapshot { name: String, offset: LogOffset },
     /// Refused: the request names an offset beyond the end of the log or, for a request about a
     /// stream, beyond the end of that stream.
     Beyond {
-        /// The highest offset that the request could have named.
+        /// The highest offset that the request could have named: a stream offset for a request
+        /// about a stream, else a log offset.
         next_offset: u64,
     },
     /// Refused: records after the snapshot's offset are already trimmed, so a client that loads the
     /// snapshot could not continue reading the log.
     TrimmedAway {
         /// Offset of the oldest record that the log still has.
-        first_offset: u64,
+        first_offset: LogOffset,
     },
     /// Refused: the requested snapshot name already refers to a snapshot at a later offset.
     OlderSnapshot {
         /// The offset of the snapshot that is currently stored under the requested name.
-        current: u64,
+        current: LogOffset,
     },
     /// Refused: another snapshot with this name is being uploaded.
     SnapshotComing,

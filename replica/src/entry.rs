@@ -7,6 +7,7 @@ use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
 use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::membership::{Members, voids_sessions};
+use crate::offsets::LogOffset;
 
 /// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
 /// that an invalid entry is rejected before it is stored.
@@ -50,6 +51,7 @@ pub(crate) fn members_of(frame: &Frame) -> Result<Option<Members>, FrameError> {
 /// startup.
 pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Result<(), FrameError> {
     let header = frame.header();
+    let index = Index(header.index);
     if header.has_commands()
         && let Some((attempt, placed)) = Tables::attempt_in(frame)
     {
@@ -58,24 +60,25 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
 
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
-            SessionEntry::Open(opening) => sessions.open_as(header.index, opening.id(header.index), opening.rule),
-            SessionEntry::Fence(fence) => sessions.set_fence(header.index, fence),
+            SessionEntry::Open(opening) => sessions.open_as(index, opening.id(index), opening.rule),
+            SessionEntry::Fence(fence) => sessions.set_fence(index, fence),
             SessionEntry::Tokens => {}
         },
         Kind::COMMAND => {
             if let Some(ms) = Tables::outage_in(frame) {
-                sessions.exclude_time(header.index, ms, header.timestamp_ms);
+                sessions.exclude_time(index, ms, header.timestamp_ms);
             }
         }
-        Kind::Membership if voids_sessions(&frame.body().concat()) => sessions.void(header.index),
+        Kind::Membership if voids_sessions(&frame.body().concat()) => sessions.void(index),
         Kind::Records => {
-            let mut first = header.base_offset;
+            let mut first = LogOffset(header.base_offset);
             for start in frame.group_starts() {
                 let (group, record) = start?;
                 // Look up the append's offset within its stream only if the append has a session or
                 // an idempotency key. The session table stores no result for other appends.
-                let offset = group.session.and_then(|_| Tables::own_offset(&group, &record)).unwrap_or(first);
-                sessions.append(&group, placed(&group, header.index, offset, header.term, header.timestamp_ms));
+                let in_stream = group.session.and_then(|_| Tables::own_offset(&group, &record));
+                let offset = in_stream.map_or(first.0, |offset| offset.0);
+                sessions.append(&group, placed(&group, index, offset, header.term, header.timestamp_ms));
                 first += u64::from(group.count);
             }
         }
@@ -84,6 +87,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     Ok(())
 }
 
-pub(crate) fn placed(group: &GroupHeader, index: u64, first: u64, term: u64, timestamp_ms: u64) -> Placed {
+/// `first` is a stream offset for an append to a stream, else a log offset.
+pub(crate) fn placed(group: &GroupHeader, index: Index, first: u64, term: u64, timestamp_ms: u64) -> Placed {
     Placed { sequence: group.sequence.unwrap_or(0), index, first, count: group.count, term, timestamp_ms }
 }

@@ -4,7 +4,7 @@
 //! Each trait has one implementation, in `features/list`, so all calls are static.
 
 use graven_frame::{Frame, FrameError, Group, GroupHeader, HeaderSpec, RecordRef};
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 
 use crate::append::placed::Placed;
 use crate::context::{Context, ControlEntry};
@@ -12,6 +12,7 @@ use crate::effect::{Now, Rejection, RequestId};
 use crate::features::list::OwnEntry;
 use crate::histories::ColdCopy;
 use crate::log_view::Mark;
+use crate::offsets::{LogOffset, StreamOffset};
 
 /// Questions about the features' entries and tables.
 pub(crate) trait TableHooks {
@@ -29,14 +30,14 @@ pub(crate) trait TableHooks {
     fn outage_in(frame: &Frame) -> Option<u64>;
     /// The offset by which the client knows an append's `first` record; `None` if that is the log's
     /// offset.
-    fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64>;
+    fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<StreamOffset>;
     /// Whether an entry that may use the reserve is a feature's command, and not a trim.
     fn is_feature_command(body: &[u8]) -> bool;
     /// The feature level that `group` needs, if that is higher than `level`.
     fn missing_level(group: &Group, level: u32) -> Option<u32>;
 
     /// Called before each command of the entry `index`, which has a command section.
-    fn begin_command(&mut self, index: u64);
+    fn begin_command(&mut self, index: Index);
     /// Called after the log was replayed at startup.
     fn on_replayed(&mut self);
 
@@ -50,11 +51,11 @@ pub(crate) trait TableHooks {
     fn owed_bytes(&self) -> u64;
 
     /// The offset before which the records are kept outside the log, as readers see it.
-    fn archived_before(&self) -> u64;
+    fn archived_before(&self) -> LogOffset;
     /// Like [`TableHooks::archived_before`], with the uncommitted entries.
-    fn latest_archived_before(&self) -> u64;
+    fn latest_archived_before(&self) -> LogOffset;
     /// The first entry that an unfinished transaction still needs.
-    fn first_staged(&self) -> Option<u64>;
+    fn first_staged(&self) -> Option<Index>;
     /// The name and id of each snapshot that every node must keep, as of the end of the log.
     fn kept_snapshots(&self) -> impl Iterator<Item = (&str, u64)>;
     /// The files with archived records, as of the end of the log; `None` if there are none.
@@ -80,10 +81,10 @@ pub(crate) trait AppendRules {
         header: &GroupHeader,
         first: &RecordRef<'_>,
         meta: &'a [u8],
-        log_offset: u64,
+        log_offset: LogOffset,
     ) -> Target<Self::Route<'a>>;
     /// The offset of an earlier attempt, if the append has a numbering of its own and is a retry.
-    fn stored_at(&self, route: &Self::Route<'_>) -> Result<Option<u64>, Rejection>;
+    fn stored_at(&self, route: &Self::Route<'_>) -> Result<Option<StreamOffset>, Rejection>;
     /// Checks the conditions that only a new append has to meet. With the append, its entry would
     /// be `frame_len` bytes long.
     fn validate(
@@ -107,8 +108,8 @@ pub(crate) trait AppendRules {
 
 /// The destination of an append.
 pub(crate) struct Target<R> {
-    /// The offset that the first record would get. An append to a stream uses offsets within that
-    /// stream, both for its expected offset and in the answer to the client.
+    /// The offset that the first record would get: a stream offset for an append to a stream, else
+    /// a log offset. The append's expected offset and the answer to the client are of that kind.
     pub(crate) offset: u64,
     /// Whether the append names its destination wrongly. The answer must then reveal nothing about
     /// that destination.
@@ -135,13 +136,13 @@ pub(crate) trait ReplicaHooks {
     /// A checkpoint that ends at `base` has replaced the tables.
     fn on_replaced(&mut self, base: Mark);
     /// The entries up to `index` are about to become visible; their commands are still pending.
-    fn before_visible(&mut self, now: Tick, index: u64);
+    fn before_visible(&mut self, now: Tick, index: Index);
     /// The entries of [`ReplicaHooks::before_visible`] are visible.
     fn after_visible(&mut self, now: Tick);
     /// Starts to fetch the files that the log names and this node lacks.
     fn fetch_files(&mut self, now: Tick);
-    /// The first offset that the embedded state machine needs; `u64::MAX` if there is none.
-    fn needed_by_state_machine(&self) -> u64;
+    /// The first offset that the embedded state machine needs; `LogOffset::MAX` if there is none.
+    fn needed_by_state_machine(&self) -> LogOffset;
 
     /// The leader refuses appends at `time_ms`, because the disks are full.
     fn on_disks_full(&mut self, time_ms: u64);
@@ -156,7 +157,7 @@ pub(crate) trait ReplicaHooks {
     /// Proposes at most one entry on a feature's own initiative. Returns whether it has.
     fn propose_for_features(&mut self, now: Now) -> bool;
     /// The appends of the entry `index` were accepted, but the Raft core has refused that entry.
-    fn undo_appends(&mut self, index: u64);
+    fn undo_appends(&mut self, index: Index);
 
     /// The entries that end what must not outlast the history of `copy`.
     fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry>;

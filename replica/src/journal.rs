@@ -10,10 +10,11 @@
 
 use std::sync::Arc;
 
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 
 use crate::features::list::Tables;
 use crate::membership::history::MemberHistory;
+use crate::offsets::LogOffset;
 
 /// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
 /// so they can be dated to the minute.
@@ -32,7 +33,7 @@ pub(crate) struct Journal {
     left_out: usize,
     /// The log's first offset before and after the recent trims that have not been reported in a
     /// message yet.
-    trimmed: Option<(u64, u64)>,
+    trimmed: Option<(LogOffset, LogOffset)>,
     trim_told: Option<Tick>,
     /// Number of expired streams that have not been reported in a message yet, and the name of the
     /// last such stream.
@@ -56,7 +57,7 @@ impl Journal {
 
     /// Notes the trims in the log entries up to `index`. Call this method before `Tables::pass`,
     /// which discards the pending commands.
-    pub(crate) fn note_trims(&mut self, tables: &Tables, index: u64) {
+    pub(crate) fn note_trims(&mut self, tables: &Tables, index: Index) {
         let first = tables.trims.visible().first_offset;
         if let Some(to) = tables.trims.pending_up_to(index).copied().max().filter(|to| *to > first) {
             self.note_trim(first, to);
@@ -69,13 +70,13 @@ impl Journal {
         self.expired = Some((before + 1, name));
     }
 
-    fn note_trim(&mut self, from: u64, to: u64) {
+    fn note_trim(&mut self, from: LogOffset, to: LogOffset) {
         self.trimmed = Some((self.trimmed.map_or(from, |(first, _)| first), to));
     }
 
     /// Writes a message for each member that was removed by the log entries up to `commit`. Call
     /// this method before `MemberHistory::commit`, which discards the earlier memberships.
-    pub(crate) fn note_members(&mut self, members: &MemberHistory, commit: u64, now: Tick) {
+    pub(crate) fn note_members(&mut self, members: &MemberHistory, commit: Index, now: Tick) {
         let committed = members.entries().partition_point(|(index, _)| *index <= commit);
         for pair in members.entries()[..committed].windows(2) {
             let [(_, before), (_, after)] = pair else { continue };

@@ -1,7 +1,7 @@
 //! Turns the leader's queued appends and commands into log entries.
 
 use graven_frame::Kind;
-use graven_raft::ProposeError;
+use graven_raft::{Index, ProposeError};
 
 use crate::append::draft::AppendTables;
 use crate::append::pending_replies::Ready;
@@ -94,8 +94,8 @@ impl Replica {
         let index = match self.propose_frame(now, frame, None) {
             Ok(index) => index,
             Err(error) => {
-                self.sessions.truncate(draft.spec.index);
-                self.undo_appends(draft.spec.index);
+                self.sessions.truncate(draft.index());
+                self.undo_appends(draft.index());
                 self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.unlogged);
                 return 0;
             }
@@ -139,7 +139,7 @@ impl Replica {
 
     /// Proposes the commands of one table. Returns the index of the entry with the draft's
     /// body; `None` if there is no body, or the Raft core refused it.
-    fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<u64> {
+    fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<Index> {
         let Draft { body, sequel, uses_reserve, replies, deferred, unlogged } = draft;
         let kind = if uses_reserve { Kind::RESERVE_COMMAND } else { Kind::COMMAND };
 

@@ -176,7 +176,7 @@ impl Replica {
         ctx.disk.is_full = report.room.is_full() || report.waits;
         while let Some(job) = self.ctx.disk.next_done(report.sequence) {
             if let Some((term, last)) = job.persist {
-                self.ctx.disk.durable = self.ctx.disk.durable.max(last.0);
+                self.ctx.disk.durable = self.ctx.disk.durable.max(last);
                 self.ctx.core.durable(now.tick, term, last);
             }
             match job.after {
@@ -217,9 +217,9 @@ impl Replica {
     }
 
     /// Reports that the state machine has applied all entries up to `index`.
-    pub fn applied(&mut self, now: Now, index: u64) {
+    pub fn applied(&mut self, now: Now, index: Index) {
         self.ctx.applied = self.ctx.applied.max(index);
-        self.ctx.core.applied(now.tick, Index(self.ctx.applied));
+        self.ctx.core.applied(now.tick, self.ctx.applied);
         self.settle(now);
     }
 
@@ -283,7 +283,7 @@ impl Replica {
 
     /// Reports that the checkpoint at entry `index` is missing, or was set aside as damaged. If it
     /// was the newest, the replica makes another one at once, for this node's next start.
-    pub fn checkpoint_lost(&mut self, now: Now, index: u64) {
+    pub fn checkpoint_lost(&mut self, now: Now, index: Index) {
         self.checkpoints.lost(index);
         self.settle(now);
     }
@@ -345,18 +345,18 @@ impl Replica {
             }
             Output::Persist(write) => self.persist(now, &write),
             Output::Append { to, prev, first, last, max_bytes, commit, request, epoch, term } => {
-                let prev_chain = ctx.log.mark(prev.index.0).map_or(0, |mark| mark.chain.0);
+                let prev_chain = ctx.log.mark(prev.index).map_or(0, |mark| mark.chain.0);
                 let head = AppendHead { term, prev, prev_chain, commit, request, epoch };
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-                self.sender.send(ctx, now.tick, Append { to, head, first: first.0, last: last.0, max_bytes });
+                self.sender.send(ctx, now.tick, Append { to, head, first, last, max_bytes });
             }
 
             Output::Commit { up_to } => {
-                ctx.committed = up_to.0;
-                self.journal.note_members(&ctx.members, up_to.0, now.tick);
-                ctx.members.commit(up_to.0);
-                ctx.replies.committed(up_to.0);
-                self.stage_timer.committed(up_to.0, now.tick);
+                ctx.committed = up_to;
+                self.journal.note_members(&ctx.members, up_to, now.tick);
+                ctx.members.commit(up_to);
+                ctx.replies.committed(up_to);
+                self.stage_timer.committed(up_to, now.tick);
             }
             Output::Role { role, term, leader } => {
                 self.on_role(role, term, leader);
@@ -364,7 +364,7 @@ impl Replica {
             }
 
             Output::ReadReady { id, index } => {
-                ctx.replies.round_confirmed(id, index.0, ctx.committed);
+                ctx.replies.round_confirmed(id, index, ctx.committed);
                 self.on_round_confirmed(now.tick, id);
             }
             Output::ReadFailed { id } => {
@@ -374,7 +374,7 @@ impl Replica {
             // Nothing to do: the new leader's no-op frame is built when its `Persist` output
             // arrives.
             Output::Noop { .. } => {}
-            Output::Truncated { from } => self.truncate(from.0),
+            Output::Truncated { from } => self.truncate(from),
             Output::TransferDone { to, ok } => {
                 self.transfers.done(ctx, now.tick, to, ok);
                 self.recovery.handed_over();
@@ -400,12 +400,12 @@ impl Replica {
             graven_raft::Alarm::DiskStalled { since } => Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 },
             graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
             graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
-                Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
+                Alarm::LostEntries { peer: node, acknowledged: matched, last }
             }
             graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
             graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },
             graven_raft::Alarm::Diverged { from, index, .. } => {
-                return self.divergence.begin(&mut self.ctx, now.tick, index.0, from);
+                return self.divergence.begin(&mut self.ctx, now.tick, index, from);
             }
         };
         self.ctx.alarm(alarm);
@@ -435,10 +435,10 @@ impl Replica {
         self.ctx.effects.push_back(Effect::Role { role, term, leader });
     }
 
-    fn truncate(&mut self, from: u64) {
+    fn truncate(&mut self, from: Index) {
         self.ctx.log.truncate(from);
         self.ctx.members.truncate(from);
-        self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
+        self.ctx.disk.durable = self.ctx.disk.durable.min(from.previous());
         self.tables.truncate(from, &mut self.ctx.background);
         self.sessions.truncate(from);
         self.on_truncated();
@@ -449,7 +449,7 @@ impl Replica {
     fn persist(&mut self, now: Now, write: &Write) {
         let mut frames = Vec::new();
         if let Some(range) = &write.entries {
-            for index in range.start().0..=range.end().0 {
+            for index in (range.start().0..=range.end().0).map(Index) {
                 let (frame, is_unapplied) = self.frame_for(index, write.term, now);
                 if is_unapplied {
                     // The error is ignored: the frame was validated on receipt. A frame that fails
@@ -473,7 +473,7 @@ impl Replica {
 
         let ctx = &mut self.ctx;
         let bytes = frames.iter().map(Frame::encoded_len).sum();
-        let first = write.entries.as_ref().map(|range| range.start().0);
+        let first = write.entries.as_ref().map(|range| *range.start());
         let sequence = ctx.disk.push_write((write.term, write.last), first, bytes);
         ctx.effects.push_back(Effect::Disk(DiskJob {
             sequence,
@@ -487,9 +487,9 @@ impl Replica {
     /// Returns the frame for the new log entry `index`. The frame is taken from `stash`; if it is
     /// not there, a new leader's no-op is built instead. The returned boolean tells whether the
     /// frame must still be applied to the session table.
-    fn frame_for(&mut self, index: u64, term: Term, now: Now) -> (Frame, bool) {
+    fn frame_for(&mut self, index: Index, term: Term, now: Now) -> (Frame, bool) {
         if let Some(first) = self.stash.front().map(|frame| frame.header().index)
-            && let Some(frame) = index.checked_sub(first).and_then(|at| self.stash.get(usize::try_from(at).ok()?))
+            && let Some(frame) = index.0.checked_sub(first).and_then(|at| self.stash.get(usize::try_from(at).ok()?))
         {
             return (frame.clone(), !self.ctx.leads());
         }
@@ -497,20 +497,20 @@ impl Replica {
         assert!(self.ctx.leads(), "an entry at {index} without its bytes");
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let last = self.ctx.log.last();
-        let spec =
-            HeaderSpec { kind: Kind::Noop, term: term.0, index, base_offset: last.next_offset, count: 0, timestamp_ms };
+        let base_offset = last.next_offset.0;
+        let spec = HeaderSpec { kind: Kind::Noop, term: term.0, index: index.0, base_offset, count: 0, timestamp_ms };
         (Frame::seal(spec, last.chain, Body::default(), 0), true)
     }
 
     /// Proposes an entry without client records, and adds it to the in-memory log. Returns its
     /// index.
-    pub(crate) fn propose(&mut self, now: Now, entry: ControlEntry) -> Result<u64, ProposeError> {
+    pub(crate) fn propose(&mut self, now: Now, entry: ControlEntry) -> Result<Index, ProposeError> {
         let last = self.ctx.log.last();
         let spec = HeaderSpec {
             kind: entry.kind,
             term: self.ctx.core.term().0,
-            index: last.index + 1,
-            base_offset: last.next_offset,
+            index: last.index.next().0,
+            base_offset: last.next_offset.0,
             count: 0,
             timestamp_ms: timestamp(&self.ctx, &self.reports, now),
         };
@@ -529,11 +529,11 @@ impl Replica {
         now: Now,
         frame: Frame,
         membership: Option<graven_raft::Membership>,
-    ) -> Result<u64, ProposeError> {
+    ) -> Result<Index, ProposeError> {
         let header = frame.header();
-        let index = header.index;
+        let index = Index(header.index);
         let id = self.ctx.core.propose(now.tick, entry_meta(header.kind, frame.encoded_len(), membership))?;
-        assert_eq!(id.index.0, index, "the core's log and the replica's differ");
+        assert_eq!(id.index.0, header.index, "the core's log and the replica's differ");
 
         self.proposals.pipeline.on_proposal(now.tick, index, frame.encoded_len());
         self.stash.clear();
@@ -567,18 +567,18 @@ impl Replica {
     }
 
     /// Proposes a membership entry, which takes effect as soon as it is in the log.
-    pub(crate) fn propose_members(&mut self, now: Now, next: &crate::membership::Members) -> Result<u64, Rejection> {
+    pub(crate) fn propose_members(&mut self, now: Now, next: &crate::membership::Members) -> Result<Index, Rejection> {
         let entry = member_entry(next)?;
         self.propose(now, entry).map_err(|error| not_changed(&error))
     }
 
     fn advance_readable(&mut self, now: Now) {
         let ctx = &mut self.ctx;
-        let readable = ctx.core.commit().0.min(ctx.disk.durable);
+        let readable = ctx.core.commit().min(ctx.disk.durable);
         self.features.pass(&ctx.log, readable);
         if ctx.log.advance_readable(readable) && !ctx.config.state_machine {
             ctx.applied = readable;
-            ctx.core.applied(now.tick, Index(readable));
+            ctx.core.applied(now.tick, readable);
         }
         ctx.log.shrink(ctx.disk.durable);
 
@@ -621,8 +621,8 @@ impl Replica {
     fn on_installed(&mut self, now: Now, saved: Saved) {
         let Some(Installing { from, checkpoint, state }) = self.installs.take_installing() else { return };
         let base = base_of(&checkpoint);
-        let saved = saved.has(base.index.0);
-        self.installs.note_room(&mut self.ctx, base.index.0, saved, now.tick);
+        let saved = saved.has(base.index);
+        self.installs.note_room(&mut self.ctx, base.index, saved, now.tick);
 
         if saved {
             self.start_anew(now, &checkpoint, state, base);
@@ -676,7 +676,7 @@ impl Replica {
             ctx.applied = mark.index;
         }
 
-        let members = ctx.members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
+        let members = ctx.members.entries().iter().map(|(index, members)| (*index, members.membership()));
         ctx.core.installed(now.tick, base, members.collect());
         while let Some(output) = self.ctx.core.poll() {
             // Skip truncations: the in-memory log was just replaced and has no entries to remove.

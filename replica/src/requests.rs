@@ -7,7 +7,7 @@
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_protocol::levels::{FENCE_LEVEL, IDEMPOTENCY_KEYS_LEVEL, SCOPES_LEVEL, SHARES_LEVEL};
 use graven_protocol::record_meta::check_large_meta;
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 
 use crate::append::idempotency_keys::has_key;
 use crate::append::proposals::Proposal;
@@ -155,7 +155,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn members_changed(&mut self, index: u64, request: RequestId) {
+    pub(crate) fn members_changed(&mut self, index: Index, request: RequestId) {
         self.ctx.replies.on_commit(index, request, Answer::MembersChanged);
     }
 
@@ -204,7 +204,7 @@ impl Replica {
             return self.ctx.answer(request, Err(rejection));
         }
 
-        let index = self.ctx.log.last().index + 1;
+        let index = self.ctx.log.last().index.next();
         self.sessions.set_fence(index, fence);
         match self.propose(now, ControlEntry::new(Kind::Session, encode_fence(fence))) {
             Ok(index) => self.ctx.replies.on_commit(index, request, Answer::Fence { fence }),
@@ -251,14 +251,14 @@ impl Replica {
     /// Keeps the entries after the index `after` until they are uploaded to the bucket. The hold
     /// gives way if the disk is full, or if it would keep more than `checkpoints_max` checkpoints
     /// from being deleted.
-    pub fn hold_log(&mut self, now: Now, after: u64, checkpoints_max: usize) {
+    pub fn hold_log(&mut self, now: Now, after: Index, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
         self.settle(now);
     }
 
     /// Like [`Replica::hold_log`], for use before the first input. It keeps a starting node from
     /// deleting entries that are not uploaded.
-    pub fn hold_log_from_start(&mut self, after: u64, checkpoints_max: usize) {
+    pub fn hold_log_from_start(&mut self, after: Index, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use graven_raft::{Core, NodeId, Tick};
+use graven_raft::{Core, Index, NodeId, Tick};
 
 use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
@@ -64,12 +64,12 @@ impl Replica {
             role: ctx.core.role(),
             leader: ctx.core.leader(),
             commit_index: ctx.core.commit().0,
-            last_index: ctx.log.last().index,
-            durable_index: ctx.disk.durable,
-            readable_index: readable.index,
-            applied_index: ctx.applied,
-            first_offset: self.tables.first_offset(self.checkpoints.first_at_start),
-            next_offset: readable.next_offset,
+            last_index: ctx.log.last().index.0,
+            durable_index: ctx.disk.durable.0,
+            readable_index: readable.index.0,
+            applied_index: ctx.applied.0,
+            first_offset: self.tables.first_offset(self.checkpoints.first_at_start).0,
+            next_offset: readable.next_offset.0,
             diverged: ctx.diverged,
             disk_full: ctx.disk.is_full,
             recovering: self.recovery.lacks_end() || self.installs.is_installing(),
@@ -116,7 +116,7 @@ impl Replica {
 
     /// Index of the newest membership entry; 0 if there is none.
     #[must_use]
-    pub fn members_index(&self) -> u64 {
+    pub fn members_index(&self) -> Index {
         self.ctx.members.index()
     }
 
@@ -200,9 +200,9 @@ impl Replica {
         if let Err(broken) = graven_raft::invariants::check_state(&ctx.core) {
             panic!("{broken}");
         }
-        assert!(ctx.log.readable().index <= ctx.core.commit().0, "readable above commit");
+        assert!(ctx.log.readable().index <= ctx.core.commit(), "readable above commit");
         assert!(ctx.log.readable().index <= ctx.disk.durable, "readable above durable");
-        assert_eq!(ctx.log.last().index, ctx.core.last_id().index.0, "the core's log and the replica's differ");
+        assert_eq!(ctx.log.last().index.0, ctx.core.last_id().index.0, "the core's log and the replica's differ");
     }
 
     /// The replica's memory use, which tests and the simulator compare with its bounds.

@@ -14,6 +14,7 @@ use crate::disk::jobs::{self, DiskReport};
 use crate::disk::restore;
 use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::shared_map::VISITED;
 use crate::space::Measurement;
@@ -96,7 +97,7 @@ impl TestNode {
         };
 
         let reader = wal.reader();
-        let frames = (restored.next_index()..=recovered.last_index)
+        let frames = (restored.next_index().0..=recovered.last_index)
             .map(|index| Ok::<_, Box<dyn std::error::Error>>(reader.frame(index)?));
         let mut replica = Replica::new(config, &restored, frames, now).expect("a whole log");
         replica.knows_level(replica.feature_level());
@@ -227,7 +228,7 @@ impl TestNode {
     }
 
     /// For each stored checkpoint, the offset of the first record after it.
-    pub(crate) fn checkpoints(&self) -> Vec<u64> {
+    pub(crate) fn checkpoints(&self) -> Vec<LogOffset> {
         self.replica.checkpoints.kept.iter().map(|kept| kept.next_offset).collect()
     }
 }

@@ -13,6 +13,7 @@ use graven_node::backup;
 use graven_node::backup::copy::{Copied, Copier, Observer, Part, ShowProgress};
 use graven_node::backup::{BackupError, CopyError, FILE_BYTES, Manifest, SnapshotFile, Writer};
 use graven_protocol::archive::ArchiveRange;
+use graven_replica::LogOffset;
 use graven_replica::disk::replay::ReplayedState;
 use serde_json::{Value, json};
 
@@ -193,7 +194,7 @@ async fn update(
     let at = *writer.at();
     let has_moved_on = stream.head().first > at.index + 1;
     let earlier = if has_moved_on {
-        writer.begin_anew(old, stream.checkpoint(), stream.head().first_offset).map_err(failure)?
+        writer.begin_anew(old, stream.checkpoint(), LogOffset(stream.head().first_offset)).map_err(failure)?
     } else {
         None
     };

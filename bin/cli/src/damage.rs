@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use graven_frame::Kind;
+use graven_replica::LogOffset;
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::FileId;
@@ -365,7 +366,8 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         state.archive().files.iter().map(|file| file.id).filter(|id| !stored.contains(id)).collect()
     };
     let suffices = |state: &ReplayedState| {
-        log.base.next_offset <= state.first_offset().max(state.archive().front) && missing(state).is_empty()
+        LogOffset(log.base.next_offset) <= LogOffset(state.first_offset()).max(state.archive().front)
+            && missing(state).is_empty()
     };
     if suffices(&state) {
         return Some(Vec::new());

@@ -11,6 +11,8 @@ use graven_net::tls::{
 };
 use graven_node::receipts::{LogCopy, Statement};
 use graven_protocol::receipts::{Chain, Evidence, FindEvidence, Finding, ListChains, Receipt};
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::file::frames_at;
 use serde_json::json;
 
@@ -237,10 +239,10 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
     }
 
     let archive = backup.manifest().archive.clone().unwrap_or_default();
-    let offsets: BTreeSet<u64> = receipts.iter().map(|receipt| receipt.log_offset).collect();
+    let offsets: BTreeSet<LogOffset> = receipts.iter().map(|receipt| LogOffset(receipt.log_offset)).collect();
     let mut archived = BTreeMap::new();
     for file in &archive.files {
-        let wanted: Vec<u64> = offsets.range(file.first_offset..file.next_offset).copied().collect();
+        let wanted: Vec<LogOffset> = offsets.range(file.first_offset..file.next_offset).copied().collect();
         if !wanted.is_empty() {
             archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
@@ -254,18 +256,19 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
 
     let last = state.at();
     let copy = LogCopy {
-        last: (last.index, last.term, last.timestamp_ms),
-        first_offset: state.first_offset(),
+        last: (Index(last.index), last.term, last.timestamp_ms),
+        first_offset: LogOffset(state.first_offset()),
         archived: archive.front,
         streams: state.streams(),
         audit: state.audit(),
     };
 
     let evidence = |receipt: &Receipt| {
+        let log_offset = LogOffset(receipt.log_offset);
         let entry = entries
             .get(&receipt.index)
-            .or_else(|| archived.get(&receipt.log_offset))
-            .and_then(|frame| Statement::about(frame, receipt.log_offset, receipt.records.len() as u64));
+            .or_else(|| archived.get(&log_offset))
+            .and_then(|frame| Statement::about(frame, log_offset, receipt.records.len() as u64));
         Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
     };
     Ok(Answers { evidence: receipts.iter().map(evidence).collect(), chains: state.audit().chains().cloned().collect() })

@@ -19,6 +19,7 @@ use graven_net::server::{Feed as _, FeedItem};
 use graven_net::task;
 use graven_node::handle::{NodeFeed, NodeHandle};
 use graven_node::render::Preview;
+use graven_replica::LogOffset;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -108,7 +109,7 @@ impl LiveEvents {
     /// The fan-out task: reads new records and encodes them once, and all subscribed HTTP clients
     /// share the result. The task ends when the last client has left.
     async fn run(self: Arc<LiveEvents>, node: NodeHandle, mut next: u64) {
-        let mut feed = node.log_feed(next, None);
+        let mut feed = node.log_feed(LogOffset(next), None);
         while !self.is_stopped() {
             if self.followers() == 0 {
                 // Checks the client count again under the lock. A new client increments the count
@@ -273,7 +274,9 @@ impl ChunkSource for Follower {
                     self.has_id = true;
                     return Some(Ok(chunk.events));
                 }
-                Step::CatchUp(until) => self.catch_up = Some(self.node.log_feed(self.next, Some(until))),
+                Step::CatchUp(until) => {
+                    self.catch_up = Some(self.node.log_feed(LogOffset(self.next), Some(LogOffset(until))));
+                }
                 Step::Ended | Step::Wait if !self.has_id => {
                     self.has_id = true;
                     return Some(Ok(position(self.next)));

@@ -182,7 +182,7 @@ impl NodeMetrics {
 
         out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive.bytes)?;
         out.gauge("archive_raw_bytes", "Bytes of the archived records without compression.", files.archive.raw_bytes)?;
-        out.gauge("archive_front_offset", "The offset before which the records are archived.", files.archive.front)?;
+        out.gauge("archive_front_offset", "The offset before which the records are archived.", files.archive.front.0)?;
         out.gauge("archive_compacting", "Whether this node is compacting.", u64::from(files.archive.is_compacting))?;
         let missing = files.archive.missing_files;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;

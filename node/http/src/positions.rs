@@ -10,6 +10,7 @@
 use graven_node::handle::{Admitted, IssuedPosition, NodeHandle};
 use graven_protocol::levels::STREAM_POSITIONS_LEVEL;
 use graven_protocol::streams::StreamInfo;
+use graven_replica::StreamOffset;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 
@@ -91,7 +92,7 @@ impl Position {
         if stream == 0 {
             return Ok(());
         }
-        match by.foreign_position(info, IssuedPosition { next, stream, history }).await? {
+        match by.foreign_position(info, IssuedPosition { next: StreamOffset(next), stream, history }).await? {
             Some(failure) => Err(HttpError::from(failure).status(StatusCode::GONE)),
             None => Ok(()),
         }

@@ -116,7 +116,7 @@ impl Range {
         ReadPosition::At(match (&self.source, self.from) {
             (Source::Log, From::End) => StreamStart::Offset(next),
             (Source::Log, From::Last(count)) => {
-                StreamStart::Offset(next.saturating_sub(count).max(node.log_first_offset()))
+                StreamStart::Offset(next.saturating_sub(count).max(node.log_first_offset().0))
             }
             (_, from) => from.in_stream(),
         })

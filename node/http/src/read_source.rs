@@ -30,7 +30,8 @@ pub(crate) struct Found {
     /// log offsets.
     pub(crate) stream: Option<StreamInfo>,
     pub(crate) set: Option<StreamSet>,
-    /// The offset after everything that was acknowledged before the request.
+    /// The offset after everything that was acknowledged before the request: a stream offset if
+    /// `stream` is set, else a log offset.
     pub(crate) next: u64,
 }
 
@@ -68,7 +69,7 @@ impl Source {
     pub(crate) async fn find(&self, by: &Admitted) -> Result<Found, HttpError> {
         let one = |stream: StreamInfo| Found { next: stream.next_offset, stream: Some(stream), set: None };
         let set = match self {
-            Source::Log => return Ok(Found { stream: None, set: None, next: by.read_log().await? }),
+            Source::Log => return Ok(Found { stream: None, set: None, next: by.read_log().await?.0 }),
             Source::Stream(name) => return Ok(one(existing(by, name).await?)),
             Source::Partition(topic, number) => {
                 existing(by, topic).await?;

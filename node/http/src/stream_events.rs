@@ -135,7 +135,7 @@ impl Events {
     }
 
     async fn choose_encoding(&mut self) -> Result<(), Failure> {
-        while self.feed.end().is_some_and(|(end, _)| self.next < end) {
+        while self.feed.end().is_some_and(|(end, _)| self.next < end.0) {
             match self.feed.next(READ_BYTES).await {
                 FeedItem::Frames(frames) => {
                     self.waiting.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
@@ -228,7 +228,7 @@ impl Events {
             }
 
             let (end, is_closed) = self.feed.end()?;
-            let is_at_end = self.next >= end;
+            let is_at_end = self.next >= end.0;
             let position = Position { next: self.next, is_at_end, is_closed: is_closed && is_at_end };
             if out.is_empty() && (self.last_control == Some(position) || self.waiting.next > self.next) {
                 continue;

@@ -424,7 +424,7 @@ impl Reader {
         }
 
         let next = messages.next;
-        let (end, is_closed) = feed.end().unwrap_or((next, has_closed));
+        let (end, is_closed) = feed.end().map_or((next, has_closed), |(end, is_closed)| (end.0, is_closed));
         let mut response = if next == from {
             empty(StatusCode::NO_CONTENT)
         } else {

@@ -25,7 +25,7 @@ use graven_protocol::streams::{
     Producer, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_protocol::work::DescribeCursors;
-use graven_replica::Rejection;
+use graven_replica::{LogOffset, Rejection, StreamOffset};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -196,7 +196,7 @@ async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<
         let (kept_bytes, retention) = found?;
         let stream = JsonStream::of(info);
         let retention = JsonRetention::of(retention);
-        let kept_is_upper_bound = by.node.log_first_offset() > 0;
+        let kept_is_upper_bound = by.node.log_first_offset() > LogOffset::ZERO;
         Some(DetailedStream { stream, id: info.id, kept_bytes, kept_is_upper_bound, retention })
     });
     Ok(detailed.collect())
@@ -374,7 +374,7 @@ impl StreamRequest<'_> {
         }
 
         let is_json = essence(&attributes.content_type).eq_ignore_ascii_case("application/json");
-        Ok(Some(self.by.node.fork_point(parent.id, offset, (sub_offset, is_json)).await?))
+        Ok(Some(self.by.node.fork_point(parent.id, StreamOffset(offset), (sub_offset, is_json)).await?))
     }
 
     /// Whether the existing stream `info` was forked from the requested `source`. Also true if

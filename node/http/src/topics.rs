@@ -31,7 +31,7 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         let (mut topics, more) = by.run(&ListTopics { prefix: prefix.clone(), after }).await?;
         topics.truncate(left);
         left -= topics.len();
-        let row = |topic| json_topic_in_log(topic, by.node.log_first_offset());
+        let row = |topic| json_topic_in_log(topic, by.node.log_first_offset().0);
         lines += &listed(by, topics.iter().map(|topic| (topic.first.id, row(topic))).collect()).await?;
         after = topics.pop().map(|last| last.first.name).unwrap_or_default();
         if !more || left == 0 {

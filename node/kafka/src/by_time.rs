@@ -8,6 +8,7 @@ use graven_net::lock::lock;
 use graven_node::handle::{Partition, StreamReads};
 use graven_protocol::record_time::Clock;
 use graven_replica::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
+use graven_replica::{LogOffset, StreamOffset};
 use tracing::{info, warn};
 
 use super::errors::{Code, Error};
@@ -41,7 +42,7 @@ impl Surveys {
         let mut can_read = true;
         while can_read && !old.is_complete(stream) && Instant::now() + SCAN_TIME_MAX < deadline + SURVEY_TIME_MAX {
             let stream = Arc::clone(stream);
-            let mut reading = reads.spawn(0, move |reads| {
+            let mut reading = reads.spawn(LogOffset::ZERO, move |reads| {
                 // A stream without old records must stay searchable while the bucket hangs.
                 let may_wait = old.exist();
                 let step = || old.survey(&mut reads.entries(), &stream, STEP_BYTES).is_ok();
@@ -83,8 +84,8 @@ pub(crate) struct TimedOffset {
 impl TimedOffset {
     pub(crate) const NONE: TimedOffset = TimedOffset { timestamp_ms: -1, offset: -1 };
 
-    pub(crate) fn untimed(offset: u64) -> TimedOffset {
-        TimedOffset { timestamp_ms: -1, offset: offset.cast_signed() }
+    pub(crate) fn untimed(offset: StreamOffset) -> TimedOffset {
+        TimedOffset { timestamp_ms: -1, offset: offset.0.cast_signed() }
     }
 }
 
@@ -119,11 +120,11 @@ pub(crate) async fn find(
 
         // Wait only briefly for the bucket, because this request blocks the connection's later
         // ones. The client retries after an error.
-        let mut reading = reads.spawn(0, |reads| reads.hurried(|| step(reads)));
+        let mut reading = reads.spawn(LogOffset::ZERO, |reads| reads.hurried(|| step(reads)));
         let (search, has_ended) = reading.result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {
             let Some(found) = search.found() else { return Ok(TimedOffset::NONE) };
-            return Ok(TimedOffset { timestamp_ms: found.timestamp_ms, offset: found.offset.cast_signed() });
+            return Ok(TimedOffset { timestamp_ms: found.timestamp_ms, offset: found.offset.0.cast_signed() });
         }
         begun = Some(search);
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use graven_net::tls::{Access, Role};
 use graven_protocol::topics::split_partition;
+use graven_replica::StreamOffset;
 use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
 use super::errors::Code;
@@ -78,7 +79,8 @@ pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<B
     from.topics(|from| {
         let offset = from.i64()?;
         let _leader_epoch = from.since(version, Reader::i32)?;
-        Ok(Committed { offset, cursor: 0, text: from.nullable_string()?.unwrap_or_default().to_owned() })
+        let text = from.nullable_string()?.unwrap_or_default().to_owned();
+        Ok(Committed { offset, cursor: StreamOffset::ZERO, text })
     })
 }
 

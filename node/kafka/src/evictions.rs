@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use graven_node::handle::NodeHandle;
+use graven_replica::LogOffset;
 use graven_replica::topics::producers::{KAFKA_PRODUCERS_MAX, ProducerWindow};
 use tracing::warn;
 
@@ -31,7 +32,7 @@ pub(crate) async fn watch(node: NodeHandle) {
 
 /// Recent values of [`ProducerWindow::end`], oldest first.
 #[derive(Debug, Default)]
-struct Samples(VecDeque<u64>);
+struct Samples(VecDeque<LogOffset>);
 
 impl Samples {
     /// Adds a sample. Returns whether a batch written since the oldest sample has been evicted.

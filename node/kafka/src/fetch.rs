@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use graven_net::tls::Access;
 use graven_node::handle::{Charge, Partition, Reading, StreamReads};
+use graven_replica::StreamOffset;
 use tokio::time::{Instant, sleep_until};
 
 use super::deflate::codec_of;
@@ -63,7 +64,7 @@ pub(crate) struct Readers {
     swept: Option<Instant>,
     /// The consumer's last offsets in partitions of deleted topics, kept in case a topic is
     /// recreated.
-    deleted: HashMap<(String, i32), u64>,
+    deleted: HashMap<(String, i32), StreamOffset>,
     /// The names of the topics that were fetched by id. Some of these topics may have been deleted.
     names: HashMap<TopicId, Arc<str>>,
 }
@@ -90,10 +91,10 @@ impl<'a> Topic<'a> {
         let partitions = from.array(|from| {
             let number = from.i32()?;
             let _leader_epoch = from.since(9, Reader::i32)?;
-            let offset = from.i64()?;
+            let offset = StreamOffset(from.i64()?.cast_unsigned());
             let _last_epoch = from.since(12, Reader::i32)?;
             let _start = from.since(5, Reader::i64)?;
-            Ok((number, Wanted { offset: offset.cast_unsigned(), max_bytes: size(from.i32()?) }))
+            Ok((number, Wanted { offset, max_bytes: size(from.i32()?) }))
         })?;
         Ok(Topic { key, partitions, failed: None })
     }
@@ -137,7 +138,7 @@ fn size(bytes: i32) -> usize {
 /// The part of a fetch request that concerns one partition.
 #[derive(Debug, Clone, Copy)]
 struct Wanted {
-    offset: u64,
+    offset: StreamOffset,
     max_bytes: usize,
 }
 
@@ -404,7 +405,7 @@ impl Readers {
         }
     }
 
-    fn note_deleted(&mut self, topic: &str, number: i32, offset: u64) {
+    fn note_deleted(&mut self, topic: &str, number: i32, offset: StreamOffset) {
         let key = (topic.to_owned(), number);
         if self.deleted.len() >= DELETED_MAX && !self.deleted.contains_key(&key) {
             self.deleted.clear();
@@ -459,10 +460,10 @@ async fn find(
     lookup: &mut Lookup<'_>,
     topic: &str,
     number: i32,
-    offset: u64,
+    offset: StreamOffset,
 ) -> Result<Partition, Error> {
     let mut partition = lookup.find(topic, number, Access::Read).await?;
-    if !(partition.stream.first_offset()..=partition.stream.info.next_offset).contains(&offset) {
+    if !(partition.stream.first_offset()..=partition.stream.next_offset()).contains(&offset) {
         // The consumer is about to get an error that makes it reset its offset. First look up the
         // topic with a linearizable read, in case the topic was recreated.
         partition = lookup.find_current(topic, number, Access::Read).await?;

@@ -20,6 +20,7 @@ use graven_replica::streams::merge::{Merge, Merged};
 use graven_replica::streams::part::Append;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
+use graven_replica::{LogOffset, StreamOffset};
 use tokio::time::Instant;
 
 use super::batch::{BatchBuilder, Clock};
@@ -86,7 +87,7 @@ impl FetchResponse {
 
     /// A lower bound of the log offsets that [`FetchResponse::fill`] will read; `None` if there is
     /// nothing to read.
-    pub(crate) fn reads_from(&self) -> Option<u64> {
+    pub(crate) fn reads_from(&self) -> Option<LogOffset> {
         self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
     }
 
@@ -234,9 +235,9 @@ pub(crate) struct PartitionReader {
     cursor: Option<StreamCursor>,
     /// The offset at which the consumer continues. Any records between this offset and the first
     /// record in `batch` were compacted away.
-    pub(crate) offset: u64,
+    pub(crate) offset: StreamOffset,
     /// The offset after the last record in `batch`.
-    next: u64,
+    next: StreamOffset,
     batch: BatchBuilder,
     /// The size of this partition's batch in the last response, before compression.
     last_batch_bytes: usize,
@@ -244,10 +245,10 @@ pub(crate) struct PartitionReader {
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
     /// The log's first offset when the cursor was opened, or when this reader last held no records.
-    log_first: u64,
+    log_first: LogOffset,
     /// The partition's first offset when the cursor was opened. It depends on the log's first
     /// offset.
-    partition_first: u64,
+    partition_first: StreamOffset,
     pub(crate) max_bytes: usize,
     /// The topic's compression codec at the time when this reader was opened.
     pub(crate) codec: i16,
@@ -272,7 +273,13 @@ pub(crate) struct PartitionReader {
 }
 
 impl PartitionReader {
-    pub(crate) fn new(key: PartitionKey, stream: Arc<Stream>, followed: Following, offset: u64, clock: Clock) -> Self {
+    pub(crate) fn new(
+        key: PartitionKey,
+        stream: Arc<Stream>,
+        followed: Following,
+        offset: StreamOffset,
+        clock: Clock,
+    ) -> Self {
         PartitionReader {
             key,
             topic_id: 0,
@@ -284,8 +291,8 @@ impl PartitionReader {
             batch: BatchBuilder::new(clock),
             last_batch_bytes: 0,
             rest: VecDeque::new(),
-            log_first: 0,
-            partition_first: 0,
+            log_first: LogOffset::ZERO,
+            partition_first: StreamOffset::ZERO,
             max_bytes: 0,
             codec: 0,
             round_bytes: 0,
@@ -317,7 +324,7 @@ impl PartitionReader {
 
     /// Whether this reader can serve a fetch of up to `max_bytes` at `offset`. `log_first` is the
     /// log's first offset now.
-    pub(crate) fn continues(&self, offset: u64, max_bytes: usize, log_first: u64) -> bool {
+    pub(crate) fn continues(&self, offset: StreamOffset, max_bytes: usize, log_first: LogOffset) -> bool {
         let may_be_trimmed = offset < self.stream.first_offset() || log_first != self.log_first && self.holds_records();
         offset == self.offset
             && self.batch.len() <= max_bytes
@@ -345,16 +352,16 @@ impl PartitionReader {
         // Prefer the cursor's offset, because the cursor is ahead of `next` after a gap in the
         // offsets.
         let read = self.cursor.as_ref().filter(|_| self.rest.is_empty()).map_or(self.next, StreamCursor::next_offset);
-        read < self.stream.info.next_offset
+        read < self.stream.next_offset()
     }
 
-    fn reads_from(&self) -> Option<u64> {
-        self.cursor.as_ref().map_or(Some(0), |cursor| self.has_more().then(|| cursor.reads_from()))
+    fn reads_from(&self) -> Option<LogOffset> {
+        self.cursor.as_ref().map_or(Some(LogOffset::ZERO), |cursor| self.has_more().then(|| cursor.reads_from()))
     }
 
     /// The partition's first offset and its end offset.
     pub(crate) fn bounds(&self) -> (i64, i64) {
-        (self.stream.first_offset().max(self.partition_first) as i64, self.stream.info.next_offset as i64)
+        (self.stream.first_offset().max(self.partition_first).0 as i64, self.stream.next_offset().0 as i64)
     }
 
     /// Opens the cursor, unless that needs an answer from the bucket first.
@@ -365,7 +372,7 @@ impl PartitionReader {
             }
             return Ok(());
         }
-        if self.offset > self.stream.info.next_offset {
+        if self.offset > self.stream.next_offset() {
             return Err(Code::OffsetOutOfRange);
         }
 
@@ -380,7 +387,8 @@ impl PartitionReader {
             return Err(Code::OffsetOutOfRange);
         }
 
-        let (cursor, begins) = match StreamCursor::open_in(entries, &self.stream, StreamStart::Offset(self.offset)) {
+        let start = StreamStart::Offset(self.offset.0);
+        let (cursor, begins) = match StreamCursor::open_in(entries, &self.stream, start) {
             Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
             opened => opened.map_err(|error| code_of(reads, &error))?,
         };
@@ -400,19 +408,19 @@ impl PartitionReader {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
             // A growing batch is copied, so reserve the last batch's size if more appends follow.
-            let begins_backlog = self.batch.len() == 0 && append.end() < self.stream.info.next_offset;
+            let begins_backlog = self.batch.len() == 0 && append.end() < self.stream.next_offset();
             let other_bytes = if begins_backlog { self.last_batch_bytes } else { self.batch.len() };
             self.batch.reserve(limit.min(self.max_bytes).min(other_bytes + append.encoded_len()));
 
             let records = append.borrowed_records_from(self.next);
-            for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(records) {
+            for (offset, (meta, payload)) in (self.next.max(append.offset).0..).zip(records) {
                 let record_bytes = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
                 let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + record_bytes;
                 if size > limit.min(self.max_bytes) && !(needs_one && self.batch.len() == 0) {
                     return if size > limit { Full::Answer } else { Full::Partition };
                 }
                 self.batch.push(offset, &meta, &payload, append.timestamp_ms);
-                self.next = offset + 1;
+                self.next = StreamOffset(offset).next();
             }
             self.rest.pop_front();
         }

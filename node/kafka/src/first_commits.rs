@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use graven_net::lock::lock;
 use graven_protocol::stream_retention::Keep;
+use graven_replica::StreamOffset;
 use graven_replica::groups::table::Committed;
 use graven_replica::streams::table::Stream;
 use tracing::warn;
@@ -25,7 +26,7 @@ pub(crate) struct FirstCommits {
 
 impl FirstCommits {
     /// Records that a consumer begins to fetch `stream` at `offset`.
-    pub(crate) fn on_fetch(&self, stream: &Stream, offset: u64) {
+    pub(crate) fn on_fetch(&self, stream: &Stream, offset: StreamOffset) {
         if offset == stream.first_offset() {
             self.settled().insert(stream.info.id);
         }
@@ -38,7 +39,7 @@ impl FirstCommits {
         for (id, committed) in offsets {
             if self.settled().insert(*id) {
                 ids.push(*id);
-                positions.push(committed.offset.cast_unsigned());
+                positions.push(StreamOffset(committed.offset.cast_unsigned()));
             }
         }
 
@@ -75,8 +76,8 @@ impl FirstCommits {
 }
 
 /// Whether a cursor at `offset` lets the stream's retention trim records.
-fn releases_records(stream: &Stream, offset: u64) -> bool {
+fn releases_records(stream: &Stream, offset: StreamOffset) -> bool {
     matches!(stream.retention().keep, Keep::UntilRead | Keep::AfterRead(_))
         && stream.first_offset() < offset
-        && offset <= stream.info.next_offset
+        && offset <= stream.next_offset()
 }

@@ -95,7 +95,7 @@ async fn offset_at(
     deadline: Instant,
 ) -> Result<TimedOffset, Code> {
     let query = match timestamp {
-        LATEST => return Ok(TimedOffset::untimed(partition.stream.info.next_offset)),
+        LATEST => return Ok(TimedOffset::untimed(partition.stream.next_offset())),
         EARLIEST => {
             let first = session.service.first_offset(partition).await.map_err(Error::of_read)?;
             return Ok(TimedOffset::untimed(first));

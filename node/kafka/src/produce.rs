@@ -14,6 +14,7 @@ use graven_net::server::{Ack, Failure};
 use graven_node::handle::{Appending, Charge, check_json, is_json_type};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
+use graven_replica::StreamOffset;
 use graven_replica::streams::table::Stream;
 use graven_replica::topics::producers::OLDEST_BIT;
 use tokio::time::{Instant, timeout_at};
@@ -47,9 +48,9 @@ pub(crate) struct Produced {
 
 #[derive(Debug, Clone, Copy)]
 struct Stored {
-    offset: u64,
+    offset: StreamOffset,
     /// The first offset of the partition.
-    first_offset: u64,
+    first_offset: StreamOffset,
     /// The time of the append; `None` if the records keep their producer's timestamps.
     appended_ms: Option<u64>,
 }
@@ -68,7 +69,7 @@ struct Checked<'a> {
 struct Sent {
     /// The index of this batch's result in [`Produced::results`].
     at: usize,
-    first_offset: u64,
+    first_offset: StreamOffset,
     clock: Clock,
     producer: Option<(Progress, Sequence)>,
     can_resend: bool,
@@ -177,7 +178,7 @@ impl Sent {
             progress.on_stored(sequence, ack.records);
         }
         let appended_ms = (self.clock == Clock::Append).then_some(ack.timestamp);
-        Ok(Stored { offset: ack.first, first_offset: self.first_offset, appended_ms })
+        Ok(Stored { offset: StreamOffset(ack.first), first_offset: self.first_offset, appended_ms })
     }
 }
 
@@ -306,7 +307,7 @@ impl Produced {
             // producer would repeat the batch instead of starting a new epoch.
             let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
             let (offset, first) =
-                result.as_ref().map_or_else(failed, |stored| (stored.offset as i64, stored.first_offset as i64));
+                result.as_ref().map_or_else(failed, |stored| (stored.offset.0 as i64, stored.first_offset.0 as i64));
             let appended_ms = result.as_ref().ok().and_then(|stored| stored.appended_ms).map_or(-1, u64::cast_signed);
 
             to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(appended_ms);

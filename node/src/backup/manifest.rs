@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use graven_raft::Index;
 use graven_replica::archive::table::FileList;
 use graven_replica::snapshots::table::SnapshotMeta;
 use graven_snapshot::body;
@@ -214,7 +215,10 @@ impl Manifest {
     fn check(&self) -> Result<(), &'static str> {
         let mut next = self.first_index;
         for file in &self.frames {
-            if file.first_index != next || file.last_index < file.first_index || file.name != super::frames_name(next) {
+            if file.first_index != next
+                || file.last_index < file.first_index
+                || file.name != super::frames_name(Index(next))
+            {
                 return Err("its files do not follow each other");
             }
             next = file.last_index.saturating_add(1);
@@ -222,7 +226,7 @@ impl Manifest {
 
         let checkpoint = self.checkpoint.as_ref();
         let is_checkpoint =
-            |name: &str| name == super::CHECKPOINT || name == super::later_checkpoint_name(self.first_index - 1);
+            |name: &str| name == super::CHECKPOINT || name == super::later_checkpoint_name(Index(self.first_index - 1));
         let is_valid_archive = |list: &FileList| {
             let min_version = if list.is_packed() { 5 } else { 4 };
             self.version >= min_version && list.is_valid()

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 pub use copy::CopyError;
 pub use create::create;
+use graven_raft::Index;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::Disk;
 pub use manifest::{FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile};
@@ -38,12 +39,12 @@ pub const FILE_BYTES: u64 = 64 << 20;
 
 /// The name of a backup's checkpoint file after an update had to start the backup over. `index` is
 /// the checkpoint's log index.
-fn later_checkpoint_name(index: u64) -> String {
-    format!("{CHECKPOINT}-{index:016x}")
+fn later_checkpoint_name(index: Index) -> String {
+    format!("{CHECKPOINT}-{:016x}", index.0)
 }
 
-fn frames_name(first: u64) -> String {
-    format!("frames-{first:016x}")
+fn frames_name(first: Index) -> String {
+    format!("frames-{:016x}", first.0)
 }
 
 /// Finds the checkpoint from which a backup starts: the oldest checkpoint at or after `base`.

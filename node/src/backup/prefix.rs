@@ -6,6 +6,8 @@ use std::ops::Range;
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, HeaderSpec};
 use graven_net::tls::UnixTime;
 use graven_protocol::streams::StreamHead;
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::reach::Reach;
 use graven_replica::disk::replay::{ReplayedState, Undone};
 use graven_replica::streams::table::stream_of;
@@ -38,7 +40,7 @@ pub struct Prefix {
 #[derive(Debug)]
 pub(crate) struct Entries {
     /// The index of the last entry that is restored in full.
-    last: u64,
+    last: Index,
     /// If the restore point lies within a log entry, this is that entry, shortened to the records
     /// before the restore point.
     partial: Option<Frame>,
@@ -48,7 +50,8 @@ impl Prefix {
     /// Selects the whole backup for restoring. `state` is the result of [`Backup::verify`].
     #[must_use]
     pub fn whole(backup: &Backup, state: ReplayedState) -> Prefix {
-        Prefix { state, entries: Entries { last: backup.manifest().last_index, partial: None }, lacks_before: None }
+        let last = Index(backup.manifest().last_index);
+        Prefix { state, entries: Entries { last, partial: None }, lacks_before: None }
     }
 
     /// Selects the entries before `until` for restoring. The backup must have been verified.
@@ -80,12 +83,12 @@ impl Prefix {
             Until::Time(time) => checkpoint.is_some() && time <= base.timestamp_ms,
         };
         if begins_later {
-            check_archive(backup, base.index)?;
+            check_archive(backup, Index(base.index))?;
             return Err(refused(format!("its log begins later, with offset {}", base.next_offset)));
         }
 
         let partial = replay_until(backup, until, &mut state)?;
-        let last = state.at().index;
+        let last = Index(state.at().index);
         check_archive(backup, last)?;
         if let Some(frame) = &partial {
             state.push(frame).map_err(source)?;
@@ -144,8 +147,9 @@ impl Entries {
     /// The log entries to restore, in order, each verified before it is returned.
     pub(crate) fn frames<'a>(&self, backup: &'a Backup) -> impl Iterator<Item = Result<Frame, BackupError>> + use<'a> {
         let last = self.last;
-        let is_whole =
-            move |frame: &Result<Frame, BackupError>| frame.as_ref().map_or(true, |frame| frame.header().index <= last);
+        let is_whole = move |frame: &Result<Frame, BackupError>| {
+            frame.as_ref().map_or(true, |frame| Index(frame.header().index) <= last)
+        };
         backup.frames().take_while(is_whole).chain(self.partial.clone().map(Ok))
     }
 }
@@ -174,16 +178,16 @@ fn replay_until(backup: &Backup, until: Until, state: &mut ReplayedState) -> Res
 /// Refuses to restore only up to entry `after` if the backup's archive depends on a later entry.
 /// That is the case if the archive holds the later entry's records, or if the later entry trimmed
 /// or dropped records that the archive may lack.
-fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
+fn check_archive(backup: &Backup, after: Index) -> Result<(), BackupError> {
     let Some(list) = &backup.manifest().archive else { return Ok(()) };
     let as_of = list.as_of;
 
-    let mut reach = Reach::new(list, backup.manifest().first_offset);
+    let mut reach = Reach::new(list, LogOffset(backup.manifest().first_offset));
     let mut found = None;
     for frame in backup.frames().take_while(|_| after < as_of) {
         let frame = frame?;
         let is_needed = reach.needs(&frame);
-        match frame.header().index {
+        match Index(frame.header().index) {
             index if index > as_of => break,
             index if index > after && is_needed => found = Some(*frame.header()),
             _ => {}

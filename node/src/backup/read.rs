@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, FrameError, HEADER_BYTES, decode_header};
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::file::assemble;
 use graven_replica::archive::table::{ArchiveFile, FileId};
 use graven_replica::disk::replay::ReplayedState;
@@ -99,7 +101,7 @@ impl Backup {
             self.manifest.checkpoint.as_ref().map_or(("", 0), |file| (&file.name, file.bytes));
         let invalid = |what: String| self.damaged(name, 0, checkpoint_bytes, what);
         let mut replayed = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| invalid(cause.to_string()))?;
-        let begins_at = replayed.at().next_offset;
+        let begins_at = LogOffset(replayed.at().next_offset);
 
         let mut read = checkpoint_bytes;
         let mut reported = 0;
@@ -116,13 +118,13 @@ impl Backup {
         progress(read);
 
         self.check_end(&replayed)?;
-        self.check_state(begins_at, replayed.at().next_offset)?;
+        self.check_state(begins_at, LogOffset(replayed.at().next_offset))?;
         self.verify_other_files(&replayed, |bytes| {
             read += bytes.len() as u64;
             progress(read);
             Ok(())
         })?;
-        if replayed.lacks_records_before(begins_at, self.manifest.archive.as_ref()) {
+        if replayed.lacks_records_before(begins_at.0, self.manifest.archive.as_ref()) {
             return Err(self.damaged(MANIFEST, 0, 0, format!("it lists no files for the records before {begins_at}")));
         }
         Ok(replayed)
@@ -234,9 +236,9 @@ impl Backup {
 
     /// Checks that the embedded state machine can resume from its snapshot. The snapshot's offset
     /// must lie in `begins_at..=ends_at`, the span of the backup's records.
-    fn check_state(&self, begins_at: u64, ends_at: u64) -> Result<(), BackupError> {
+    fn check_state(&self, begins_at: LogOffset, ends_at: LogOffset) -> Result<(), BackupError> {
         match &self.manifest.state {
-            Some(file) if !(begins_at..=ends_at).contains(&file.offset) => {
+            Some(file) if !(begins_at..=ends_at).contains(&LogOffset(file.offset)) => {
                 let what = format!("{} does not belong to its records {begins_at} to {ends_at}", file.title());
                 Err(self.damaged(MANIFEST, 0, 0, what))
             }
@@ -278,7 +280,7 @@ struct OpenFile {
     from: BufReader<File>,
     digest: Xxh3,
     at: u64,
-    next: u64,
+    next: Index,
 }
 
 impl std::fmt::Debug for OpenFile {
@@ -315,7 +317,7 @@ impl Frames<'_> {
         }
 
         let whole = |from, what: &str| self.backup.damaged(&entry.name, from, entry.bytes, what.to_owned());
-        if open.next != entry.last_index + 1 {
+        if open.next != Index(entry.last_index).next() {
             return Err(whole(0, "it does not contain the entries that the manifest lists"));
         }
         if open.digest.digest128() != entry.digest {
@@ -341,7 +343,7 @@ impl Frames<'_> {
         }
 
         let from = BufReader::with_capacity(BUFFER_BYTES, file);
-        Ok(OpenFile { from, digest: Xxh3::new(), at: 0, next: entry.first_index })
+        Ok(OpenFile { from, digest: Xxh3::new(), at: 0, next: Index(entry.first_index) })
     }
 
     fn read(&self, open: &mut OpenFile, entry: &FramesFile) -> Result<Frame, BackupError> {
@@ -352,7 +354,7 @@ impl Frames<'_> {
         self.fill(open, entry, &mut head)?;
         let header = decode_header(&head).map_err(|cause| damaged(head_end, cause.to_string()))?;
         let end = at + header.frame_len() as u64;
-        if header.index != open.next || end > entry.bytes {
+        if Index(header.index) != open.next || end > entry.bytes {
             return Err(damaged(
                 head_end,
                 format!("entry {} of {} bytes does not belong here", header.index, header.frame_len()),
@@ -367,7 +369,7 @@ impl Frames<'_> {
         frame.verify(Some(self.prev)).map_err(whole)?;
 
         open.at = end;
-        open.next += 1;
+        open.next = open.next.next();
         Ok(frame)
     }
 

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use graven_frame::Frame;
 use graven_net::wall_clock::now_ms;
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::snapshots::table::SnapshotMeta;
@@ -36,9 +38,9 @@ pub struct Writer {
     file_bytes: u64,
     cluster: u128,
     replayed: ReplayedState,
-    first_index: u64,
+    first_index: Index,
     /// The offset of the first record in the backup's log entries, even if that record is trimmed.
-    begins_at: u64,
+    begins_at: LogOffset,
     base_chain: u64,
     checkpoint: Option<PlainFile>,
     frames: Vec<FramesFile>,
@@ -116,8 +118,8 @@ impl Writer {
             made_dir,
             file_bytes,
             cluster,
-            first_index: replayed.at().index + 1,
-            begins_at: replayed.at().next_offset,
+            first_index: Index(replayed.at().index).next(),
+            begins_at: LogOffset(replayed.at().next_offset),
             base_chain: replayed.at().chain.0,
             replayed,
             checkpoint: None,
@@ -153,7 +155,7 @@ impl Writer {
     /// # Errors
     /// [`BackupError::Damaged`], [`BackupError::Io`].
     pub fn update(backup: &Backup, replayed: ReplayedState, file_bytes: u64) -> Result<Writer, BackupError> {
-        let begins_at = backup.checkpoint()?.map_or(0, |checkpoint| checkpoint.base.next_offset);
+        let begins_at = LogOffset(backup.checkpoint()?.map_or(0, |checkpoint| checkpoint.base.next_offset));
         let manifest = backup.manifest().clone();
         remove_unlisted(backup.dir(), &manifest)?;
         let frames_bytes = manifest.frames.iter().map(|file| file.bytes).sum::<u64>();
@@ -162,7 +164,7 @@ impl Writer {
             made_dir: false,
             file_bytes,
             cluster: manifest.cluster_id,
-            first_index: manifest.first_index,
+            first_index: Index(manifest.first_index),
             begins_at,
             base_chain: manifest.base_chain,
             replayed,
@@ -193,16 +195,16 @@ impl Writer {
         &mut self,
         old: &Backup,
         checkpoint: &[u8],
-        first_offset: u64,
+        first_offset: LogOffset,
     ) -> Result<Option<PathBuf>, BackupError> {
         let replayed = state_in(checkpoint, self.cluster)?;
-        if replayed.streams().committed_last_id() == 0 && first_offset > self.replayed.at().next_offset {
+        if replayed.streams().committed_last_id() == 0 && first_offset > LogOffset(self.replayed.at().next_offset) {
             return Ok(None);
         }
 
         let at = *replayed.at();
-        self.first_index = at.index + 1;
-        self.begins_at = at.next_offset;
+        self.first_index = Index(at.index).next();
+        self.begins_at = LogOffset(at.next_offset);
         self.base_chain = at.chain.0;
         self.replayed = replayed;
         self.kept_archive = None;
@@ -210,7 +212,7 @@ impl Writer {
 
         self.replaced.extend(self.frames.drain(..).map(|file| file.name));
         self.replaced.extend(self.checkpoint.take().map(|file| file.name));
-        self.write_checkpoint(later_checkpoint_name(at.index), checkpoint)?;
+        self.write_checkpoint(later_checkpoint_name(Index(at.index)), checkpoint)?;
         Ok(Some(earlier::place(&self.dir, old.manifest())))
     }
 
@@ -220,7 +222,7 @@ impl Writer {
         match &self.kept_archive {
             Some(kept) => kept.as_ref(),
             None => Some(self.replayed.archive())
-                .filter(|list| list.serial > 0 && self.begins_at > self.replayed.first_offset()),
+                .filter(|list| list.serial > 0 && self.begins_at.0 > self.replayed.first_offset()),
         }
     }
 
@@ -281,7 +283,7 @@ impl Writer {
         self.replayed.push(frame).map_err(|cause| BackupError::Source(cause.to_string()))?;
         let index = frame.header().index;
         if self.open.is_none() {
-            let name = frames_name(index);
+            let name = frames_name(Index(index));
             let path = self.dir.join(&name);
             let file = new_file(&path).map_err(BackupError::io("make", &path))?;
             self.written.push(name.clone());
@@ -352,7 +354,7 @@ impl Writer {
     /// The embedded state machine's snapshot must not be older than this offset.
     #[must_use]
     pub fn begins_at(&self) -> u64 {
-        self.begins_at
+        self.begins_at.0
     }
 
     /// Whether the log entries written so far reach the offset of the embedded state machine's
@@ -432,7 +434,8 @@ impl Writer {
         if let Some((name, _)) = self.wanted()?.first() {
             return Err(BackupError::Source(format!("the snapshot {name} is missing")));
         }
-        if let Some(state) = self.state.as_ref().filter(|file| file.offset < self.begins_at || !self.reaches_state()) {
+        let is_outside = |file: &&SnapshotFile| LogOffset(file.offset) < self.begins_at || !self.reaches_state();
+        if let Some(state) = self.state.as_ref().filter(is_outside) {
             let from = self.begins_at;
             let to = at.next_offset;
             return Err(BackupError::Source(format!(
@@ -442,7 +445,8 @@ impl Writer {
         }
 
         let archive = self.archive().cloned().map(FileList::without_homes);
-        if self.replayed.lacks_records_before(self.begins_at, archive.as_ref()) || !self.wanted_archive()?.is_empty() {
+        if self.replayed.lacks_records_before(self.begins_at.0, archive.as_ref()) || !self.wanted_archive()?.is_empty()
+        {
             return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
         }
 
@@ -482,7 +486,7 @@ impl Writer {
             software: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: now_ms(),
             cluster_id: self.cluster,
-            first_index: self.first_index,
+            first_index: self.first_index.0,
             last_index: at.index,
             last_term: at.term,
             base_chain: self.base_chain,

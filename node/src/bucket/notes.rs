@@ -109,6 +109,8 @@ fn checksum(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use graven_raft::Index;
+
     use super::*;
 
     #[test]
@@ -116,7 +118,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a directory");
         let path = temp.path().join("ages");
         let open = |cluster| AgesFile::open(path.clone(), cluster);
-        let name = Name::Checkpoint { index: 1, digest: 2 };
+        let name = Name::Checkpoint { index: Index(1), digest: 2 };
         open(7).save(&BTreeMap::from([(name, 100)]), 400, u64::MAX);
 
         assert_eq!(open(7).load(1000), BTreeMap::from([(name, 700)]));

@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use graven_net::tls::UnixTime;
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::table::{ArchiveFile, FileId};
 use graven_replica::bucket::restore::{LogWalk, read_snapshot};
 use graven_replica::bucket::{Base, BaseName, BucketError, Listing, MissingRecords, Name, folder, missing_since};
@@ -84,9 +86,9 @@ pub struct Loss {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Lost {
     /// The log from this offset on.
-    Tail(u64),
+    Tail(LogOffset),
     /// An archive file with these offsets of the log.
-    File(Range<u64>),
+    File(Range<LogOffset>),
     /// The snapshot with this name.
     Snapshot(String),
 }
@@ -98,7 +100,7 @@ struct Attempts {
     best: Option<Fetched>,
     lost_files: BTreeSet<FileId>,
     /// The entry after which the log was found broken.
-    log_end: Option<u64>,
+    log_end: Option<Index>,
 }
 
 /// One cluster's folder in a bucket.
@@ -175,9 +177,9 @@ impl<'a> Source<'a> {
     /// The error for a restore that has no base to begin at.
     fn without_base(&self) -> FetchError {
         let Some(oldest) = self.listing.reached_bases().pop() else {
-            let first = self.listing.bases().last().map_or(0, |base| base.checkpoint) + 1;
+            let first = self.listing.bases().last().map_or(Index::ZERO, |base| base.checkpoint).next();
             let logs = self.listing.logs();
-            let next = logs.fold(first, |next, log| if log.first <= next { next.max(log.last + 1) } else { next });
+            let next = logs.fold(first, |next, log| if log.first <= next { next.max(log.last.next()) } else { next });
             return self.missing_log(next).into();
         };
 
@@ -186,8 +188,8 @@ impl<'a> Source<'a> {
         FetchError::Request(format!("{url} cannot be restored until then: the earliest moment is @{earliest}"))
     }
 
-    fn missing_log(&self, index: u64) -> BucketError {
-        BucketError::Missing(format!("{}/log/{index:016x}-*", folder(self.cluster)))
+    fn missing_log(&self, index: Index) -> BucketError {
+        BucketError::Missing(format!("{}/log/{:016x}-*", folder(self.cluster), index.0))
     }
 
     /// Downloads the backup that begins at the manifest (base) `name`. Returns `None` if that base
@@ -199,7 +201,7 @@ impl<'a> Source<'a> {
         attempts: &mut Attempts,
     ) -> Result<Option<Fetched>, FetchError> {
         let base = Base::read(&self.downloads, self.cluster, name).await?;
-        let is_later = matches!(until, Some(Until::Offset(offset)) if offset < base.next_offset);
+        let is_later = matches!(until, Some(Until::Offset(offset)) if LogOffset(offset) < base.next_offset);
         if is_later || base.list.files.iter().any(|file| attempts.lost_files.contains(&file.id)) {
             return Ok(None);
         }
@@ -208,16 +210,17 @@ impl<'a> Source<'a> {
 
         // An interrupted run may have left the directory. If the removal fails, creating the writer
         // fails too.
-        let dir = self.downloads.dir.join(format!("backup-{:016x}-{:016x}", name.index, name.digest));
+        let dir = self.downloads.dir.join(format!("backup-{:016x}-{:016x}", name.index.0, name.digest));
         let _ = std::fs::remove_dir_all(&dir);
         let encoded = checkpoint.as_ref().map(Checkpoint::encode).unwrap_or_default();
         let mut writer = Writer::create(&dir, self.cluster, &encoded, FILE_BYTES)?;
 
         let broken = self.fetch_log(&mut writer, until).await?;
         let at = *writer.at();
-        if at.index < name.index {
-            attempts.log_end = Some(at.index);
-            return Err(broken.unwrap_or_else(|| self.missing_log(at.index + 1)).into());
+        let last = Index(at.index);
+        if last < name.index {
+            attempts.log_end = Some(last);
+            return Err(broken.unwrap_or_else(|| self.missing_log(last.next())).into());
         }
         let end = match until {
             Some(Until::Offset(offset)) if offset <= at.next_offset => Until::Offset(offset),
@@ -238,7 +241,7 @@ impl<'a> Source<'a> {
         }
         if let Some(cause) = broken.filter(|_| until != Some(Until::Offset(at.next_offset))) {
             let streams = missing_since(&prefix.state, &self.newest_state().await?.0);
-            losses.push(Loss { cause, lost: Lost::Tail(at.next_offset), streams });
+            losses.push(Loss { cause, lost: Lost::Tail(LogOffset(at.next_offset)), streams });
         }
 
         let backup = writer.so_far(&self.restored_list(&list, &lost))?;
@@ -363,6 +366,6 @@ async fn last_upload_ms(bucket: &Bucket, cluster: u128) -> Option<u64> {
     let base = bucket.list(&format!("{}/base", folder(cluster)), None).await.ok()?.pop()?;
     let (_, Name::Base(name)) = Name::of_key(&base.name)? else { return None };
     let dir = format!("{}/log", folder(cluster));
-    let logs = bucket.list(&dir, Some(&format!("{dir}/{:016x}", name.index))).await.ok()?;
+    let logs = bucket.list(&dir, Some(&format!("{dir}/{:016x}", name.index.0))).await.ok()?;
     logs.iter().chain([&base]).map(|object| object.modified_ms).max()
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use graven_net::lock::lock;
+use graven_replica::LogOffset;
 use graven_replica::archive::Demand;
 use tokio::sync::{Notify, watch};
 
@@ -40,7 +41,7 @@ pub struct ArchiveSummary {
     /// Number of archive files that are missing or damaged on this node.
     pub missing_files: u64,
     /// The offset before which the records are archived.
-    pub front: u64,
+    pub front: LogOffset,
     /// Serial number of the archiving step that wrote this node's newest archive file in use.
     pub step: u64,
     /// The number of archive files, as a percentage of the maximum number.

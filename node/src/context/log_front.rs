@@ -2,20 +2,22 @@
 
 use std::ops::Range;
 
+use graven_replica::{LogOffset, StreamOffset};
+
 /// Progress of the search for the oldest log record that is still needed. Nothing before `offset`
 /// is needed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Front {
-    pub(crate) offset: u64,
+    pub(crate) offset: LogOffset,
     /// The append at `offset` that prevented further trimming of the log at the last check, if any.
     pub(crate) append: Option<Append>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Append {
-    pub(crate) offset: u64,
+    pub(crate) offset: LogOffset,
     pub(crate) timestamp_ms: u64,
     /// The id of the stream that the append wrote to, and the stream offsets of the appended
     /// records. `None` for a plain append to the log.
-    pub(crate) stream: Option<(u64, Range<u64>)>,
+    pub(crate) stream: Option<(u64, Range<StreamOffset>)>,
 }

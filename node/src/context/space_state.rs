@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use graven_net::lock::lock;
 use graven_protocol::space::Hold;
 use graven_replica::space::{Balance, RetentionStop};
-use graven_replica::{Replica, View};
+use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl SpaceState {
     }
 
     pub(crate) fn publish_expiry(&self, replica: &Replica) {
-        self.expired_before.store(replica.expired_before(), Ordering::Release);
+        self.expired_before.store(replica.expired_before().0, Ordering::Release);
     }
 
     /// The error message for a request that found no space. It describes the largest hold without
@@ -111,12 +111,12 @@ impl SpaceState {
         self.balance().filter(|balance| balance.is_refusing).map(|_| self.explanation())
     }
 
-    pub(crate) fn expired_before(&self) -> u64 {
-        self.expired_before.load(Ordering::Acquire)
+    pub(crate) fn expired_before(&self) -> LogOffset {
+        LogOffset(self.expired_before.load(Ordering::Acquire))
     }
 
     /// `view` as readers of the whole log see it: expired records count as trimmed.
     pub(crate) fn unexpired(&self, view: View) -> View {
-        View { first_offset: view.first_offset.max(self.expired_before().min(view.next_offset)), ..view }
+        View { first_offset: view.first_offset.max(self.expired_before().0.min(view.next_offset)), ..view }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use graven_net::lock::lock;
+use graven_replica::LogOffset;
 use tokio::sync::Notify;
 
 /// How long requests get the error of a failed write, before the write is tried again.
@@ -27,7 +28,7 @@ pub(crate) struct StateRequests {
 #[derive(Debug, Default)]
 struct State {
     /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.
-    synced: Option<u64>,
+    synced: Option<LogOffset>,
     phase: Phase,
     /// The most recent backups, oldest first.
     backups: VecDeque<Backup>,
@@ -49,7 +50,7 @@ enum Phase {
 /// The position of a backup in this node's log.
 #[derive(Debug)]
 struct Backup {
-    next_offset: u64,
+    next_offset: LogOffset,
     active_at: Instant,
 }
 
@@ -69,19 +70,19 @@ impl StateRequests {
     }
 
     /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.
-    pub(crate) fn synced(&self) -> Option<u64> {
+    pub(crate) fn synced(&self) -> Option<LogOffset> {
         self.state().synced
     }
 
-    pub(crate) fn set_synced(&self, synced: Option<u64>) {
+    pub(crate) fn set_synced(&self, synced: Option<LogOffset>) {
         self.state().synced = synced;
     }
 
     /// Asks for a snapshot at `min_offset` or later. The caller looks for the file again later.
-    pub(crate) fn request(&self, min_offset: u64) -> Requested {
+    pub(crate) fn request(&self, min_offset: LogOffset) -> Requested {
         let mut state = self.state();
         let Some(synced) = state.synced else { return Requested::NoStore };
-        if synced < min_offset.max(1) {
+        if synced < min_offset.max(LogOffset(1)) {
             return Requested::Behind;
         }
         if let Phase::Failed { cause, at } = &state.phase
@@ -118,7 +119,7 @@ impl StateRequests {
     }
 
     /// Records that a backup has read the log at `offsets`.
-    pub(crate) fn on_backup_read(&self, offsets: Range<u64>) {
+    pub(crate) fn on_backup_read(&self, offsets: Range<LogOffset>) {
         let backups = &mut self.state().backups;
         if let Some(same) = backups.iter().rposition(|backup| backup.next_offset == offsets.start) {
             backups.remove(same);
@@ -136,7 +137,7 @@ impl StateRequests {
     }
 
     /// The offset from which running backups need the log, to connect their copies to the state.
-    pub(crate) fn needed_by_backup(&self) -> Option<u64> {
+    pub(crate) fn needed_by_backup(&self) -> Option<LogOffset> {
         self.state().backups.iter().filter(|backup| backup.is_running()).map(|backup| backup.next_offset).min()
     }
 }

@@ -12,6 +12,7 @@ use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
 use graven_replica::streams::table::Streams;
+use graven_replica::{LogOffset, LogPosition, StreamOffset};
 use tokio::sync::watch;
 
 /// Maximum number of buffered stream changes. A reader that misses changes must list its streams
@@ -28,9 +29,9 @@ struct Listed {
     changes: VecDeque<Change>,
     /// The serial number of the next change.
     next: u64,
-    /// A log offset. Every append before this offset is either in the list of changes, or older
-    /// than all current readers.
-    horizon: u64,
+    /// Every append before this offset is either in the list of changes, or older than all current
+    /// readers.
+    horizon: LogOffset,
     readers: Readers,
 }
 
@@ -98,9 +99,9 @@ pub(crate) struct Change {
 #[derive(Debug, Clone)]
 pub(crate) struct Changed {
     pub(crate) name: Arc<str>,
-    /// Log position (offset plus one) of the stream's newest append.
-    pub(crate) newest: u64,
-    pub(crate) next_offset: u64,
+    /// The position of the stream's newest append.
+    pub(crate) newest: LogPosition,
+    pub(crate) next_offset: StreamOffset,
 }
 
 /// One reader's position in the [`StreamChanges`].
@@ -130,7 +131,7 @@ impl StreamChanges {
     /// Adds the `changed` streams to the list of changes. If `changed` is `None`, the changes are
     /// unknown, and the list is emptied instead. `streams` reflects every append before the log
     /// offset `horizon`.
-    pub(crate) fn publish(&self, changed: Option<&HashSet<u64>>, streams: &Streams, horizon: u64) {
+    pub(crate) fn publish(&self, changed: Option<&HashSet<u64>>, streams: &Streams, horizon: LogOffset) {
         let listed = &mut *self.lock();
         listed.horizon = horizon;
         if listed.readers.is_empty() {
@@ -152,7 +153,7 @@ impl StreamChanges {
             let state = stream.map(|stream| Changed {
                 name: stream.name(),
                 newest: stream.newest(),
-                next_offset: stream.info.next_offset,
+                next_offset: stream.next_offset(),
             });
             Change { id, state }
         }));
@@ -181,7 +182,7 @@ impl ChangeReader {
     /// call. The result includes every dropped stream, and each changed stream of the reader's set
     /// whose name passes `is_wanted`. The changes are `None` at the first call, or if this reader
     /// has missed some.
-    pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (u64, Option<Vec<Change>>) {
+    pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (LogOffset, Option<Vec<Change>>) {
         let listed = self.registration.all.lock();
         let concerned = *self.concerned.borrow_and_update();
         let next = self.next.replace(listed.next);
@@ -222,15 +223,15 @@ mod tests {
         let mut reader = all.reader(&StreamSet::Prefix(String::new()));
         let mut read = || {
             let (horizon, changes) = reader.read(|_| true);
-            (horizon, changes.map(|changes| changes.len()))
+            (horizon.0, changes.map(|changes| changes.len()))
         };
         assert_eq!(read(), (0, None));
-        all.publish(Some(&HashSet::from([1, 2])), &streams, 7);
+        all.publish(Some(&HashSet::from([1, 2])), &streams, LogOffset(7));
         assert_eq!([read(), read()], [(7, Some(2)), (7, Some(0))]);
-        all.publish(None, &streams, 8);
+        all.publish(None, &streams, LogOffset(8));
         assert_eq!(read(), (8, None));
-        all.publish(Some(&(0..CHANGES_MAX as u64).collect()), &streams, 9);
-        all.publish(Some(&HashSet::from([1])), &streams, 10);
+        all.publish(Some(&(0..CHANGES_MAX as u64).collect()), &streams, LogOffset(9));
+        all.publish(Some(&HashSet::from([1])), &streams, LogOffset(10));
         assert_eq!([read(), read()], [(10, None), (10, Some(0))]);
     }
 

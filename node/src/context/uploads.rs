@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::BucketVerdict;
+use graven_raft::Index;
 use graven_replica::archive::table::FileId;
 use graven_replica::bucket::Progress;
 use tokio::sync::watch;
@@ -58,7 +59,7 @@ pub(crate) struct Verification {
 pub(crate) struct Extent {
     pub(crate) recovery_point_ms: Option<u64>,
     /// The last entry that needs no upload.
-    pub(crate) uploaded: u64,
+    pub(crate) uploaded: Index,
     /// The earliest moment that a restore reaches.
     pub(crate) earliest_ms: Option<u64>,
 }

@@ -14,6 +14,7 @@ use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use graven_replica::work::table::CursorKey;
+use graven_replica::{LogOffset, StreamOffset};
 
 /// Maximum number of work queues whose read position is cached. Any other work queue searches the
 /// log on every request.
@@ -32,8 +33,9 @@ pub(crate) struct Position {
     frames: VecDeque<Frame>,
 }
 
-fn contains(frame: &Frame, offset: u64) -> bool {
-    (frame.header().base_offset..frame.next_offset()).contains(&offset)
+/// Whether `frame`, which a [`StreamCursor`] has numbered with stream offsets, has this record.
+fn contains(frame: &Frame, offset: StreamOffset) -> bool {
+    (frame.header().base_offset..frame.next_offset()).contains(&offset.0)
 }
 
 impl WorkPositions {
@@ -55,12 +57,12 @@ impl WorkPositions {
 impl Position {
     /// A copy of this read position's cached frames; `None` unless the frames contain all `wanted`
     /// records.
-    pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(u64, u32)]) -> Option<Position> {
+    pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(StreamOffset, u32)]) -> Option<Position> {
         let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
         has_all.then(|| Position { cursor: None, frames: self.frames.clone() })
     }
 
-    fn kept(&self, stream: &Stream, offset: u64) -> Option<&Frame> {
+    fn kept(&self, stream: &Stream, offset: StreamOffset) -> Option<&Frame> {
         self.frames.iter().find(|frame| contains(frame, offset) && offset >= stream.first_offset())
     }
 
@@ -70,8 +72,8 @@ impl Position {
         &mut self,
         reader: &RecordReader,
         stream: &Stream,
-        log_first: u64,
-        offset: u64,
+        log_first: LogOffset,
+        offset: StreamOffset,
     ) -> Result<Option<Frame>, RecordReadError> {
         if let Some(frame) = self.kept(stream, offset) {
             return Ok(Some(frame.clone()));
@@ -79,7 +81,7 @@ impl Position {
 
         let mut cursor = match self.cursor.take().filter(|cursor| cursor.next_offset() == offset) {
             Some(cursor) => cursor,
-            None => StreamCursor::open(reader, stream, log_first, StreamStart::Offset(offset))?.0,
+            None => StreamCursor::open(reader, stream, log_first, StreamStart::Offset(offset.0))?.0,
         };
         let StreamStep::Frames(frames) = cursor.read(reader, stream, log_first, 1)? else { return Ok(None) };
         let frame = frames.into_iter().find(|frame| contains(frame, offset));

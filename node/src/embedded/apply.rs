@@ -12,6 +12,8 @@ use std::time::Duration;
 use graven_frame::Frame;
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Feed as _, FeedItem};
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyReader};
 use graven_wal::RealDisk;
 use tokio::sync::{mpsc, watch};
@@ -52,10 +54,10 @@ struct MachineThread<'a, M: StateMachine> {
     context: &'a Arc<MachineContext>,
     channels: Channels<M>,
     feed: NodeFeed,
-    next: Offset,
+    next: LogOffset,
     /// The highest log index that the replica knows to be applied.
-    reported: u64,
-    queries: BTreeMap<Offset, Vec<Query<M>>>,
+    reported: Index,
+    queries: BTreeMap<LogOffset, Vec<Query<M>>>,
     out: Vec<M::Response>,
     saving: Saving<M>,
 }
@@ -94,7 +96,7 @@ pub(super) fn run<M: StateMachine>(
 impl<'a, M: StateMachine> MachineThread<'a, M> {
     fn new(machine: M, context: &'a Arc<MachineContext>, channels: Channels<M>) -> Result<Self, Stop> {
         let saving = Saving::start(context, &machine).map_err(|cause| Stop::Failed(cause.to_string()))?;
-        let next = *channels.applied.borrow();
+        let next = LogOffset(*channels.applied.borrow());
         let feed = NodeFeed::of_machine(&context.log, &context.storage, next);
         Ok(MachineThread {
             machine,
@@ -102,7 +104,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             channels,
             feed,
             next,
-            reported: 0,
+            reported: Index::ZERO,
             queries: BTreeMap::new(),
             out: Vec::new(),
             saving,
@@ -114,7 +116,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             self.check_store().await?;
         }
         if self.machine.applied().is_none() {
-            self.restore_own_snapshot(0).await?;
+            self.restore_own_snapshot(LogOffset::ZERO).await?;
         }
 
         loop {
@@ -173,7 +175,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         let mut batch = Vec::with_capacity(frame.header().count as usize);
         for record in frame.records() {
             let (offset, record) = record.map_err(|cause| cause.to_string())?;
-            if offset >= self.next {
+            if LogOffset(offset) >= self.next {
                 batch.push(Record { offset, timestamp, meta: record.meta(), payload: record.payload() });
             }
         }
@@ -184,8 +186,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
 
         // A caller that has its response must find its record in `Node::applied`.
-        self.next = self.next.max(frame.next_offset());
-        self.channels.applied.send_replace(self.next);
+        self.next = self.next.max(LogOffset(frame.next_offset()));
+        self.channels.applied.send_replace(self.next.0);
         self.channels.waiting.on_applied(frame, self.out.drain(..));
         self.saving.on_applied(frame);
         Ok(())
@@ -212,14 +214,14 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
     /// Restores this node's newest readable snapshot whose offset is at least `min_offset`. Returns
     /// whether a snapshot was restored.
-    async fn restore_own_snapshot(&mut self, min_offset: Offset) -> Result<bool, Stop> {
+    async fn restore_own_snapshot(&mut self, min_offset: LogOffset) -> Result<bool, Stop> {
         let disk = RealDisk::open(&self.context.local.config.data_dir);
         machine_snapshots::set_damaged_aside(&disk);
 
         let stored = machine_files::stored(&disk);
         for (offset, file) in stored.into_iter().rev().filter(|(offset, _)| *offset >= min_offset) {
             if self.restore(&disk, &file, offset).await? {
-                info!(offset, "restored the state machine from its own snapshot");
+                info!(offset = offset.0, "restored the state machine from its own snapshot");
                 return Ok(true);
             }
         }
@@ -230,10 +232,11 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     }
 
     /// Restores the snapshot in `file`, and returns whether that has succeeded.
-    async fn restore(&mut self, disk: &RealDisk, file: &str, offset: Offset) -> Result<bool, Stop> {
+    async fn restore(&mut self, disk: &RealDisk, file: &str, offset: LogOffset) -> Result<bool, Stop> {
         // A store must never be ahead of the log.
         if self.saving.has_store() {
-            self.context.log.view.clone().wait_for(|view| view.next_offset >= offset).await.map_err(|_| Stop::Node)?;
+            let mut view = self.context.log.view.clone();
+            view.wait_for(|view| LogOffset(view.next_offset) >= offset).await.map_err(|_| Stop::Node)?;
         }
 
         // A machine may change a store or shared memory while it reads, so it gets only intact
@@ -270,9 +273,9 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     }
 
     /// Resumes applying at `offset`, after a snapshot taken at that offset was restored.
-    fn skip_to(&mut self, offset: Offset, timestamp_ms: u64) -> Result<(), Stop> {
+    fn skip_to(&mut self, offset: LogOffset, timestamp_ms: u64) -> Result<(), Stop> {
         let applied = self.machine.applied();
-        if self.saving.has_store() && applied != Some(offset) {
+        if self.saving.has_store() && applied != Some(offset.0) {
             let cause = format!("it has restored a snapshot of {offset} records, but `applied` returns {applied:?}");
             return Err(Stop::Failed(cause));
         }
@@ -280,7 +283,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         self.next = offset;
         self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, offset);
         self.saving.on_restored(timestamp_ms);
-        self.channels.applied.send_replace(offset);
+        self.channels.applied.send_replace(offset.0);
         self.channels.waiting.on_restored(offset);
         self.answer_queries();
         Ok(())
@@ -330,7 +333,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             match fetched {
                 Ok((offset, file)) => {
                     if self.restore(&RealDisk::open(&context.local.config.data_dir), &file, offset).await? {
-                        info!(offset, "restored the state machine from another node's snapshot");
+                        info!(offset = offset.0, "restored the state machine from another node's snapshot");
                         return Ok(());
                     }
                 }

@@ -10,9 +10,10 @@ use std::sync::{Arc, OnceLock};
 use graven_frame::{GROUP_HEADER_BYTES, GroupBuilder, MAX_GROUP_BYTES, MAX_META_BYTES, RECORD_HEADER_BYTES};
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::record_meta::limited_bytes;
+use graven_replica::LogOffset;
 use tokio::sync::oneshot;
 
-use super::state_machine::{NodeError, Offset};
+use super::state_machine::NodeError;
 use crate::config;
 
 /// Records join a batch only up to this size, so that the leader can still schedule clients fairly.
@@ -86,7 +87,7 @@ pub(super) struct Callers<R> {
     replies: Vec<Reply<R>>,
     records: usize,
     /// The offset of the batch's first record, once it is committed.
-    pub(super) first: Arc<OnceLock<Offset>>,
+    pub(super) first: Arc<OnceLock<LogOffset>>,
     charge: WaitingBytes,
 }
 
@@ -143,14 +144,14 @@ pub(super) struct ProposalBatch<R> {
 /// The place of a call's first record in its batch.
 #[derive(Debug)]
 pub(super) struct Place {
-    first: Arc<OnceLock<Offset>>,
+    first: Arc<OnceLock<LogOffset>>,
     position: u64,
 }
 
 impl Place {
     /// The record's offset, once it is committed.
-    pub(super) fn offset(&self) -> Option<Offset> {
-        self.first.get().map(|first| first + self.position)
+    pub(super) fn offset(&self) -> Option<LogOffset> {
+        self.first.get().map(|first| *first + self.position)
     }
 }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use graven_net::client::{Item, Records, Start};
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_replica::LogOffset;
 
-use super::state_machine::{NodeError, Offset};
+use super::state_machine::NodeError;
 use crate::ask::through_elections;
 use crate::context::NodeContext;
 use crate::service::positions::lost_in_log;
@@ -18,7 +19,7 @@ pub struct LocalStream {
     /// returns this notice as its first item.
     trimmed: Option<Item>,
     feed: NodeFeed,
-    from: Offset,
+    from: LogOffset,
     frames: std::vec::IntoIter<graven_frame::Frame>,
 }
 
@@ -35,7 +36,7 @@ impl LocalStream {
         let from = through_elections(&context.log, resolve).await?;
 
         let is_beginning = matches!(start, Start::Beginning);
-        let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
+        let trimmed = (is_beginning && from > LogOffset::ZERO).then_some(Item::Trimmed { from: 0, to: from.0 });
         Ok(LocalStream {
             trimmed,
             feed: NodeFeed::new(&context.log, &context.storage, from, None),
@@ -57,7 +58,7 @@ impl LocalStream {
         }
         loop {
             if let Some(frame) = self.frames.next() {
-                match Records::of_frame(frame, self.from) {
+                match Records::of_frame(frame, self.from.0) {
                     Ok(Some(records)) => return Some(Ok(Item::Records(records))),
                     Ok(None) => continue,
                     Err(cause) => return Some(Err(damaged(&cause).into())),

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use graven_net::bulk::SnapshotWanted;
 use graven_raft::NodeId;
+use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::machine_context::MachineContext;
-use super::state_machine::{Offset, WriteSnapshot};
+use super::state_machine::WriteSnapshot;
 use crate::background_io::{BackgroundPace, LogActivity};
 use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
@@ -48,7 +49,7 @@ enum Task<S> {
 }
 
 struct Save<S> {
-    offset: Offset,
+    offset: LogOffset,
     timestamp_ms: u64,
     snapshot: S,
 }
@@ -69,7 +70,7 @@ impl<S: WriteSnapshot> Saver<S> {
 
     /// Writes a snapshot of everything below `offset`. Await [`Saver::written`] before the next
     /// one.
-    pub(super) fn save(&self, offset: Offset, timestamp_ms: u64, snapshot: S) {
+    pub(super) fn save(&self, offset: LogOffset, timestamp_ms: u64, snapshot: S) {
         self.send(Task::Save(Save { offset, timestamp_ms, snapshot }));
     }
 
@@ -132,11 +133,11 @@ fn save_and_log<S: WriteSnapshot>(
     let written = catch_unwind(AssertUnwindSafe(|| write(context, disk, save, stop)));
     let written = written.map_err(|_| "`WriteSnapshot::write` has panicked".to_owned())?;
     let bytes = written.map_err(|cause| cause.to_string())?;
-    info!(offset, bytes, "wrote a snapshot of the state machine");
+    info!(offset = offset.0, bytes, "wrote a snapshot of the state machine");
 
     if context.state_requests.synced().is_some() {
         // Keeps the file until whoever asked for it comes back.
-        drop(context.snapshot_readers.register(&body::own_file_at(offset)));
+        drop(context.snapshot_readers.register(&body::own_file_at(offset.0)));
     }
     // Partial downloads of snapshots up to `offset` are useless now that the machine is past them.
     remove_received(disk, |partial_offset| partial_offset <= offset);
@@ -153,7 +154,7 @@ fn write<S: WriteSnapshot>(
         cluster: context.local.identity.cluster,
         id: rand::random::<u64>().max(1),
         name: Name::OWN,
-        offset: save.offset,
+        offset: save.offset.0,
         timestamp_ms: save.timestamp_ms,
     };
 
@@ -193,7 +194,7 @@ pub(crate) fn remove_older(
     log: &LogActivity,
     readers: &SnapshotReaders,
     disk: &RealDisk,
-    synced: Option<Offset>,
+    synced: Option<LogOffset>,
 ) -> Result<(), BodyError> {
     let stored = stored(disk);
     let outdated = match synced {
@@ -214,8 +215,8 @@ pub(crate) fn remove_older(
 
 /// Removes partially received snapshots whose offset satisfies `is_over`. No transfer may be in
 /// progress.
-fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
-    match body::forget_partials(disk, |info| info.header.name.is_own() && is_over(info.header.offset)) {
+fn remove_received(disk: &RealDisk, is_over: impl Fn(LogOffset) -> bool) {
+    match body::forget_partials(disk, |info| info.header.name.is_own() && is_over(LogOffset(info.header.offset))) {
         Ok(over) => {
             for info in over {
                 info!(
@@ -229,9 +230,9 @@ fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
 }
 
 /// Offset of the first record in this node's log; `None` while the log is empty.
-pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
+pub(crate) fn first_offset(storage: &Storage) -> Option<LogOffset> {
     let first = storage.reader.first_index();
-    storage.reader.header(first).ok().map(|header| header.base_offset)
+    storage.reader.header(first).ok().map(|header| LogOffset(header.base_offset))
 }
 
 /// Downloads a state machine snapshot whose offset is at least `min_offset` from another node.
@@ -239,11 +240,11 @@ pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
 /// the snapshot's offset and its local file. With `only`, a new download asks only that node.
 pub(super) async fn fetch(
     context: &MachineContext,
-    min_offset: Offset,
+    min_offset: LogOffset,
     only: Option<NodeId>,
-) -> Result<(Offset, String), FetchError> {
-    let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= min_offset;
-    let wanted = SnapshotWanted::Own { offset: min_offset };
+) -> Result<(LogOffset, String), FetchError> {
+    let fits = move |found: &body::Info| found.header.name.is_own() && LogOffset(found.header.offset) >= min_offset;
+    let wanted = SnapshotWanted::Own { offset: min_offset.0 };
     let fetcher = SnapshotFetcher::of(&context.local, &context.storage);
 
     // Removes partial downloads of snapshots older than `min_offset`. They are useless, because the
@@ -259,7 +260,7 @@ pub(super) async fn fetch(
     };
     let found = fetcher.fetch(wanted, &peers, &fits).await?;
     remove_received(&fetcher.disk, |_| true);
-    Ok((found.header.offset, found.header.file_name()))
+    Ok((LogOffset(found.header.offset), found.header.file_name()))
 }
 
 /// A writer that fails once the node is stopping, which aborts a long write.

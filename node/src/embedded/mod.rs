@@ -26,6 +26,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::client::{Client, ClientConfig, Consistency, Start};
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
+use graven_replica::LogOffset;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::apply::Channels;
@@ -69,10 +70,10 @@ impl<M: StateMachine> Machine<M> {
             checked.map_err(|why| StartError::Store { dir: dir(), why })?;
         }
 
-        let first = machine.applied().unwrap_or(0);
+        let first = LogOffset(machine.applied().unwrap_or(0));
         let waiting = Arc::new(Waiting::new(first));
         let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
-        let (applied_end, applied) = watch::channel(first);
+        let (applied_end, applied) = watch::channel(first.0);
         let channels = Channels { commands: commands_end, applied: applied_end, waiting: Arc::clone(&waiting) };
 
         let for_thread = Arc::new(MachineContext::new(&context));
@@ -108,7 +109,7 @@ impl<M: StateMachine> Machine<M> {
     {
         let from = match consistency {
             Consistency::Linearizable => confirmed_offset(&self.context.log).await?,
-            Consistency::Local => 0,
+            Consistency::Local => LogOffset::ZERO,
         };
 
         let (answer, answered) = oneshot::channel();
@@ -128,7 +129,7 @@ impl<M: StateMachine> Machine<M> {
 
         let confirmed = confirmed_offset(&self.context.log).await?;
         let mut applied = self.applied.clone();
-        let reached = applied.wait_for(|applied| *applied >= confirmed).await;
+        let reached = applied.wait_for(|applied| LogOffset(*applied) >= confirmed).await;
         reached.map(|applied| *applied).map_err(|_| NodeError::Stopped)
     }
 
@@ -143,7 +144,7 @@ impl<M: StateMachine> Machine<M> {
     pub async fn snapshot(&self) -> Result<Offset, NodeError> {
         let (reply, saved) = oneshot::channel();
         self.commands.send(Command::Save(reply)).await.map_err(|_| NodeError::Stopped)?;
-        saved.await.unwrap_or(Err(NodeError::Stopped))
+        saved.await.unwrap_or(Err(NodeError::Stopped)).map(|offset| offset.0)
     }
 
     /// Connects a client with the role admin, which this node serves without its client port.
@@ -202,6 +203,6 @@ impl<M: StateMachine> std::fmt::Debug for Machine<M> {
 }
 
 /// Returns a log offset that is beyond all acknowledged records, using a read index.
-fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
+fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<LogOffset, Failure>> {
     Box::pin(through_elections(log, || read_index(log)))
 }

@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::lock::lock;
-use graven_replica::Rejection;
 use graven_replica::append::sessions::Placed;
+use graven_replica::{LogOffset, Rejection};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
@@ -30,7 +30,7 @@ impl<R> Proposal<R> {
     /// The record's offset, once committed.
     #[must_use]
     pub fn offset(&self) -> Option<Offset> {
-        self.place.offset()
+        self.place.offset().map(|offset| offset.0)
     }
 }
 
@@ -115,7 +115,8 @@ fn append_of<R: Send + 'static>(batch: ProposalBatch<R>, waiting: Arc<Waiting<R>
     // The protocol thread answers before it publishes the commit, so the callers are registered
     // before the machine's thread sees their records.
     let on_answer = move |answer: Result<Placed, Rejection>| match answer {
-        Ok(placed) => waiting.insert_committed(placed.first, callers),
+        // A proposal names no stream, so `first` is a log offset.
+        Ok(placed) => waiting.insert_committed(LogOffset(placed.first), callers),
         Err(rejection) => callers.fail(&client_error(rejection).into()),
     };
     (builder.finish(GroupHeaderSpec::default()), PendingAppend::local(Box::new(on_answer)))

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::levels::STORES_LEVEL;
-use graven_replica::StatesKept;
+use graven_replica::{LogOffset, StatesKept};
 use graven_wal::RealDisk;
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::warn;
 
 use super::machine_context::MachineContext;
 use super::machine_snapshots::Saver;
-use super::state_machine::{Offset, Saved, StateMachine};
+use super::state_machine::{Saved, StateMachine};
 use super::store::{Mark, has_store};
 use crate::config::SnapshotSection;
 use crate::input::Input;
@@ -55,13 +55,13 @@ pub(super) struct Saving<M: StateMachine> {
 #[derive(Default)]
 struct Store {
     /// The offset of the last sync by this process.
-    synced: Offset,
+    synced: LogOffset,
     unsynced_bytes: u64,
     is_due: bool,
 }
 
 struct Writing {
-    offset: Offset,
+    offset: LogOffset,
     requests: Vec<Saved>,
 }
 
@@ -90,7 +90,8 @@ impl<M: StateMachine> Saving<M> {
     pub(super) fn start(context: &Arc<MachineContext>, machine: &M) -> std::io::Result<Saving<M>> {
         let files = machine_files::kept(&RealDisk::open(&context.local.config.data_dir));
         // A machine that resumes does not apply again what it has applied since its last snapshot.
-        let resumed = machine.applied().map(|next| machine_files::span(&context.storage.reader, files.newest, next));
+        let applied = machine.applied().map(LogOffset);
+        let resumed = applied.map(|next| machine_files::span(&context.storage.reader, files.newest, next));
         let LogSpan { bytes, entries } = resumed.unwrap_or_default();
 
         let mut ticks = tokio::time::interval(TICK);
@@ -130,7 +131,7 @@ impl<M: StateMachine> Saving<M> {
             let limit = self.context.local.config.keep_bytes() / SYNCS_PER_TAIL;
             store.is_due |= store.unsynced_bytes >= limit.max(SYNC_BYTES_MIN);
             // A store without a mark fits any log, so the first records are synced at once.
-            store.is_due |= store.synced == 0;
+            store.is_due |= store.synced == LogOffset::ZERO;
         }
     }
 
@@ -155,7 +156,7 @@ impl<M: StateMachine> Saving<M> {
     fn on_tick(&mut self) {
         if self.listed_at.elapsed() >= LIST_EVERY {
             self.list_files();
-            self.lacks_snapshot = self.files.newest < self.context.storage.reader.base().next_offset;
+            self.lacks_snapshot = self.files.newest < LogOffset(self.context.storage.reader.base().next_offset);
         }
         if let Some(store) = &mut self.store {
             store.is_due = true;
@@ -189,7 +190,7 @@ impl<M: StateMachine> Saving<M> {
     ///
     /// # Errors
     /// The store cannot be synced.
-    pub(super) fn maybe_save(&mut self, machine: &mut M, next: Offset) -> Result<(), String> {
+    pub(super) fn maybe_save(&mut self, machine: &mut M, next: LogOffset) -> Result<(), String> {
         let is_wanted = self.has_store() && self.writing.is_none() && self.context.state_requests.is_wanted();
         self.maybe_sync(machine, next, is_wanted || !self.requests.is_empty())?;
 
@@ -216,7 +217,7 @@ impl<M: StateMachine> Saving<M> {
         self.lacks_snapshot || !self.requests.is_empty() || is_periodic()
     }
 
-    fn maybe_sync(&mut self, machine: &mut M, next: Offset, is_urgent: bool) -> Result<(), String> {
+    fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
         let Some(store) = self.store.as_mut().filter(|store| store.is_due || is_urgent) else { return Ok(()) };
         store.is_due = false;
         if store.synced == next {
@@ -232,7 +233,7 @@ impl<M: StateMachine> Saving<M> {
     }
 
     /// The offset up to which the store is durable, if the store replaces snapshots.
-    fn synced(&self) -> Option<Offset> {
+    fn synced(&self) -> Option<LogOffset> {
         let store = self.store.as_ref()?;
         (self.context.log.members.borrow().feature_level >= STORES_LEVEL).then_some(store.synced)
     }
@@ -245,9 +246,9 @@ impl<M: StateMachine> Saving<M> {
         let MachineContext { local, log, storage, state_requests, .. } = &*self.context;
 
         let synced = self.synced();
-        let before = state_requests.synced().unwrap_or(0);
+        let before = state_requests.synced().unwrap_or(LogOffset::ZERO);
         state_requests.set_synced(synced);
-        if synced.is_some_and(|synced| (before + 1..=synced).contains(&self.files.newest)) {
+        if synced.is_some_and(|synced| (before.next()..=synced).contains(&self.files.newest)) {
             self.saver.tidy();
         }
 

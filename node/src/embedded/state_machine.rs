@@ -2,6 +2,7 @@
 
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Failure};
+use graven_replica::LogOffset;
 use tokio::sync::oneshot;
 
 /// A record's position in the log, counted from 0 without gaps.
@@ -154,13 +155,13 @@ impl From<NodeError> for Failure {
 pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
 /// Receives the offset of a state once it is durable.
-pub(crate) type Saved = oneshot::Sender<Result<Offset, NodeError>>;
+pub(crate) type Saved = oneshot::Sender<Result<LogOffset, NodeError>>;
 
 pub(crate) enum Command<M: StateMachine> {
     /// Save the state now.
     Save(Saved),
     /// Run the query once all records below this offset are applied.
-    Query(Offset, Query<M>),
+    Query(LogOffset, Query<M>),
 }
 
 impl<M: StateMachine> std::fmt::Debug for Command<M> {

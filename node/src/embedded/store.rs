@@ -4,10 +4,12 @@
 //! ahead of the log, or that was made from another log, would silently differ from the other nodes.
 
 use graven_frame::Chain;
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_wal::{LogReader, ReadError};
 use tracing::warn;
 
-use super::state_machine::{Offset, StateMachine};
+use super::state_machine::StateMachine;
 use crate::context::LocalNode;
 use crate::machine_files::entry_before;
 
@@ -20,20 +22,20 @@ const CHECK_ATTEMPTS: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
     cluster: u128,
-    index: u64,
+    index: Index,
     chain: Chain,
 }
 
 impl Mark {
     /// The mark for a store with all records before `offset`; `None` unless the log reaches there.
-    pub(super) fn at(local: &LocalNode, reader: &LogReader, offset: Offset) -> Option<Mark> {
+    pub(super) fn at(local: &LocalNode, reader: &LogReader, offset: LogOffset) -> Option<Mark> {
         let entry = entry_before(reader, offset)?;
-        Some(Mark { cluster: local.identity.cluster, index: entry.index, chain: entry.chain })
+        Some(Mark { cluster: local.identity.cluster, index: Index(entry.index), chain: entry.chain })
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
         let Mark { cluster, index, chain } = self;
-        [&[MARK_VERSION][..], &cluster.to_le_bytes(), &index.to_le_bytes(), &chain.0.to_le_bytes()].concat()
+        [&[MARK_VERSION][..], &cluster.to_le_bytes(), &index.0.to_le_bytes(), &chain.0.to_le_bytes()].concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<Mark> {
@@ -41,7 +43,7 @@ impl Mark {
         let (index, chain) = rest.split_first_chunk()?;
         Some(Mark {
             cluster: u128::from_le_bytes(*cluster),
-            index: u64::from_le_bytes(*index),
+            index: Index(u64::from_le_bytes(*index)),
             chain: Chain(u64::from_le_bytes(chain.try_into().ok()?)),
         })
     }
@@ -56,7 +58,7 @@ pub(super) fn has_store(machine: &impl StateMachine) -> bool {
 pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &LogReader) -> Result<(), String> {
     let (Some(applied), Some(mark)) = (machine.applied(), machine.synced()) else { return Ok(()) };
 
-    let compare = |_| find_mismatch(applied, &mark, local.identity.cluster, reader).ok();
+    let compare = |_| find_mismatch(LogOffset(applied), &mark, local.identity.cluster, reader).ok();
     match (0..CHECK_ATTEMPTS).find_map(compare) {
         Some(Some(why)) => Err(format!(
             "the machine's store {why}; put back the store that was copied together with this directory, or move the \
@@ -72,11 +74,16 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
 }
 
 /// Why a store does not fit the log, as the end of a sentence about the store.
-fn find_mismatch(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader) -> Result<Option<String>, ReadError> {
+fn find_mismatch(
+    applied: LogOffset,
+    mark: &[u8],
+    cluster: u128,
+    reader: &LogReader,
+) -> Result<Option<String>, ReadError> {
     let base = reader.base();
     let last_index = reader.last_index();
     let end = if last_index == base.index { base.next_offset } else { reader.header(last_index)?.next_offset() };
-    if applied > end {
+    if applied > LogOffset(end) {
         return Ok(Some(format!("has applied {applied} records, but the log ends after {end}")));
     }
     if mark.is_empty() {
@@ -87,7 +94,7 @@ fn find_mismatch(applied: Offset, mark: &[u8], cluster: u128, reader: &LogReader
     // The hash decides where the log still has the entry, because a recovery gives the same log a
     // new cluster id. A store before the log's front would be overwritten by a restored state, so
     // it must be this cluster's.
-    let is_same = match mark.index {
+    let is_same = match mark.index.0 {
         index if index > last_index => false,
         index if index > base.index => reader.header(index)?.chain == mark.chain,
         index if index == base.index => base.chain == mark.chain,

@@ -17,11 +17,12 @@ use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::lock::lock;
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_net::task;
+use graven_replica::LogOffset;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::batches::{Batches, ProposalBatch, ProposalLimits, RecordParts, Reply};
-use super::state_machine::{NodeError, Offset};
+use super::state_machine::NodeError;
 use super::waiting::{AppendId, Waiting};
 use crate::service::LeaderLink;
 
@@ -148,7 +149,7 @@ impl<R> Sender<R> {
 }
 
 /// The sequence number of an append, and the offset of its first record.
-type AppendResult = (u64, Result<Offset, Failure>);
+type AppendResult = (u64, Result<LogOffset, Failure>);
 
 struct Session<'a, R> {
     sender: &'a Sender<R>,

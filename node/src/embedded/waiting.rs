@@ -9,9 +9,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use graven_frame::Frame;
 use graven_net::lock::lock;
+use graven_replica::LogOffset;
 
 use super::batches::Callers;
-use super::state_machine::{NodeError, Offset};
+use super::state_machine::NodeError;
 
 /// Identifies an append that is sent through a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,13 +28,13 @@ pub(super) struct Waiting<R>(Mutex<Table<R>>);
 #[derive(Debug)]
 struct Table<R> {
     /// The first offset that the machine has not applied; `None` once the machine has stopped.
-    next: Option<Offset>,
-    by_offset: BTreeMap<Offset, Callers<R>>,
+    next: Option<LogOffset>,
+    by_offset: BTreeMap<LogOffset, Callers<R>>,
     by_id: BTreeMap<AppendId, Callers<R>>,
 }
 
 impl<R> Waiting<R> {
-    pub(super) fn new(next: Offset) -> Waiting<R> {
+    pub(super) fn new(next: LogOffset) -> Waiting<R> {
         Waiting(Mutex::new(Table { next: Some(next), by_offset: BTreeMap::new(), by_id: BTreeMap::new() }))
     }
 
@@ -42,7 +43,7 @@ impl<R> Waiting<R> {
     }
 
     /// Adds a batch that is committed at `first`, and that the machine cannot have applied yet.
-    pub(super) fn insert_committed(&self, first: Offset, callers: Callers<R>) {
+    pub(super) fn insert_committed(&self, first: LogOffset, callers: Callers<R>) {
         self.table().insert_committed(first, callers);
     }
 
@@ -55,7 +56,7 @@ impl<R> Waiting<R> {
     }
 
     /// Records the leader's answer that the append `id` is committed at `first`.
-    pub(super) fn on_committed(&self, id: AppendId, first: Offset) {
+    pub(super) fn on_committed(&self, id: AppendId, first: LogOffset) {
         let mut table = self.table();
         if let Some(callers) = table.by_id.remove(&id) {
             table.insert_committed(first, callers);
@@ -74,7 +75,7 @@ impl<R> Waiting<R> {
     pub(super) fn on_applied(&self, frame: &Frame, mut responses: impl ExactSizeIterator<Item = R>) {
         let applied = self.table().remove_applied(frame);
 
-        let mut offset = frame.next_offset() - responses.len() as u64;
+        let mut offset = LogOffset(frame.next_offset()) - responses.len() as u64;
         for (first, callers) in applied {
             responses.by_ref().take((first - offset) as usize).for_each(drop);
             offset = first + callers.records() as u64;
@@ -83,7 +84,7 @@ impl<R> Waiting<R> {
     }
 
     /// Fails the batches before `next`, which a restored snapshot covers.
-    pub(super) fn on_restored(&self, next: Offset) {
+    pub(super) fn on_restored(&self, next: LogOffset) {
         let skipped = self.table().advance(next);
         for callers in skipped.into_values() {
             callers.fail(&NodeError::Skipped);
@@ -97,7 +98,7 @@ impl<R> Waiting<R> {
 }
 
 impl<R> Table<R> {
-    fn insert_committed(&mut self, first: Offset, callers: Callers<R>) {
+    fn insert_committed(&mut self, first: LogOffset, callers: Callers<R>) {
         let _ = callers.first.set(first);
         match self.next {
             Some(next) if first < next => callers.fail(&NodeError::Skipped),
@@ -106,9 +107,9 @@ impl<R> Table<R> {
         }
     }
 
-    fn remove_applied(&mut self, frame: &Frame) -> BTreeMap<Offset, Callers<R>> {
+    fn remove_applied(&mut self, frame: &Frame) -> BTreeMap<LogOffset, Callers<R>> {
         if !self.by_id.is_empty() {
-            let mut first = frame.header().base_offset;
+            let mut first = LogOffset(frame.header().base_offset);
             for (header, _) in frame.group_starts().flatten() {
                 let id = header.session.zip(header.sequence).map(|(session, sequence)| AppendId { session, sequence });
                 if let Some(callers) = id.and_then(|id| self.by_id.remove(&id)) {
@@ -117,11 +118,11 @@ impl<R> Table<R> {
                 first += u64::from(header.count);
             }
         }
-        self.advance(frame.next_offset())
+        self.advance(LogOffset(frame.next_offset()))
     }
 
     /// Moves on to `next`, and removes the batches before it.
-    fn advance(&mut self, next: Offset) -> BTreeMap<Offset, Callers<R>> {
+    fn advance(&mut self, next: LogOffset) -> BTreeMap<LogOffset, Callers<R>> {
         self.next = self.next.map(|before| before.max(next));
         let later = self.by_offset.split_off(&next);
         std::mem::replace(&mut self.by_offset, later)

@@ -3,6 +3,7 @@
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::FEATURE_LEVEL;
+use graven_raft::Index;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore;
 use graven_replica::disk::restore::RestoreError;
@@ -26,7 +27,7 @@ pub struct SurvivorLog<D: Disk> {
     wal: Wal<D>,
     /// The highest node id in the old cluster's memberships.
     pub newest_id: u64,
-    index: u64,
+    index: Index,
 }
 
 impl<D: Disk> SurvivorLog<D> {
@@ -99,7 +100,7 @@ impl<D: Disk> SurvivorLog<D> {
     pub fn settle(mut self) -> Result<u64, RecoverError> {
         change_identity::finish(&mut self.wal)?;
         self.wal.close()?;
-        Ok(self.index)
+        Ok(self.index.0)
     }
 }
 
@@ -117,11 +118,12 @@ pub(super) fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<R
     let reader = wal.reader();
     let checkpoint = restore::restore(wal.disk(), recovered, &reader)?.0.checkpoint;
     let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
-    let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
+    let mut state =
+        ReplayedState::new(checkpoint.as_ref()).map_err(|cause| RestoreError::State { index: Index(index), cause })?;
     for index in index + 1..=wal.tail().index {
         state
             .push(&reader.frame(index).map_err(RestoreError::Read)?)
-            .map_err(|_| RestoreError::Contradicted { index })?;
+            .map_err(|_| RestoreError::Contradicted { index: Index(index) })?;
     }
     Ok(state)
 }
@@ -225,12 +227,12 @@ fn found_cluster<D: Disk>(
     me: Member,
     first: Vec<(Kind, Vec<u8>)>,
     now_ms: u64,
-) -> Result<(Members, u64), RecoverError> {
+) -> Result<(Members, Index), RecoverError> {
     let before = members_of(wal, recovered)?;
     let identity = recovered.identity;
     if is_alone(&before, identity.node) {
         // An interrupted recovery has already appended the new membership entry.
-        return Ok((before, recovered.memberships.last().copied().unwrap_or(recovered.last_index)));
+        return Ok((before, Index(recovered.memberships.last().copied().unwrap_or(recovered.last_index))));
     }
 
     // Keep the member with the highest id, marked as removed. Then no id is reused, even if the
@@ -258,7 +260,7 @@ fn found_cluster<D: Disk>(
 
     wal.append(&frames)?;
     wal.sync()?;
-    Ok((members, founded.index))
+    Ok((members, Index(founded.index)))
 }
 
 /// The entries that exclude the outage from timeouts. The outage lasted from `tail`, the old

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use graven_raft::Index;
+use graven_replica::LogOffset;
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::FileList;
@@ -19,7 +21,7 @@ pub(super) enum SurvivorArchive {
     /// The value is the body of the log entry that reverts to the older files.
     Earlier(Vec<u8>),
     /// The node lacks archived records before this offset.
-    LacksBefore(u64),
+    LacksBefore(LogOffset),
 }
 
 /// The offset before which a node lacks archived records; `None` if the node has all archived
@@ -37,13 +39,13 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
     let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
     let found = examine(&wal, &recovered)?;
     wal.close()?;
-    Ok(if let SurvivorArchive::LacksBefore(offset) = found { Some(offset) } else { None })
+    Ok(if let SurvivorArchive::LacksBefore(offset) = found { Some(offset.0) } else { None })
 }
 
 pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
     let mut state = state_of(wal, recovered)?;
-    let log_begins = recovered.base.next_offset;
-    let first_offset = state.first_offset();
+    let log_begins = LogOffset(recovered.base.next_offset);
+    let first_offset = LogOffset(state.first_offset());
 
     let mut intact = BTreeMap::new();
     let mut is_held =
@@ -76,12 +78,13 @@ fn last_list<D: Disk>(
     let mut usable = graven_snapshot::stored(disk)?.into_iter().filter(|index| base > 0 && *index >= base);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok());
     let index = oldest.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
-    let mut state = ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
+    let mut state =
+        ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index: Index(index), cause })?;
 
     let mut found = is_complete(state.archive()).then(|| state.archive().clone());
     for index in index + 1..=wal.tail().index {
         let frame = reader.frame(index).map_err(RestoreError::Read)?;
-        state.push(&frame).map_err(|_| RestoreError::Contradicted { index })?;
+        state.push(&frame).map_err(|_| RestoreError::Contradicted { index: Index(index) })?;
         if frame.header().kind == graven_frame::Kind::Trim && is_complete(state.archive()) {
             found = Some(state.archive().clone());
         }

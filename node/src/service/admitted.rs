@@ -19,7 +19,7 @@ use graven_protocol::streams::{Producer, StreamInfo, StreamStart};
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
-use graven_replica::Replica;
+use graven_replica::{LogOffset, Replica};
 
 use super::client_feed::ClientFeed;
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
@@ -221,7 +221,7 @@ impl Admitted {
 
     /// Checks that the caller may read the whole log, and returns the log's linearizable end
     /// offset.
-    pub fn read_log(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+    pub fn read_log(&self) -> BoxFuture<'_, Result<LogOffset, Failure>> {
         Box::pin(async move {
             self.caller.check_unrestricted("read the whole log")?;
             self.read_here(|| read_index(&self.node.context.log)).await

@@ -12,7 +12,7 @@ use graven_protocol::archive::{
 };
 use graven_replica::archive::Demand;
 use graven_replica::topics::commands::TopicCommand;
-use graven_replica::{Rejection, Replica, TableView};
+use graven_replica::{LogOffset, Rejection, Replica, TableView};
 
 use super::execute::{Change, Execute, Target};
 use super::work::named;
@@ -37,15 +37,15 @@ impl Execute for ArchiveNow {
 
         let goal = match self.0 {
             Some(goal) => goal,
-            None => ArchiveGoal { until: read_index(&context.log).await?, since_ms: now_ms() },
+            None => ArchiveGoal { until: read_index(&context.log).await?.0, since_ms: now_ms() },
         };
-        let waits_for =
-            look(&context.log, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
+        let wanted = LogOffset(goal.until);
+        let waits_for = look(&context.log, move |replica| replica.leads().then(|| obstacle(replica, wanted))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
 
         // Cap the requested archive offset at the log's end. The requests of all callers are
         // merged, so an unreachable offset would block the other callers.
-        let until = goal.until.min(read_index(&context.log).await?);
+        let until = wanted.min(read_index(&context.log).await?);
         context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
 
         let is_done = |summary: &ArchiveSummary| {
@@ -60,13 +60,13 @@ impl Execute for ArchiveNow {
         let work = context.archive.work();
         let front = front.max(context.storage.records.first_offset());
         let waits_for = summary.problem.map(|problem| format!("the end of this problem: {problem}")).or(waits_for);
-        Ok(ArchiveProgress { goal, is_done, front, step, work, bytes, raw_bytes, waits_for })
+        Ok(ArchiveProgress { goal, is_done, front: front.0, step, work, bytes, raw_bytes, waits_for })
     }
 }
 
 /// The reason why the log cannot be archived up to `until`, if there is one.
-fn obstacle(replica: &Replica, until: u64) -> Option<String> {
-    let front = replica.archive().front.max(replica.view().first_offset);
+fn obstacle(replica: &Replica, until: LogOffset) -> Option<String> {
+    let front = replica.archive().front.max(LogOffset(replica.view().first_offset));
     match replica.transactional_ids().holder().filter(|(_, offset)| *offset < until && *offset <= front) {
         Some((id, _)) => Some(format!("the end of the Kafka transaction {id:?}")),
         None => {

@@ -18,8 +18,9 @@ use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
-use graven_replica::Replica;
+use graven_raft::Index;
 use graven_replica::audit::table::AuditCommand;
+use graven_replica::{LogOffset, Replica, StreamOffset};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -50,9 +51,9 @@ const HOUR_MS: u64 = 3_600_000;
 pub(super) fn change_of(request: &Request) -> Option<Change> {
     let other = |text: String| Target::Other(text);
     Some(match request {
-        Request::Trim { before } => Change::new("trim", Target::Log(*before)),
+        Request::Trim { before } => Change::new("trim", Target::Log(LogOffset(*before))),
         Request::DropStream { id } => {
-            Change::new("drop", Target::Stream { id: *id, before: Some(u64::MAX), suffix: String::new() })
+            Change::new("drop", Target::Stream { id: *id, before: Some(StreamOffset::MAX), suffix: String::new() })
         }
         Request::DropSnapshot { name } => Change::new("drop", other(format!("snapshot {name}"))),
         Request::DropCursor { name } => Change::new("drop", other(format!("cursor {name}"))),
@@ -155,7 +156,7 @@ async fn is_just_recorded(log: &ReplicatedLog, asked: &AuditEvent) -> bool {
     let asked = asked.clone();
     let has_same = move |replica: &Replica| {
         let since = asked.time_ms.saturating_sub(MINUTE_MS);
-        let mut recent = replica.audit().after(0).rev().take_while(|event| event.time_ms > since);
+        let mut recent = replica.audit().after(Index::ZERO).rev().take_while(|event| event.time_ms > since);
         recent.any(|event| event.target == asked.target && event.fingerprint == asked.fingerprint)
     };
     look(log, has_same).await.unwrap_or(false)
@@ -169,8 +170,8 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
     let may_be_pending = !context.pending_events.is_empty();
     let is_repeated = move |replica: &Replica| {
         replica.streams().get(id).filter(|stream| before <= stream.first_offset()).is_some_and(|stream| {
-            let removed = Some(Removed::new(Some(&stream.info.name), before));
-            may_be_pending || replica.audit().after(0).rev().any(|event| event.removed == removed)
+            let removed = Some(Removed::new(Some(&stream.info.name), before.0));
+            may_be_pending || replica.audit().after(Index::ZERO).rev().any(|event| event.removed == removed)
         })
     };
     look(&context.log, is_repeated).await
@@ -197,13 +198,13 @@ fn removes(target: &str, member: &str) -> bool {
 
 async fn event_of(log: &ReplicatedLog, by: &str, Change { what, target }: Change) -> Result<AuditEvent, Failure> {
     let (mut target, removed) = match target {
-        Target::Log(before) => (format!("log before {before}"), Some(Removed::new(None, before))),
+        Target::Log(before) => (format!("log before {before}"), Some(Removed::new(None, before.0))),
         Target::Other(text) => (text, None),
         Target::Stream { id, before, suffix } => {
             let name =
                 look(log, move |replica| replica.streams().get(id).map(|stream| stream.info.name.clone())).await?;
             let name = name.unwrap_or_else(|| id.to_string());
-            (format!("stream {name}{suffix}"), before.map(|before| Removed::new(Some(&name), before)))
+            (format!("stream {name}{suffix}"), before.map(|before| Removed::new(Some(&name), before.0)))
         }
     };
     target.truncate((0..=TARGET_BYTES_MAX).rfind(|at| target.is_char_boundary(*at)).unwrap_or(0));
@@ -261,10 +262,10 @@ async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> 
 pub(crate) async fn record_retention(
     log: &ReplicatedLog,
     pending_events: &PendingEvents,
-    seen: u64,
+    seen: LogOffset,
     has_trimmed_streams: bool,
 ) -> bool {
-    let first = log.view.borrow().first_offset;
+    let first = LogOffset(log.view.borrow().first_offset);
     let hour_ago = now_ms().saturating_sub(HOUR_MS);
     if first <= seen && !has_trimmed_streams {
         return true;
@@ -276,9 +277,9 @@ pub(crate) async fn record_retention(
     }
 
     let known = move |replica: &Replica| {
-        let events = || replica.audit().after(0).rev();
-        let is_known =
-            first <= seen || events().any(|event| event.removed.is_some_and(|removed| removed.covers(None, first - 1)));
+        let events = || replica.audit().after(Index::ZERO).rev();
+        let is_known = first <= seen
+            || events().any(|event| event.removed.is_some_and(|removed| removed.covers(None, first.0 - 1)));
         let mut last_hour = events().take_while(|event| event.time_ms > hour_ago);
         (is_known, last_hour.any(|event| event.by == AUTOMATIC && event.credential == "none"))
     };
@@ -343,7 +344,7 @@ impl Execute for RecordEvent {
 impl Execute for ReadAudit {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<AuditEvent>, Refused> {
         Ok(look_linearizable(&context.log, move |replica| {
-            replica.audit().after(self.0).take(PAGE_EVENTS).cloned().collect()
+            replica.audit().after(Index(self.0)).take(PAGE_EVENTS).cloned().collect()
         })
         .await?)
     }

@@ -10,11 +10,12 @@ use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
+use graven_raft::Index;
 use graven_replica::archive::file::READ_BYTES_MAX;
 use graven_replica::archive::remote::{ObjectFault, Objects as _};
 use graven_replica::archive::table::FileId;
 use graven_replica::bucket::Name;
-use graven_replica::{Replica, View};
+use graven_replica::{LogOffset, Replica, View};
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -50,12 +51,12 @@ pub(super) async fn open(
     let (first, last) = match request {
         BackupRequest::Begin => {
             read_index(&context.log).await?;
-            (None, 0)
+            (None, Index::ZERO)
         }
         BackupRequest::Resume { first, last } => {
             let mut views = context.log.view.clone();
             let _ = views.wait_for(|view| view.readable_index >= last).await;
-            (Some(first), last)
+            (Some(Index(first)), Index(last))
         }
     };
 
@@ -80,8 +81,8 @@ pub(super) async fn open(
 
     let head = BackupHead {
         cluster: context.local.identity.cluster,
-        first,
-        last,
+        first: first.0,
+        last: last.0,
         first_offset: view.first_offset,
         next_offset: view.next_offset,
         checkpoint_bytes: checkpoint.len() as u64,
@@ -102,8 +103,8 @@ fn check(view: &View) -> Result<(), Failure> {
 
 /// The log entries that a backup sends.
 struct Extent {
-    first: u64,
-    last: u64,
+    first: Index,
+    last: Index,
     /// The encoded state before the entry `first`. Empty if the log begins with entry 1, or if the
     /// backup is resumed.
     checkpoint: Vec<u8>,
@@ -111,22 +112,27 @@ struct Extent {
 
 /// Chooses the entries of a new backup. `archived` is the offset up to which the log is archived.
 /// `first_staged` is the oldest log entry that a Kafka transaction still needs.
-fn begin(context: &NodeContext, view: &View, archived: u64, first_staged: Option<u64>) -> Result<Extent, Failure> {
+fn begin(
+    context: &NodeContext,
+    view: &View,
+    archived: LogOffset,
+    first_staged: Option<Index>,
+) -> Result<Extent, Failure> {
     let base = context.storage.reader.first_index() - 1;
-    let last = view.readable_index;
+    let last = Index(view.readable_index);
     if base == 0 {
-        return Ok(Extent { first: 1, last, checkpoint: Vec::new() });
+        return Ok(Extent { first: Index(1), last, checkpoint: Vec::new() });
     }
 
     let disk = RealDisk::open(&context.local.config.data_dir);
     // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
     // the client retries.
-    let found = backup::beginning(&disk, base, view.first_offset.max(archived), last).map_err(|cause| {
+    let found = backup::beginning(&disk, base, view.first_offset.max(archived.0), last.0).map_err(|cause| {
         let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
         Failure::refused(ErrorCode::Unavailable, message)
     })?;
-    if let Some(found) = found.filter(|found| first_staged.is_none_or(|first| found.base.index < first)) {
-        return Ok(Extent { first: found.base.index + 1, last, checkpoint: found.encode() });
+    if let Some(found) = found.filter(|found| first_staged.is_none_or(|first| Index(found.base.index) < first)) {
+        return Ok(Extent { first: Index(found.base.index).next(), last, checkpoint: found.encode() });
     }
     let message = "this node has no checkpoint for the start of its log; ask another one";
     Err(Failure::refused(ErrorCode::Unavailable, message))
@@ -134,8 +140,8 @@ fn begin(context: &NodeContext, view: &View, archived: u64, first_staged: Option
 
 fn send_frames(
     context: &NodeContext,
-    first: u64,
-    last: u64,
+    first: Index,
+    last: Index,
     sender: &mpsc::Sender<Result<Vec<Frame>, Failure>>,
     _permit: OwnedSemaphorePermit,
 ) {
@@ -144,8 +150,9 @@ fn send_frames(
         let batch = read(context, next, last);
         let ends = batch.is_err();
         if let Some((oldest, newest)) = batch.as_ref().ok().and_then(|frames| frames.first().zip(frames.last())) {
-            next = newest.header().index + 1;
-            context.snapshots.state_requests.on_backup_read(oldest.header().base_offset..newest.next_offset());
+            next = Index(newest.header().index).next();
+            let offsets = LogOffset(oldest.header().base_offset)..LogOffset(newest.next_offset());
+            context.snapshots.state_requests.on_backup_read(offsets);
         }
         if sender.blocking_send(batch).is_err() || ends {
             return;
@@ -155,13 +162,13 @@ fn send_frames(
 
 /// Reads and verifies the next batch of a backup, starting at entry `next`. Returns at least one
 /// frame or an error.
-fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
+fn read(context: &NodeContext, next: Index, last: Index) -> Result<Vec<Frame>, Failure> {
     check(&context.log.view.borrow())?;
     context.archive.note_backup();
 
-    let frames = context.storage.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
+    let frames = context.storage.reader.frames(next.0, last.0, BATCH_BYTES).map_err(|cause| {
         if let ReadError::Damaged(damage) = &cause {
-            context.storage.damage_reports.report(damage.first_index);
+            context.storage.damage_reports.report(Index(damage.first_index));
         }
         match cause {
             ReadError::Trimmed { .. } => {
@@ -177,7 +184,7 @@ fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failu
     context.storage.damage_reports.report(index);
     if frames.is_empty() {
         let message = format!("entry {index} of this node's log is damaged; ask another node");
-        return Err(Failure::refused(ErrorCode::Damaged, message).with("index", index));
+        return Err(Failure::refused(ErrorCode::Damaged, message).with("index", index.0));
     }
     Ok(frames)
 }

@@ -13,14 +13,14 @@ const PAGE: usize = 512;
 
 pub(super) async fn get(log: &ReplicatedLog, name: String) -> Result<Response, Refused> {
     let offset = look_linearizable(log, move |replica| replica.cursor(&name)).await?;
-    Ok(Response::Cursor { offset })
+    Ok(Response::Cursor { offset: offset.map(|offset| offset.0) })
 }
 
 /// Lists one page of cursors, starting with the first name that sorts after `after`.
 pub(super) async fn list(log: &ReplicatedLog, after: String) -> Result<Response, Refused> {
     let found = move |replica: &Replica| -> Vec<(String, u64)> {
         let cursors = replica.cursors_after(&after).take(PAGE + 1);
-        cursors.map(|(name, offset)| (name.to_owned(), offset)).collect()
+        cursors.map(|(name, offset)| (name.to_owned(), offset.0)).collect()
     };
     let mut cursors = look_linearizable(log, found).await?;
     let more = cursors.len() > PAGE;

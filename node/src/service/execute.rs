@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use graven_net::server::Caller;
 use graven_protocol::operation::Operation;
+use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::NodeContext;
 use crate::refused::Refused;
@@ -45,11 +46,11 @@ impl Change {
 #[derive(Debug)]
 pub(crate) enum Target {
     /// The change affects the log's records before this offset.
-    Log(u64),
+    Log(LogOffset),
     Stream {
         id: u64,
         /// The offset up to which the stream is trimmed.
-        before: Option<u64>,
+        before: Option<StreamOffset>,
         /// Text that follows the stream's name in the audit event.
         suffix: String,
     },

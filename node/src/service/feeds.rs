@@ -7,7 +7,7 @@ use std::time::Duration;
 use graven_net::server::{ErrorCode, Failure, FeedItem};
 use graven_net::task;
 use graven_net::task::JoinHandle;
-use graven_replica::View;
+use graven_replica::{LogOffset, View};
 use tokio::sync::{Semaphore, watch};
 
 use crate::disk_calls::{ended, stopping, with_permit};
@@ -47,6 +47,8 @@ impl<T> Drop for Reading<T> {
 
 /// Waits until `source` changes, and then returns `None`. If a progress message is due first, or
 /// the node stops, returns the item for the subscriber. Cancel safe.
+///
+/// `next_offset` is a log offset or a stream offset, depending on the subscription.
 pub(super) async fn wait_for_change<T>(source: &mut watch::Receiver<T>, next_offset: u64) -> Option<FeedItem> {
     match tokio::time::timeout(PROGRESS_EVERY, source.changed()).await {
         Ok(Ok(())) => None,
@@ -65,10 +67,10 @@ pub(super) fn check_not_diverged(view: &View) -> Result<(), Failure> {
 }
 
 /// Fails if the start offset `from` is beyond `next_offset`, the end of the log.
-pub(super) fn check_within_log(from: u64, next_offset: u64) -> Result<(), Failure> {
+pub(super) fn check_within_log(from: LogOffset, next_offset: LogOffset) -> Result<(), Failure> {
     if from > next_offset {
         let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
-        return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
+        return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset.0));
     }
     Ok(())
 }

@@ -96,7 +96,7 @@ fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String
     let committed = cursors.groups().get(group).and_then(|group| group.offsets.get(&stream));
     match committed {
         Some(committed) if committed.cursor == cursor => Some((committed.offset, committed.text.clone())),
-        _ => Some((cursor as i64, String::new())),
+        _ => Some((cursor.0 as i64, String::new())),
     }
 }
 

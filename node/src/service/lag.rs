@@ -22,6 +22,7 @@ use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Request, Re
 use graven_net::task;
 use graven_net::tls::Role;
 use graven_raft::NodeId;
+use graven_replica::LogOffset;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -113,14 +114,14 @@ async fn lag(log: &Arc<ReplicatedLog>) -> Lag {
 
     let members = log.members.borrow().clone();
     let others = members.present().map(|member| member.id).filter(|id| *id != log.local.identity.node);
-    let mut asked: JoinSet<Option<u64>> = others.map(|id| next_offset_of(Arc::clone(log), NodeId(id))).collect();
+    let mut asked: JoinSet<Option<LogOffset>> = others.map(|id| next_offset_of(Arc::clone(log), NodeId(id))).collect();
 
     let is_alone = asked.is_empty();
     let mut has_answer = false;
     while let Some(answer) = asked.join_next().await {
         let Ok(Some(next_offset)) = answer else { continue };
         has_answer = true;
-        if next_offset > log.view.borrow().next_offset {
+        if next_offset > LogOffset(log.view.borrow().next_offset) {
             return Lag::Behind;
         }
     }
@@ -128,13 +129,13 @@ async fn lag(log: &Arc<ReplicatedLog>) -> Lag {
 }
 
 /// The offset after another member's last committed record.
-async fn next_offset_of(log: Arc<ReplicatedLog>, member: NodeId) -> Option<u64> {
+async fn next_offset_of(log: Arc<ReplicatedLog>, member: NodeId) -> Option<LogOffset> {
     let caller = Caller::new(log.local.config.name.as_str(), Role::Read);
     let request = Request::Bounds { linearizable: false };
     let limit = MEMBER_TIMEOUT + 4 * log.peer_status.longest_round_trip();
     let answer = timeout(limit, ask_node(log.peer_streams.get()?, member, &caller, &request)).await;
     match answer {
-        Ok(Ok(Response::Bounds(bounds))) => Some(bounds.next_offset),
+        Ok(Ok(Response::Bounds(bounds))) => Some(LogOffset(bounds.next_offset)),
         _ => None,
     }
 }

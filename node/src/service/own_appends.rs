@@ -6,8 +6,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{Caller, ErrorCode, Failure, Request, Response, Role};
-use graven_replica::Rejection;
 use graven_replica::append::sessions::Placed;
+use graven_replica::{LogOffset, Rejection};
 use tokio::sync::oneshot;
 
 use super::Admitted;
@@ -24,7 +24,7 @@ pub(super) const PROGRAM: &str = "(program)";
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// Resolves to the offset of an append's first record.
-pub(crate) type Confirmation = BoxFuture<'static, Result<u64, Failure>>;
+pub(crate) type Confirmation = BoxFuture<'static, Result<LogOffset, Failure>>;
 
 /// The way to the current leader. Tests put a faulty cluster in its place.
 pub(crate) trait LeaderLink: Send + Sync {
@@ -53,7 +53,8 @@ impl OwnAppends {
 pub(super) async fn send_here(log: &ReplicatedLog, group: Group) -> Confirmation {
     let (reply, answered) = oneshot::channel();
     let on_answer = move |answer: Result<Placed, Rejection>| {
-        let _ = reply.send(answer.map(|placed| placed.first).map_err(client_error));
+        // The program appends only to the log. A dead letter gets a stream offset, which is unused.
+        let _ = reply.send(answer.map(|placed| LogOffset(placed.first)).map_err(client_error));
     };
 
     // If the node is stopping, the dropped channel reports that.
@@ -84,7 +85,7 @@ impl LeaderLink for OwnAppends {
             let (reply, appending) = UnitReply::new(1, None);
             node.forwarder.queue(&node.context, leader, caller, vec![group], reply).await;
             let result = appending.map(|mut results| results.pop().unwrap_or_else(|| Err(unanswered())));
-            result.map(|result| result.map(|ack| ack.first)).boxed()
+            result.map(|result| result.map(|ack| LogOffset(ack.first))).boxed()
         })
     }
 

@@ -13,6 +13,7 @@ use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Opened
 use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::streams::set::Loss;
+use graven_replica::{LogOffset, StreamOffset};
 
 use super::client_feed::ClientFeed;
 use super::execute::Execute;
@@ -45,7 +46,7 @@ impl ReadPosition {
 #[derive(Debug, Clone, Copy)]
 pub struct IssuedPosition {
     /// The offset of the reader's next record.
-    pub next: u64,
+    pub next: StreamOffset,
     /// The id of the stream.
     pub stream: u64,
     /// The [history](graven_replica::histories) of the log.
@@ -78,14 +79,14 @@ impl Admitted {
     /// Whether the record before `position`, or a later one, is from the position's history.
     async fn survives_restore(&self, stream: &StreamInfo, position: IssuedPosition) -> Result<bool, Failure> {
         let Some(last) = position.next.checked_sub(1) else { return Ok(true) };
-        if last >= stream.next_offset {
+        if last >= StreamOffset(stream.next_offset) {
             return Ok(false);
         }
 
         let shared_before_ms = self.node.shared_before_ms(position.history).await?;
         let read = Read { context: &self.node.context, caller: &self.caller, source: &ReadSource::Stream(stream.id) };
-        let found =
-            read.find(StreamStart::Offset(last), stream.next_offset - 1, |entry| entry.next_offset() > last).await?;
+        let reaches_last = |entry: &Header| StreamOffset(entry.next_offset()) > last;
+        let found = read.find(StreamStart::Offset(last.0), stream.next_offset - 1, reaches_last).await?;
         Ok(found.is_some_and(|entry| entry.timestamp_ms < shared_before_ms))
     }
 }
@@ -141,31 +142,34 @@ async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<Clie
 
     let from = opened.from;
     let lost = match &mut opened.feed {
-        ClientFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => lost_in_log(read.context, from),
+        ClientFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => {
+            lost_in_log(read.context, LogOffset(from))
+        }
         ClientFeed::Log(_) => None,
-        ClientFeed::Stream(feed) => lost_in_stream(from, feed.begins),
+        ClientFeed::Stream(feed) => lost_in_stream(StreamOffset(from), feed.begins),
         ClientFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
             let message =
                 format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
-            trimmed(message, to).with("stream", stream.as_str())
+            trimmed(message, to.0).with("stream", stream.as_str())
         }),
     };
     Ok(lost.map_or(Verdict::Whole, Verdict::Lost))
 }
 
 /// The failure for a reader of the whole log, if the record at `from` is trimmed or has expired.
-pub(crate) fn lost_in_log(context: &NodeContext, from: u64) -> Option<Failure> {
-    let first = context.storage.space.unexpired(*context.log.view.borrow()).first_offset;
-    (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first))
+pub(crate) fn lost_in_log(context: &NodeContext, from: LogOffset) -> Option<Failure> {
+    let first = LogOffset(context.storage.space.unexpired(*context.log.view.borrow()).first_offset);
+    (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first.0))
 }
 
 /// The failure for a reader of one stream at `from`, if the stream's kept records begin later.
 #[must_use]
-pub fn lost_in_stream(from: u64, begins: u64) -> Option<Failure> {
+pub fn lost_in_stream(from: StreamOffset, begins: StreamOffset) -> Option<Failure> {
     let message = || format!("offset {from} was trimmed; the first record of the stream is at {begins}");
-    (from < begins).then(|| trimmed(message(), begins))
+    (from < begins).then(|| trimmed(message(), begins.0))
 }
 
+/// `first_offset` is a log offset or a stream offset, depending on what was trimmed.
 fn trimmed(message: String, first_offset: u64) -> Failure {
     Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
 }
@@ -214,13 +218,13 @@ impl Read<'_> {
         }
 
         match feed {
-            ClientFeed::Set(feed) => feed.may_have_had(id.offset).await,
+            ClientFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset)).await,
             ClientFeed::Log(_) | ClientFeed::Stream(_) => Ok(true),
         }
     }
 
     /// The header of the first frame from `start` on that satisfies `is_wanted`. The search ends
-    /// after the offset `last`.
+    /// after `last`: a stream offset if the source is one stream, and otherwise a log offset.
     async fn find(
         &self,
         start: StreamStart,
@@ -243,7 +247,7 @@ impl Read<'_> {
     }
 }
 
-/// A request that skips trimmed records, and ends after the offset `last`.
+/// A request that skips trimmed records, and ends after the log or stream offset `last`.
 fn skipping_until(last: u64) -> SubscribeRequest {
     SubscribeRequest { start: Start::Beginning, until: Some(last.saturating_add(1)), skip_trimmed: true, resume: false }
 }

@@ -10,11 +10,12 @@ use graven_protocol::receipts::{
     Chain, Evidence, FindEvidence, Finding, IssueReceipt, ListChains, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
 };
 use graven_protocol::streams::StreamStart;
+use graven_raft::Index;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::audit::table::AuditCommand;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
-use graven_replica::{Rejection, Replica};
+use graven_replica::{LogOffset, LogPosition, Rejection, Replica};
 use graven_wal::ReadError;
 
 use super::execute::Execute;
@@ -33,8 +34,8 @@ fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
 
 /// Reads and verifies the log entry `index`. If that entry is trimmed, reads the archived frame at
 /// `log_offset` instead. Returns `None` if neither exists.
-fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
-    match reader.log().frame(index) {
+fn entry(reader: &RecordReader, index: Index, log_offset: LogOffset) -> Result<Option<Frame>, RecordReadError> {
+    match reader.log().frame(index.0) {
         Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
         Err(cause) => Err(cause.into()),
         Ok(frame) => frame.verify(None).map(|()| Some(frame.clone())).map_err(|_| RecordReadError::Damaged { index }),
@@ -50,9 +51,10 @@ fn describe(
     count: u64,
 ) -> Result<Option<Statement>, RecordReadError> {
     let near = match stream {
-        None => Some(offset),
+        None => Some(LogOffset(offset)),
         Some(stream) => {
-            StreamCursor::open(reader, stream, 0, StreamStart::Offset(offset))?.0.next_place().map(|place| place - 1)
+            let (cursor, _) = StreamCursor::open(reader, stream, LogOffset::ZERO, StreamStart::Offset(offset))?;
+            cursor.next_place().map(LogPosition::offset_or_zero)
         }
     };
     let Some(frame) = near.map(|offset| reader.frame_at(offset)).transpose()?.flatten() else { return Ok(None) };
@@ -64,7 +66,7 @@ fn describe(
             (skipped < group.header().count.into()).then_some(first + skipped)
         })
     };
-    Ok(stream.map_or(Some(offset), in_stream).and_then(|log_offset| Statement::of(&frame, log_offset, count)))
+    Ok(stream.map_or(near, in_stream).and_then(|log_offset| Statement::of(&frame, log_offset, count)))
 }
 
 impl Execute for IssueReceipt {
@@ -83,7 +85,7 @@ impl Execute for IssueReceipt {
         store_authorities(&context.log, &credentials, caller).await?;
         let end = read_index(&context.log).await?;
         let stream = if let Some(name) = &stream { Some(named(&context.log, name).await?) } else { None };
-        if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
+        if offset.saturating_add(count) > stream.as_ref().map_or(end.0, |stream| stream.info.next_offset) {
             return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
         }
 
@@ -94,7 +96,7 @@ impl Execute for IssueReceipt {
         let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
         let mut receipt = found.map_err(|error| unread(&context.storage, &error))?.ok_or_else(gone)?.receipt;
 
-        let index = receipt.index;
+        let index = Index(receipt.index);
         let not_leader = Rejection::NotLeader { leader: None };
         receipt.synced = look(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
         receipt.cluster_id = format!("{:032x}", context.local.identity.cluster);
@@ -109,8 +111,8 @@ impl Execute for IssueReceipt {
 
 /// The names of the members that have synced log entry `index`, which must already be readable on
 /// this node. `None` unless this node is the leader.
-fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
-    let followers = replica.core().progress().filter(|follower| follower.matched.0 >= index);
+fn synced(replica: &Replica, index: Index) -> Option<Vec<String>> {
+    let followers = replica.core().progress().filter(|follower| follower.matched >= index);
     let ids: Vec<u64> = followers.map(|follower| follower.node.0).chain([replica.id().0]).collect();
     let members = replica.members().filter(|_| replica.leads())?;
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
@@ -171,11 +173,11 @@ impl Execute for FindEvidence {
         let (last, may_have_gaps) = look(&context.log, state).await?;
 
         let reader = context.storage.records.clone();
-        let index = receipt.index;
+        let index = Index(receipt.index);
         let count = receipt.records.len() as u64;
-        let log_offset = receipt.log_offset;
+        let log_offset = LogOffset(receipt.log_offset);
         let read = move || -> Result<_, RecordReadError> {
-            let frame = if !(1..=last.index).contains(&index) {
+            let frame = if !(Index(1)..=last.index).contains(&index) {
                 None
             } else if may_have_gaps && log_offset < reader.front() {
                 // Read only from the archive. A log segment that awaits deletion could confirm a
@@ -200,7 +202,7 @@ impl Execute for FindEvidence {
         let compare = move |replica: &Replica| {
             let streams = replica.streams();
             let audit = replica.audit();
-            let first_offset = replica.view().first_offset;
+            let first_offset = LogOffset(replica.view().first_offset);
             let last = (last.index, last.term, last.timestamp_ms);
             let archived = replica.archive().front;
             let copy = LogCopy { last, first_offset, archived, streams, audit };

@@ -10,7 +10,7 @@ use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::cursors::table::Move;
 use graven_replica::locks::table::LockCommand;
 use graven_replica::streams::table::StreamCommand;
-use graven_replica::{Answer, Rejection};
+use graven_replica::{Answer, LogOffset, Rejection};
 use tracing::info;
 
 use super::execute::Execute as _;
@@ -90,15 +90,15 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
 
-        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, before)).await,
+        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await,
         Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
         Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,
         Request::RevokeToken { name } => ask(log, |replica, now, id| replica.revoke_token(now, id, name)).await,
         Request::DropSnapshot { name } => ask(log, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await,
 
-        Request::AdvanceCursor { name, offset } => submit(log, caller, Move::Advance(name, offset)).await,
-        Request::SetCursor { name, offset } => submit(log, caller, Move::Set(name, offset)).await,
+        Request::AdvanceCursor { name, offset } => submit(log, caller, Move::Advance(name, LogOffset(offset))).await,
+        Request::SetCursor { name, offset } => submit(log, caller, Move::Set(name, LogOffset(offset))).await,
         Request::DropCursor { name } => submit(log, caller, Move::Drop(name)).await,
 
         Request::OpenLease { ttl_ms } => submit(log, caller, LockCommand::Open { owner, ttl_ms }).await,

@@ -14,7 +14,7 @@ use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::shares::{Capacity, Submitter};
 use graven_replica::streams::table::{Stream, Streams};
 use graven_replica::streams::usage::{Tally, dead_letters_beside};
-use graven_replica::{Replica, TableView};
+use graven_replica::{LogOffset, Replica, TableView};
 
 use super::own_appends::PROGRAM;
 use super::streams::feed::gone;
@@ -199,7 +199,7 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
         // The staged batches of Kafka transactions count twice, because a commit copies them into
         // their streams.
         let staged = 2 * tables.transactional_ids().staged_by(&by);
-        (Tally::of(tables.streams(), streams, record_bytes_max, tables.view().first_offset), staged)
+        (Tally::of(tables.streams(), streams, record_bytes_max, LogOffset(tables.view().first_offset)), staged)
     };
 
     // A report fails only while the node shuts down, and the append will then be refused anyway.

@@ -75,7 +75,7 @@ impl Rounds {
 
         // Wait until the log entries up to `survey.index` are readable on this node. They are
         // already committed, so only the local sync may be missing.
-        if log.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
+        if log.view.clone().wait_for(|view| view.readable_index >= survey.index.0).await.is_err() {
             return Ok(PAUSE);
         }
 

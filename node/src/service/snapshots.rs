@@ -17,7 +17,7 @@ use graven_protocol::snapshots::{STATE_MACHINES, WRITING_STATE};
 use graven_raft::Role;
 use graven_replica::snapshots::files::{UPLOADS_MAX, too_many_uploads};
 use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
-use graven_replica::{Rejection, Replica};
+use graven_replica::{LogOffset, Rejection, Replica};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
@@ -78,6 +78,7 @@ pub(super) async fn put(
     request: PutRequest,
 ) -> Result<Box<dyn SnapshotSink>, Refused> {
     let PutRequest { name, offset, bytes } = request;
+    let offset = LogOffset(offset);
     let Some(checked_name) = Name::new(&name).ok().filter(|_| is_name(&name)) else {
         return Err(invalid_name().into());
     };
@@ -96,7 +97,7 @@ pub(super) async fn put(
         cluster: context.local.identity.cluster,
         id: rand::random_range(1..=u64::MAX),
         name: checked_name,
-        offset,
+        offset: offset.0,
         timestamp_ms: timestamp_before(&context.storage, offset).await,
     };
     let for_others = free_after_snapshot(context, caller, &name).await?;
@@ -128,10 +129,10 @@ fn invalid_name() -> Failure {
 
 /// Timestamp of the last record that a snapshot at this offset covers; 0 if there is no such record
 /// or the record is trimmed.
-async fn timestamp_before(storage: &Storage, offset: u64) -> u64 {
+async fn timestamp_before(storage: &Storage, offset: LogOffset) -> u64 {
     let reader = storage.reader.clone();
     let find = move || {
-        let index = reader.index_of_offset(offset.checked_sub(1)?).ok()??;
+        let index = reader.index_of_offset(offset.checked_sub(1)?.0).ok()??;
         Some(reader.header(index).ok()?.timestamp_ms)
     };
     with_permit(&storage.disk_reads.old, find).await.ok().flatten().unwrap_or(0)
@@ -353,7 +354,7 @@ fn request_state_if_outdated(context: &NodeContext, newest: Option<&Info>) -> Re
     }
 
     let node = &context.local.config.name;
-    match requests.request(0) {
+    match requests.request(LogOffset::ZERO) {
         Requested::Behind if first_offset > 0 => {
             let message = format!("the store of node {node} is not ready yet; ask another node");
             Err(Failure::refused(ErrorCode::Unavailable, message))

@@ -14,7 +14,7 @@ use graven_replica::snapshots::table::NAMES_MAX;
 use graven_replica::space::{Balance, RetentionStop, has_only_tombstones};
 use graven_replica::streams::table::stream_of;
 use graven_replica::transactions::Step;
-use graven_replica::{Rejection, Replica, TableView};
+use graven_replica::{LogOffset, Rejection, Replica, TableView};
 
 use super::execute::Execute;
 use crate::ask::{look, report};
@@ -88,8 +88,8 @@ impl NodeHandle {
     }
 
     /// The first offset that a read of the whole log can return.
-    pub fn log_first_offset(&self) -> u64 {
-        self.context.storage.space.unexpired(*self.context.log.view.borrow()).first_offset
+    pub fn log_first_offset(&self) -> LogOffset {
+        LogOffset(self.context.storage.space.unexpired(*self.context.log.view.borrow()).first_offset)
     }
 }
 

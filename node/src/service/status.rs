@@ -28,7 +28,7 @@ pub(super) async fn bounds(context: &NodeContext, linearizable: bool) -> Result<
     let view = context.storage.space.unexpired(*context.log.view.borrow());
     Ok(Response::Bounds(Bounds {
         first_offset: view.first_offset,
-        next_offset: confirmed.unwrap_or(view.next_offset),
+        next_offset: confirmed.map_or(view.next_offset, |offset| offset.0),
         term: view.term.0,
         leader: context.log.leader.borrow().leader.clone(),
         node: context.local.config.name.clone(),

@@ -10,6 +10,7 @@ use graven_net::server::Response;
 use graven_net::tls::fingerprint;
 use graven_protocol::zones::{LEADER_ZONES, PEER_ZONES, ZONE};
 use graven_protocol::{NodeValue, NodeValues, VALUES_MAX, space};
+use graven_raft::Index;
 
 use crate::context::NodeContext;
 use crate::disk_calls::size_bytes;
@@ -232,7 +233,7 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: ARCHIVE_FIELDS[2],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.archive.summary().front)),
+        read: |context| Some(NodeValue::Number(context.archive.summary().front.0)),
     },
     StatusField {
         name: ARCHIVE_FIELDS[3],
@@ -311,7 +312,7 @@ pub const FIELDS: &[StatusField] = &[
             // The summary may predate the last append. Report 0 only if that append is uploaded,
             // because callers poll for 0.
             let summary = context.bucket.uploads.summary()?;
-            let commit = context.log.view.borrow().commit_index;
+            let commit = Index(context.log.view.borrow().commit_index);
             let is_current = context
                 .bucket
                 .uploads
@@ -338,7 +339,7 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: BUCKET_UPLOADED,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.bucket.uploads.extent()?.uploaded)),
+        read: |context| Some(NodeValue::Number(context.bucket.uploads.extent()?.uploaded.0)),
     },
     StatusField {
         name: crate::bucket::BUCKET_LISTS[0],
@@ -378,7 +379,7 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: TRANSACTION_FIELDS[3],
         heading: None,
-        read: |context| context.staged.open().held_offset.map(NodeValue::Number),
+        read: |context| Some(NodeValue::Number(context.staged.open().held_offset?.0)),
     },
 ];
 

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
 use graven_protocol::streams::StreamStart;
-use graven_replica::View;
+use graven_raft::Index;
 use graven_replica::archive::remote::ObjectFault;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::log_reader::{ReadCursor, Step};
+use graven_replica::{LogOffset, View};
 use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 
@@ -31,7 +32,7 @@ pub struct NodeFeed {
     log: Log,
     view: watch::Receiver<View>,
     cursor: ReadCursor,
-    until: Option<u64>,
+    until: Option<LogOffset>,
     /// Whether to return records below the log's first offset too, as long as their segment files
     /// still exist.
     includes_trimmed: bool,
@@ -53,7 +54,7 @@ struct Log {
 struct Found {
     frames: Vec<Frame>,
     /// Index of the damaged entry after `frames`, if any.
-    broken: Option<u64>,
+    broken: Option<Index>,
     /// The subscription's read position, advanced past `frames`.
     cursor: ReadCursor,
 }
@@ -61,7 +62,7 @@ struct Found {
 #[derive(Debug)]
 struct Broken {
     /// The index of the entry before the damaged one.
-    last_intact: u64,
+    last_intact: Index,
     /// The error that ends the subscription.
     failure: Failure,
 }
@@ -69,7 +70,7 @@ struct Broken {
 #[derive(Debug)]
 struct OldRead {
     /// The log offset at which this read starts.
-    from: u64,
+    from: LogOffset,
     reading: Reading<Result<Found, RecordReadError>>,
 }
 
@@ -93,18 +94,18 @@ pub(super) async fn open(
     let from = start_offset(context, start, Expired::AreTrimmed).await?;
     check_not_beyond(context, from, request).await?;
 
-    let feed = NodeFeed::new(&context.log, &context.storage, from, request.until);
-    Ok(Opened { from, feed })
+    let feed = NodeFeed::new(&context.log, &context.storage, from, request.until.map(LogOffset));
+    Ok(Opened { from: from.0, feed })
 }
 
 /// Fails if a new subscription begins at a log offset beyond the end of the log.
 pub(super) async fn check_not_beyond(
     context: &NodeContext,
-    from: u64,
+    from: LogOffset,
     request: &SubscribeRequest,
 ) -> Result<(), Failure> {
     // An offset beyond this node's log end is not yet an error, because this node may be lagging.
-    let next_offset = context.log.view.borrow().next_offset;
+    let next_offset = LogOffset(context.log.view.borrow().next_offset);
     if from <= next_offset || request.resume {
         return Ok(());
     }
@@ -137,28 +138,33 @@ pub(crate) fn start_in_log(start: &Start) -> Result<StreamStart, Failure> {
 
 /// Resolves `start` to a log offset. An explicit offset is returned as it is, even if it was
 /// trimmed.
-pub(crate) async fn start_offset(context: &NodeContext, start: StreamStart, expired: Expired) -> Result<u64, Failure> {
+pub(crate) async fn start_offset(
+    context: &NodeContext,
+    start: StreamStart,
+    expired: Expired,
+) -> Result<LogOffset, Failure> {
     let NodeContext { log, storage, .. } = context;
     let end = match start {
         StreamStart::End | StreamStart::Last(_) => read_index(log).await?,
-        _ => 0,
+        _ => LogOffset::ZERO,
     };
 
     let view = match expired {
         Expired::AreTrimmed => storage.space.unexpired(*log.view.borrow()),
         Expired::MayBeKept => *log.view.borrow(),
     };
+    let first_offset = LogOffset(view.first_offset);
     Ok(match start {
-        StreamStart::Beginning => view.first_offset,
+        StreamStart::Beginning => first_offset,
         StreamStart::End => end,
-        StreamStart::Last(count) => end.saturating_sub(count).max(view.first_offset),
-        StreamStart::Offset(offset) => offset,
+        StreamStart::Last(count) => end.saturating_sub(count).max(first_offset),
+        StreamStart::Offset(offset) => LogOffset(offset),
         StreamStart::Time(ms) => {
             let reader = storage.records.clone();
-            let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, view.readable_index));
+            let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, Index(view.readable_index)));
             let found = with_permit(&storage.disk_reads.old, find);
             let found = found.await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))?;
-            found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
+            found.map_or(LogOffset(view.next_offset), |offset| offset.max(first_offset))
         }
     })
 }
@@ -171,23 +177,23 @@ pub(crate) const MISSING_OFFSET: &str = "missing_offset";
 /// the scrubber.
 pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadError) -> Failure {
     let index = match error {
-        RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
+        RecordReadError::Log(ReadError::Damaged(damage)) => Index(damage.first_index),
         RecordReadError::Log(cause) => return unreadable(cause),
         RecordReadError::Damaged { index } => *index,
         RecordReadError::Bucket(ObjectFault::Damaged(why)) => return Failure::refused(ErrorCode::Damaged, why),
         RecordReadError::Bucket(fault) => return Failure::refused(ErrorCode::Unavailable, fault.to_string()),
         RecordReadError::Missing { offset } => {
             let message = format!("this node lacks the archived records at offset {offset}; see `graven doctor`");
-            return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);
+            return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, offset.0);
         }
     };
     damage_reports.report(index);
     let message = format!("entry {index} of this node's log is damaged; read from another node");
-    Failure::refused(ErrorCode::Damaged, message).with("index", index)
+    Failure::refused(ErrorCode::Damaged, message).with("index", index.0)
 }
 
 impl NodeFeed {
-    pub(crate) fn new(log: &ReplicatedLog, storage: &Storage, from: u64, until: Option<u64>) -> NodeFeed {
+    pub(crate) fn new(log: &ReplicatedLog, storage: &Storage, from: LogOffset, until: Option<LogOffset>) -> NodeFeed {
         let Storage { records, damage_reports, disk_reads, .. } = storage;
         let source = Log {
             reader: records.clone(),
@@ -198,21 +204,21 @@ impl NodeFeed {
         NodeFeed::of_log(source, log.view.clone(), from, until)
     }
 
-    fn of_log(log: Log, view: watch::Receiver<View>, from: u64, until: Option<u64>) -> NodeFeed {
+    fn of_log(log: Log, view: watch::Receiver<View>, from: LogOffset, until: Option<LogOffset>) -> NodeFeed {
         NodeFeed { log, view, cursor: ReadCursor::new(from), until, includes_trimmed: false, broken: None, old: None }
     }
 
     /// Creates a feed of log records for an embedded state machine, starting at offset `from`. The
     /// feed includes trimmed records whose files still exist, because the machine's state depends
     /// on them.
-    pub(crate) fn of_machine(log: &ReplicatedLog, storage: &Storage, from: u64) -> NodeFeed {
+    pub(crate) fn of_machine(log: &ReplicatedLog, storage: &Storage, from: LogOffset) -> NodeFeed {
         let mut feed = NodeFeed { includes_trimmed: true, ..NodeFeed::new(log, storage, from, None) };
         feed.log.reader = RecordReader::without_archive(storage.reader.clone());
         feed
     }
 
     /// The index of the last log entry all of whose records this feed has returned.
-    pub(crate) fn passed(&self) -> u64 {
+    pub(crate) fn passed(&self) -> Index {
         self.broken.as_ref().map_or(self.cursor.passed(), |broken| broken.last_intact)
     }
 
@@ -242,14 +248,14 @@ impl NodeFeed {
             return Ok(frames);
         };
         let failure = read_failure(damage_reports, &RecordReadError::Damaged { index });
-        self.broken = Some(Broken { last_intact: index.saturating_sub(1), failure: failure.clone() });
+        self.broken = Some(Broken { last_intact: index.previous(), failure: failure.clone() });
         if frames.is_empty() { Err(failure) } else { Ok(frames) }
     }
 
     /// The age class of the log segment in which the next read starts.
     fn age(&self) -> Age {
         let reader = self.log.reader.log();
-        self.cursor.entry().map_or_else(|| reader.age_at(self.cursor.next_offset()), |index| reader.age(index))
+        self.cursor.entry().map_or_else(|| reader.age_at(self.cursor.next_offset().0), |index| reader.age(index.0))
     }
 
     /// Reads the next frames without blocking. `None` unless they are intact and in the page cache.
@@ -321,7 +327,7 @@ impl Feed for NodeFeed {
                             && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
                     {
                         let next = self.cursor.next_offset();
-                        let trimmed = self.view.wait_for(|view| next < view.first_offset);
+                        let trimmed = self.view.wait_for(|view| next < LogOffset(view.first_offset));
                         if tokio::time::timeout(PROGRESS_EVERY, trimmed).await.is_ok_and(|seen| seen.is_ok()) {
                             continue;
                         }
@@ -331,26 +337,26 @@ impl Feed for NodeFeed {
                     Ok(Err(failure)) => return FeedItem::End(failure),
                     // The disk is slow, or other reads are queued. Without a progress message the
                     // client would switch to another node.
-                    Err(_) => return FeedItem::Progress { next_offset: self.cursor.next_offset() },
+                    Err(_) => return FeedItem::Progress { next_offset: self.cursor.next_offset().0 },
                 },
                 Step::Trimmed { from, to } => {
                     // Drop an unfinished read, because its frames would keep deleted log segments
                     // from freeing their disk space.
                     self.old = None;
-                    return FeedItem::Trimmed { from, to };
+                    return FeedItem::Trimmed { from: from.0, to: to.0 };
                 }
-                Step::CaughtUp { next_offset } => return FeedItem::CaughtUp { next_offset },
+                Step::CaughtUp { next_offset } => return FeedItem::CaughtUp { next_offset: next_offset.0 },
                 Step::Wait => {}
             }
 
-            if let Some(item) = wait_for_change(&mut self.view, self.cursor.next_offset()).await {
+            if let Some(item) = wait_for_change(&mut self.view, self.cursor.next_offset().0).await {
                 return item;
             }
         }
     }
 
     fn is_gap(&self, from: u64) -> bool {
-        from >= self.log.reader.first_offset().max(self.log.space.expired_before())
+        LogOffset(from) >= self.log.reader.first_offset().max(self.log.space.expired_before())
     }
 }
 
@@ -428,7 +434,7 @@ mod tests {
     async fn who_reads_old_records_from_a_slow_disk_holds_up_nobody() {
         let (disk, _wal, log, view) = log();
         disk.evict();
-        let feed = |from| NodeFeed::of_log(log.clone(), view.subscribe(), from, Some(RECORDS));
+        let feed = |from| NodeFeed::of_log(log.clone(), view.subscribe(), LogOffset(from), Some(LogOffset(RECORDS)));
         // Simulates a busy disk by taking all disk read permits.
         let permits = Arc::clone(&log.disk_reads.old).acquire_many_owned(READS_MAX as u32).await.expect("open");
         let (mut old, mut new) = (feed(0), feed(RECORDS - 1));
@@ -458,7 +464,7 @@ mod tests {
     #[tokio::test]
     async fn old_records_that_are_in_memory_wait_for_nobody() {
         let (_disk, _wal, log, view) = log();
-        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), 0, Some(RECORDS));
+        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), LogOffset::ZERO, Some(LogOffset(RECORDS)));
         assert_eq!(offsets(feed.next(1).await), [0]);
         let _old = Arc::clone(&log.disk_reads.old).acquire_many_owned(READS_MAX as u32).await.expect("open");
         let _recent = Arc::clone(&log.disk_reads.recent).acquire_many_owned(READS_MAX as u32).await.expect("open");
@@ -477,7 +483,7 @@ mod tests {
     async fn a_record_that_is_trimmed_during_its_read_is_not_given() {
         let (disk, _wal, log, view) = log();
         disk.evict();
-        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), 1, None);
+        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), LogOffset(1), None);
         let permits = log.disk_reads.old.acquire_many(READS_MAX as u32).await.expect("open");
         assert!(feed.next(1).now_or_never().is_none());
         assert!(feed.old.is_some(), "record 1 is being read");

@@ -11,7 +11,7 @@ use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic};
 use graven_replica::streams::table::{NewStream, Stream};
 use graven_replica::topics::commands::TopicCommand;
-use graven_replica::{Answer, Replica};
+use graven_replica::{Answer, Replica, StreamOffset};
 
 use super::Admitted;
 use super::audit::describe_retention;
@@ -199,7 +199,7 @@ impl Admitted {
     }
 
     /// The offset of the partition's first untrimmed record.
-    pub fn first_offset<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<u64, Failure>> {
+    pub fn first_offset<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<StreamOffset, Failure>> {
         Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
     }
 

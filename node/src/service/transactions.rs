@@ -15,13 +15,14 @@ use graven_protocol::streams::{StreamHead, is_stream_name};
 use graven_protocol::transactions::{
     Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
 };
-use graven_replica::Rejection;
+use graven_raft::Index;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
 use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
 use graven_replica::transactions::entry::{Attempt, effects_of};
 use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
+use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
 
 use super::execute::Execute;
@@ -246,7 +247,9 @@ impl StepBuilder {
     /// this step.
     fn step(&self, line: &Line) -> Result<Step, Failure> {
         Ok(match line {
-            Line::Stream { name, expected, .. } => Step::Stream { id: self.streams[name].id, next_offset: *expected },
+            Line::Stream { name, expected, .. } => {
+                Step::Stream { id: self.streams[name].id, next_offset: expected.map(StreamOffset) }
+            }
             Line::Key(change) => Step::Key(KeyRequest {
                 change: KeyChange::new(change.key.clone(), change.value.as_deref().map(Bytes::copy_from_slice)),
                 expected: change.expected,
@@ -254,15 +257,15 @@ impl StepBuilder {
             Line::Revision { key, revision } => Step::Revision { key: key.clone(), revision: *revision },
             Line::Advance { cursor, offset, expected } => Step::Advance {
                 cursor: (self.streams[&cursor.stream].id, cursor.name.clone()),
-                offset: *offset,
-                expected: *expected,
+                offset: StreamOffset(*offset),
+                expected: expected.map(StreamOffset),
                 // Only an admin's unconditional cursor move may discard unfinished work. The same
                 // rule applies outside a transaction.
                 by_admin: self.is_admin && expected.is_none(),
             },
             Line::Ack { cursor, hold, offsets } => {
                 let cursor = (self.streams[&cursor.stream].id, cursor.name.clone());
-                Step::Ack { cursor, hold: *hold, offsets: offsets.clone() }
+                Step::Ack { cursor, hold: *hold, offsets: offsets.iter().copied().map(StreamOffset).collect() }
             }
             Line::Lock(fence) => Step::Lock(*fence),
             Line::Schedule { name, placement, due, records } => {
@@ -332,11 +335,12 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 
 /// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
 /// entry is trimmed or unreadable.
-async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> Option<Effects> {
-    let first_offset = context.log.view.clone().wait_for(|view| view.readable_index >= index).await.ok()?.first_offset;
+async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Option<Effects> {
+    let first_offset =
+        context.log.view.clone().wait_for(|view| view.readable_index >= index.0).await.ok()?.first_offset;
     let reader = context.storage.reader.clone();
     let read = move || {
-        let frame = reader.frame(index).ok().filter(|frame| frame.header().base_offset >= first_offset)?;
+        let frame = reader.frame(index.0).ok().filter(|frame| frame.header().base_offset >= first_offset)?;
         frame.verify(None).ok().and_then(|()| effects_of(&frame, attempt?))
     };
     with_permit(&context.storage.disk_reads.recent, read).await.ok()?
@@ -350,8 +354,9 @@ fn committed(effects: Option<Effects>) -> Committed {
     // Omit scheduled records from the result. They are stored in a hidden stream, and have no
     // offsets in their target stream yet.
     appended.retain(|(name, _)| is_stream_name(name));
-    let offsets =
-        |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
+    let offsets = |(name, range): (String, std::ops::Range<StreamOffset>)| {
+        (name, Appended { first: range.start.0, last: range.end.0 - 1 })
+    };
     committed.streams = appended.into_iter().map(offsets).collect();
     committed.revision = revision;
     committed

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use graven_net::tls::TlsIdentity;
+use graven_raft::Index;
 use graven_replica::Replica;
 use graven_wal::{LogReader, RealDisk, Wal};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -58,7 +59,7 @@ impl OpenedNode {
             replica.started_from(copy);
         }
         if config.bucket.is_some() && !state_machine {
-            replica.hold_log_from_start(reader.base().index, bucket::held_checkpoints_max(config));
+            replica.hold_log_from_start(Index(reader.base().index), bucket::held_checkpoints_max(config));
         }
         if let Some((in_force, known)) = replica.outgrown() {
             return Err(StartError::FeatureLevel { in_force, known });

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use graven_net::bulk::BulkClient;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::archive::ArchiveRange;
-use graven_replica::Replica;
+use graven_raft::Index;
 use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
 use graven_replica::archive::{Archiver, Demand, Peers, Placement, Round, SizeSurveyor, Timing};
+use graven_replica::{LogOffset, Replica};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -119,9 +120,9 @@ struct ArchiveThread<'a> {
     serial: u64,
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
-    settled: u64,
+    settled: LogOffset,
     /// The log's end offset at `settling_since`. This offset becomes the next value of `settled`.
-    settling: u64,
+    settling: LogOffset,
     settling_since: Instant,
     /// The smallest size of the log since the start.
     min_log_bytes: u64,
@@ -143,7 +144,7 @@ struct ArchiveThread<'a> {
 /// How far back a backup could be restored when that was last determined.
 struct KnownReach {
     /// The [`FileList::as_of`] for which `earliest_ms` holds; `None` if it is only an upper bound.
-    as_of: Option<u64>,
+    as_of: Option<Index>,
     earliest_ms: u64,
     next_search: Instant,
 }
@@ -177,8 +178,8 @@ impl<'a> ArchiveThread<'a> {
             },
             serial: 0,
             busy_until: now,
-            settled: 0,
-            settling: 0,
+            settled: LogOffset::ZERO,
+            settling: LogOffset::ZERO,
             settling_since: now,
             min_log_bytes: u64::MAX,
             surveys: SurveySchedule::new(now),
@@ -201,7 +202,7 @@ impl<'a> ArchiveThread<'a> {
         let me = context.local.identity.node;
         let is_added = move |replica: &Replica| {
             let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
-            is_named && replica.members_index() <= replica.view().readable_index
+            is_named && replica.members_index() <= Index(replica.view().readable_index)
         };
         while let Some(Ok(false)) = self.nodes.wait(look(&context.log, is_added)) {
             self.nodes.wait(tokio::time::sleep(IDLE));
@@ -218,7 +219,7 @@ impl<'a> ArchiveThread<'a> {
         let began = Instant::now();
         if began >= self.settling_since + SETTLING {
             self.settled = self.settling;
-            self.settling = context.log.view.borrow().next_offset;
+            self.settling = LogOffset(context.log.view.borrow().next_offset);
             self.settling_since = began;
         }
 
@@ -226,7 +227,7 @@ impl<'a> ArchiveThread<'a> {
         let timing = timing(&context.local.config, demand);
         self.nodes.is_behind = self.is_behind(timing) || self.surveys.is_pressed();
         if self.nodes.is_behind {
-            self.settled = context.log.view.borrow().next_offset;
+            self.settled = LogOffset(context.log.view.borrow().next_offset);
         }
 
         let is_refusing = context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
@@ -306,7 +307,7 @@ impl<'a> ArchiveThread<'a> {
     }
 
     fn update_reach(&mut self, list: &FileList) {
-        if list.front == 0 || self.reach.as_ref().is_some_and(|known| known.as_of == Some(list.as_of)) {
+        if list.front == LogOffset::ZERO || self.reach.as_ref().is_some_and(|known| known.as_of == Some(list.as_of)) {
             return;
         }
 
@@ -365,7 +366,8 @@ impl<'a> ArchiveThread<'a> {
         }
         if let Some(step) = &round.report.step {
             let bytes = step.files().map(ArchiveFile::raw_bytes).sum::<u64>();
-            debug!("archiving the offsets {:?}, of which {bytes} bytes are live", step.replaces);
+            let Range { start, end } = step.replaces;
+            debug!("archiving the offsets {start}..{end}, of which {bytes} bytes are live");
         }
         let now = Instant::now();
         match (&round.problem, self.next_warning) {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
+use graven_raft::Index;
 use graven_replica::bucket::restore::{Verified, verify_without};
 use graven_replica::bucket::{
     BucketError, BucketTask, BucketUploader, FileUploads, Findings, Listing, Progress, Repairs, Settings, Time, folder,
@@ -238,8 +239,8 @@ impl BucketThread<'_> {
     /// when it stops, because the last node of a cluster has no majority, and so no leader.
     async fn upload_rest(&self) -> Result<(), String> {
         let extent = self.context.uploads.extent();
-        let uploaded = extent.map_or(0, |extent| extent.uploaded);
-        let committed = self.context.log.view.borrow().readable_index;
+        let uploaded = extent.map_or(Index::ZERO, |extent| extent.uploaded);
+        let committed = Index(self.context.log.view.borrow().readable_index);
         if uploaded >= committed {
             return Ok(());
         }
@@ -345,8 +346,9 @@ impl BucketThread<'_> {
     }
 
     /// The entry after which this node's log is not known to be in the bucket.
-    fn known_uploaded(&self) -> u64 {
-        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.storage.reader.base().index)
+    fn known_uploaded(&self) -> Index {
+        let uploaded = self.context.uploads.extent().map_or(Index::ZERO, |extent| extent.uploaded);
+        uploaded.max(Index(self.context.storage.reader.base().index))
     }
 
     /// The progress to report; `None` on a follower, unless its leader has no bucket.
@@ -374,7 +376,7 @@ impl BucketThread<'_> {
                 progress.earliest_ms = Some(saved.earliest_ms);
             }
 
-            progress.waiting_log_bytes = self.uploader.bytes_from(self.known_uploaded() + 1).max(1);
+            progress.waiting_log_bytes = self.uploader.bytes_from(self.known_uploaded().next()).max(1);
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
@@ -423,7 +425,7 @@ impl BucketThread<'_> {
         let number = |name| if let NodeValue::Number(number) = field(name)? { Some(*number) } else { None };
 
         let is_same = matches!(field(BUCKET_URL), Some(NodeValue::Text(url)) if url == self.bucket.url());
-        if let Some(uploaded) = number(BUCKET_UPLOADED).filter(|_| is_same) {
+        if let Some(uploaded) = number(BUCKET_UPLOADED).map(Index).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
             // The leader's recovery point may fall, when it finds an object missing.
@@ -486,11 +488,11 @@ impl BucketThread<'_> {
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {
             let listing = Listing::read(&self.bucket, cluster).await?;
-            let last = listing.logs().map(|log| log.last).max().unwrap_or(0);
+            let last = listing.logs().map(|log| log.last).max().unwrap_or(Index::ZERO);
             if listing.bases().is_empty() {
                 found.losses.push(BucketError::Missing(format!("{}/base/*", folder(cluster))));
             } else if last < uploaded {
-                found.losses.push(BucketError::Missing(format!("{}/log/{:016x}-*", folder(cluster), last + 1)));
+                found.losses.push(BucketError::Missing(format!("{}/log/{:016x}-*", folder(cluster), last.next().0)));
             }
         } else if found.losses.is_empty() && Listing::read(&self.bucket, cluster).await?.bases().is_empty() {
             return Err(BucketError::Unavailable("the folder has no base yet, so it cannot be restored".to_owned()));

@@ -4,6 +4,7 @@
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 
+use graven_raft::Index;
 use graven_replica::Load;
 use graven_wal::{LogReader, ReadError};
 use tokio::sync::mpsc::Sender;
@@ -27,12 +28,12 @@ pub(crate) fn start(context: &NodeContext, loads: Receiver<Load>) -> Result<Join
 /// when `loads` is closed.
 fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damage_reports: &DamageReports) {
     while let Ok(load) = loads.recv() {
-        let frames = match reader.frames(load.first, load.last, load.max_bytes) {
+        let frames = match reader.frames(load.first.0, load.last.0, load.max_bytes) {
             Ok(frames) => frames,
             Err(cause) => {
                 error!("cannot read entries {} to {} for a follower: {cause}", load.first, load.last);
                 if let ReadError::Damaged(damage) = &cause {
-                    damage_reports.report(damage.first_index);
+                    damage_reports.report(Index(damage.first_index));
                 }
                 Vec::new()
             }

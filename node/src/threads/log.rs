@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_protocol::Stage;
+use graven_raft::Index;
 use graven_replica::disk::jobs;
 use graven_replica::disk::jobs::{DiskError, DiskReport};
 use graven_replica::space::Measurement;
@@ -196,7 +197,7 @@ struct LogThread {
     behind_bytes: u64,
     /// If set, the entries up to this index are no longer needed, and some of their segment files
     /// have yet to be deleted.
-    released: Option<u64>,
+    released: Option<Index>,
     freeing: Freeing<<RealDisk as graven_wal::Disk>::File>,
     /// Time of the last preallocation step.
     prepared: Instant,
@@ -387,7 +388,7 @@ impl LogThread {
         // Segments can become deletable without a new trim: through a rotation, or because the last
         // run ended while it installed a checkpoint. Index 0 keeps all checkpoints.
         if self.released.is_none() && self.wal.is_releasing() {
-            self.released = Some(0);
+            self.released = Some(Index::ZERO);
         }
 
         // During deletions the main loop skips its usual pause, so check that the log has really

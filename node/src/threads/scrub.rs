@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
 use graven_net::server::NodeState;
+use graven_raft::Index;
 use graven_replica::Replica;
 use graven_replica::disk::needed_files::NeededFile;
 use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
@@ -73,7 +74,7 @@ struct Scrubber {
     log: Arc<ReplicatedLog>,
     jobs: SyncSender<LogInput>,
     /// Indexes of entries that readers found damaged.
-    reported: mpsc::Receiver<u64>,
+    reported: mpsc::Receiver<Index>,
     log_health: watch::Sender<LogHealth>,
     pace: ScrubPace,
 }
@@ -106,7 +107,7 @@ impl NotRepaired {
 pub(crate) fn start(
     context: &NodeContext,
     jobs: SyncSender<LogInput>,
-    reported: mpsc::Receiver<u64>,
+    reported: mpsc::Receiver<Index>,
     log_health: watch::Sender<LogHealth>,
     stopped: watch::Receiver<bool>,
 ) -> Result<JoinHandle<()>, StartError> {
@@ -167,7 +168,7 @@ struct State {
 enum Position {
     Log(ScrubPosition),
     /// The indexes of the checkpoints that are left.
-    Checkpoints(Vec<u64>),
+    Checkpoints(Vec<Index>),
 }
 
 struct Broken {
@@ -303,9 +304,9 @@ impl State {
     }
 
     /// Verifies a checkpoint, and returns its size. A damaged file is renamed and reported.
-    async fn verify_checkpoint(&self, index: u64) -> u64 {
+    async fn verify_checkpoint(&self, index: Index) -> u64 {
         let dir = &self.scrubber.log.local.config.data_dir;
-        let bytes = std::fs::metadata(dir.join(graven_snapshot::name_of(index))).map_or(0, |file| file.len());
+        let bytes = std::fs::metadata(dir.join(graven_snapshot::name_of(index.0))).map_or(0, |file| file.len());
         if checkpoints::is_damaged(dir, index) {
             self.report_lost(NeededFile::Checkpoint(index)).await;
         }
@@ -322,10 +323,10 @@ impl State {
     }
 
     /// Handles a reader's report that entry `index` is damaged.
-    fn on_report(&mut self, index: u64) {
-        let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
+    fn on_report(&mut self, index: Index) {
+        let Some(segment) = self.scrubber.reader.segment_of(index.0) else { return };
         let what = "an entry is damaged";
-        self.note_damage(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what });
+        self.note_damage(Damage { segment, from: 0, to: 0, first_index: index.0, last_index: index.0, what });
     }
 
     /// Makes the repair of a segment due at once, unless its damage is known already.
@@ -475,9 +476,9 @@ struct SegmentHole {
 }
 
 impl Hole for SegmentHole {
-    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError> {
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<Index>>, RepairError> {
         Ok(match self.repair.step()? {
-            RepairStep::Wants { first, last } => Some(first..=last),
+            RepairStep::Wants { first, last } => Some(Index(first)..=Index(last)),
             _ => None,
         })
     }

@@ -11,6 +11,7 @@ use graven_net::bulk::{
 };
 use graven_net::peer::Roster;
 use graven_protocol::archive::ArchiveRange;
+use graven_raft::Index;
 use graven_replica::archive::file::read_range;
 use graven_replica::archive::table::FileId;
 use graven_replica::disk::needed_files::NeededFile;
@@ -90,7 +91,7 @@ impl BulkSource for NodeBulk {
             Ok(frames) => frames,
             Err(ReadError::Trimmed { first, .. }) => return Err(Refusal::Trimmed { first }),
             Err(ReadError::Damaged(damage)) => {
-                self.storage.damage_reports.report(damage.first_index);
+                self.storage.damage_reports.report(Index(damage.first_index));
                 return Err(Refusal::Damaged { index: wanted.first });
             }
             Err(ReadError::NotYet { last, .. }) => return Err(Refusal::NotYet { last }),
@@ -106,7 +107,7 @@ impl BulkSource for NodeBulk {
     }
 
     fn checkpoint_from(&self, place: &[u8]) -> Result<Box<dyn CheckpointReader>, Refusal> {
-        let base = self.storage.reader.first_index() - 1;
+        let base = Index(self.storage.reader.first_index() - 1);
         // Reports a damaged checkpoint to the replica. Best effort: if the queue is full, the next
         // startup notices that the file is gone.
         let lost = |index| drop(self.log.inputs.try_send(Input::FileLost(NeededFile::Checkpoint(index))));

@@ -12,7 +12,7 @@ use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refu
 use graven_net::peer::RosterEntry;
 use graven_net::task;
 use graven_net::tls::TlsIdentity;
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
 use graven_wal::RealDisk;
@@ -54,15 +54,15 @@ impl CheckpointReader for OpenCheckpoint {
 pub(crate) fn open_checkpoint(
     dir: &Path,
     position: &[u8],
-    base: u64,
-    lost: impl Fn(u64),
+    base: Index,
+    lost: impl Fn(Index),
 ) -> Result<Box<dyn CheckpointReader>, Refusal> {
-    let from = <[u8; 8]>::try_from(position).map_or(base, |position| u64::from_le_bytes(position).max(base));
+    let from = <[u8; 8]>::try_from(position).map_or(base, |position| Index(u64::from_le_bytes(position)).max(base));
     let disk = RealDisk::open(dir);
     let stored = graven_snapshot::stored(&disk).map_err(|_| Refusal::Busy)?;
 
     let mut refusal = Refusal::NoCheckpoint;
-    for index in stored.into_iter().filter(|index| *index >= from) {
+    for index in stored.into_iter().map(Index).filter(|index| *index >= from) {
         match open_whole(&disk, dir, index) {
             Err(error) if is_damage(&error) => {
                 set_aside(&disk, index, &error);
@@ -79,9 +79,9 @@ pub(crate) fn open_checkpoint(
 
 /// Verifies the checkpoint at `index`. If it is damaged, renames the file so that it is no longer
 /// used.
-pub(crate) fn is_damaged(dir: &Path, index: u64) -> bool {
+pub(crate) fn is_damaged(dir: &Path, index: Index) -> bool {
     let disk = RealDisk::open(dir);
-    let Err(error) = graven_snapshot::load(&disk, index) else { return false };
+    let Err(error) = graven_snapshot::load(&disk, index.0) else { return false };
     let damaged = is_damage(&error);
     if damaged {
         set_aside(&disk, index, &error);
@@ -93,8 +93,8 @@ fn is_damage(error: &CheckpointError) -> bool {
     matches!(error, CheckpointError::Flawed { flaw, .. } if !matches!(flaw, Flaw::Newer { .. }))
 }
 
-fn set_aside(disk: &RealDisk, index: u64, error: &CheckpointError) {
-    match graven_snapshot::set_aside(disk, index) {
+fn set_aside(disk: &RealDisk, index: Index, error: &CheckpointError) {
+    match graven_snapshot::set_aside(disk, index.0) {
         Ok(name) => error!("the checkpoint at entry {index} is damaged: {error}; it was renamed to {name}"),
         Err(cause) => error!("the checkpoint at entry {index} is damaged: {error}; {cause}"),
     }
@@ -102,13 +102,13 @@ fn set_aside(disk: &RealDisk, index: u64, error: &CheckpointError) {
 
 /// Opens and verifies a checkpoint file. The file is opened before verification, so that the
 /// verified file is the same file that is served.
-fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn CheckpointReader>, CheckpointError> {
-    let name = graven_snapshot::name_of(index);
+fn open_whole(disk: &RealDisk, dir: &Path, index: Index) -> Result<Box<dyn CheckpointReader>, CheckpointError> {
+    let name = graven_snapshot::name_of(index.0);
     let failed = |cause| CheckpointError::Io { operation: "open", name: name.clone(), cause };
     let file = File::open(dir.join(&name)).map_err(failed)?;
-    graven_snapshot::load(disk, index)?;
+    graven_snapshot::load(disk, index.0)?;
     let size = file.metadata().map_err(failed)?.len();
-    Ok(Box::new(OpenCheckpoint { file, size, meta: index.to_le_bytes() }))
+    Ok(Box::new(OpenCheckpoint { file, size, meta: index.0.to_le_bytes() }))
 }
 
 /// Starts the task that downloads checkpoints.
@@ -174,7 +174,7 @@ async fn download(log: Arc<ReplicatedLog>, Wanted { fetch: wanted, guest }: Want
             Some(Download { from: wanted.from, checkpoint })
         }
         Err(cause) => {
-            warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index.0);
+            warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index);
             None
         }
     }
@@ -232,18 +232,18 @@ fn offering_node(log: &ReplicatedLog, from: u64, guest: Option<RosterEntry>) -> 
 async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
     let (name, address) = offering_node(log, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
     let config = BulkConfig::new(address, name, wanted.from.0, log.local.bulk_identity());
-    fetch_from(config, &log.local.tls, wanted.base.index.0, &log.local.fetched_bytes).await
+    fetch_from(config, &log.local.tls, wanted.base.index, &log.local.fetched_bytes).await
 }
 
 /// Downloads a peer's oldest checkpoint whose index is at least `from`.
 pub(crate) async fn fetch_from(
     config: BulkConfig,
     tls: &TlsIdentity,
-    from: u64,
+    from: Index,
     fetched_bytes: &Counter,
 ) -> Result<Checkpoint, FetchError> {
     let client = BulkClient::connect(config, tls).await?;
-    let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;
+    let mut stream = client.checkpoint(Some((&from.0.to_le_bytes(), 0))).await?;
     let size = stream.size();
     let max_bytes = file_bytes_max();
     if size > max_bytes as u64 {
@@ -263,7 +263,7 @@ pub(crate) async fn fetch_from(
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use graven_raft::{Index, LogId, Term};
+    use graven_raft::{LogId, Term};
     use graven_wal::LogBase;
 
     use super::*;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use graven_frame::{Chain, Header};
 use graven_net::bulk::{BulkClient, BulkError, FrameFilter, FrameRange, Refusal};
 use graven_net::task;
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 use graven_replica::replicate::divergence::Said;
 use graven_replica::{Alarm, Compare, Standing};
 use graven_wal::{LogReader, ReadError};
@@ -93,7 +93,7 @@ async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mps
 /// Asks a third node to arbitrate, when the logs `own` and `leader` differ at `index`. Returns
 /// `Some(true)` if `peer`'s log supports `own`, `Some(false)` if it contradicts `own`, and `None`
 /// if the peer's entries are inconclusive.
-async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Option<bool>, BulkError> {
+async fn agrees(own: &Log, peer: &Log, leader: &Log, index: Index) -> Result<Option<bool>, BulkError> {
     let (there, last) = match peer.at(index).await? {
         Found::Entry(entry) => (Some(entry), index),
         Found::EndsAt(last) => (None, last.min(index)),
@@ -120,15 +120,15 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
 /// equal, so a difference proves that one log is corrupt.
 ///
 /// Searches backwards in doubling steps, then bisects.
-async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<Common>, BulkError> {
+async fn common(own: &Log, peer: &Log, last: Index) -> Result<Option<Common>, BulkError> {
     let first = own.first();
     let mut found: Option<Common> = None;
-    let mut above = last + 1;
+    let mut above = last.next();
     let mut step = 1;
     loop {
         let at = match &found {
-            Some(Common { index: low, .. }) => low + (above - low) / 2,
-            None => above.saturating_sub(step).max(first),
+            Some(Common { index: low, .. }) => *low + (above - *low) / 2,
+            None => Index(above.0.saturating_sub(step)).max(first),
         };
         if at >= above || found.as_ref().is_some_and(|found| found.index == at) {
             return Ok(found);
@@ -148,7 +148,7 @@ async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<Common>, Bulk
 
 /// An index at which this node's log and a peer's log have entries of the same term.
 struct Common {
-    index: u64,
+    index: Index,
     mine: Entry,
     theirs: Entry,
 }
@@ -172,7 +172,7 @@ struct Remote {
 enum Found {
     Entry(Entry),
     /// The log ends before the requested index. The value is the log's last index.
-    EndsAt(u64),
+    EndsAt(Index),
     /// The requested entry was trimmed or cannot be read.
     Nothing,
 }
@@ -198,48 +198,48 @@ impl Log {
 
     /// The lowest index at which this log can be compared. This is the index of the last trimmed
     /// entry, whose term and hash are retained, or 1 if nothing is trimmed.
-    fn first(&self) -> u64 {
+    fn first(&self) -> Index {
         match self {
-            Log::Own(reader) => reader.base().index.max(1),
-            _ => 1,
+            Log::Own(reader) => Index(reader.base().index.max(1)),
+            _ => Index(1),
         }
     }
 
-    async fn at(&self, index: u64) -> Result<Found, BulkError> {
+    async fn at(&self, index: Index) -> Result<Found, BulkError> {
         match self {
             Log::Own(reader) => Ok(own_entry(reader, index).await),
             Log::Other(remote) => remote.at(index).await,
             #[cfg(test)]
             Log::Given(entries) => Ok(entries
-                .get(index as usize - 1)
-                .map_or(Found::EndsAt(entries.len() as u64), |entry| Found::Entry(*entry))),
+                .get(index.0 as usize - 1)
+                .map_or(Found::EndsAt(Index(entries.len() as u64)), |entry| Found::Entry(*entry))),
         }
     }
 }
 
-async fn own_entry(reader: &LogReader, index: u64) -> Found {
+async fn own_entry(reader: &LogReader, index: Index) -> Found {
     let base = reader.base();
-    if base.index == index {
+    if Index(base.index) == index {
         return Found::Entry(Entry { term: base.term, chain: base.chain });
     }
     let reader = reader.clone();
     // Runs on the blocking pool, because the entry may have to be read from disk.
-    match task::spawn_blocking(move || reader.header(index)).await {
+    match task::spawn_blocking(move || reader.header(index.0)).await {
         Ok(Ok(header)) => Found::Entry(Entry::from(&header)),
-        Ok(Err(ReadError::NotYet { last, .. })) => Found::EndsAt(last),
+        Ok(Err(ReadError::NotYet { last, .. })) => Found::EndsAt(Index(last)),
         _ => Found::Nothing,
     }
 }
 
 impl Remote {
-    async fn at(&self, index: u64) -> Result<Found, BulkError> {
+    async fn at(&self, index: Index) -> Result<Found, BulkError> {
         let dial = || BulkClient::connect(self.fetcher.config_for(&self.peer), &self.fetcher.tls);
         let client = self.client.get_or_try_init(dial).await?;
         let mut frames =
-            client.frames(FrameRange { first: index, last: index, only: FrameFilter::Compared }, 1).await?;
+            client.frames(FrameRange { first: index.0, last: index.0, only: FrameFilter::Compared }, 1).await?;
         match frames.next().await {
             Some(Ok(frame)) => Ok(Found::Entry(Entry::from(frame.header()))),
-            Some(Err(BulkError::Refused { refusal: Refusal::NotYet { last }, .. })) => Ok(Found::EndsAt(last)),
+            Some(Err(BulkError::Refused { refusal: Refusal::NotYet { last }, .. })) => Ok(Found::EndsAt(Index(last))),
             Some(Err(cause)) => Err(cause),
             None => Ok(Found::Nothing),
         }
@@ -331,7 +331,7 @@ mod tests {
             // inconclusive.
             ("bb", "bb'", "cc", 2, None),
         ] {
-            let found = agrees(&log(own), &log(peer), &log(leader), index).await.expect("nobody is asked");
+            let found = agrees(&log(own), &log(peer), &log(leader), Index(index)).await.expect("nobody is asked");
             assert_eq!(found, expected, "{own}, the leader {leader}, another {peer}");
         }
     }
@@ -340,9 +340,9 @@ mod tests {
     fn only_a_divergence_leaves_the_word_and_it_stays() {
         let dir = tempfile::tempdir().expect("a directory");
         note(dir.path(), &Alarm::DiskStalled);
-        note(dir.path(), &Alarm::Differs { index: 7, peer: NodeId(2) });
+        note(dir.path(), &Alarm::Differs { index: Index(7), peer: NodeId(2) });
         assert_eq!(found(dir.path()), None);
-        note(dir.path(), &Alarm::Diverged { index: 7, peer: NodeId(2), standing: Standing::Odd });
+        note(dir.path(), &Alarm::Diverged { index: Index(7), peer: NodeId(2), standing: Standing::Odd });
         assert!(found(dir.path()).is_some_and(|words| words.contains("entry 7")));
         std::fs::write(dir.path().join(MARK), [0xff, 0xfe]).expect("written");
         assert!(found(dir.path()).is_some(), "damaged, it still holds");

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use graven_frame::Frame;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
 use graven_net::tls::TlsIdentity;
+use graven_raft::Index;
 use graven_wal::repair::{Filled, RepairError};
 
 use crate::context::LocalNode;
@@ -18,7 +19,7 @@ use crate::peers_file::Peer;
 /// peers.
 pub(crate) trait Hole: Send {
     /// Indexes of the entries that are still missing; `None` when all have been supplied.
-    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError>;
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<Index>>, RepairError>;
 
     /// Supplies the next missing entries, in index order.
     fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError>;
@@ -84,7 +85,7 @@ impl Fetcher {
     ) -> Result<Round, RepairError> {
         // The highest index that the repair has reached so far. Only getting beyond this index
         // counts as progress, because a repair may have to restart and refetch earlier entries.
-        let mut furthest = hole.wanted()?.map_or(0, |missing| *missing.start());
+        let mut furthest = hole.wanted()?.map_or(Index::ZERO, |missing| *missing.start());
         loop {
             let round = self.ask_each(peers, turn, hole).await?;
             match hole.wanted()? {
@@ -125,12 +126,17 @@ impl Fetcher {
         BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local)
     }
 
-    async fn ask(&self, peer: &Peer, missing: RangeInclusive<u64>, hole: &mut dyn Hole) -> Result<Asked, RepairError> {
+    async fn ask(
+        &self,
+        peer: &Peer,
+        missing: RangeInclusive<Index>,
+        hole: &mut dyn Hole,
+    ) -> Result<Asked, RepairError> {
         let client = match BulkClient::connect(self.config_for(peer), &self.tls).await {
             Ok(client) => client,
             Err(error) => return Ok(Asked::of(&error)),
         };
-        let wanted = FrameRange { first: *missing.start(), last: *missing.end(), only: FrameFilter::Durable };
+        let wanted = FrameRange { first: missing.start().0, last: missing.end().0, only: FrameFilter::Durable };
         let mut stream = match client.frames(wanted, u64::MAX).await {
             Ok(stream) => stream,
             Err(error) => return Ok(Asked::of(&error)),

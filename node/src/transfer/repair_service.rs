@@ -12,7 +12,7 @@ use graven_net::server::{
     Opened, Rejection, Request, Response, Service, SubscribeRequest,
 };
 use graven_net::tls::{NodeIdentity, TlsIdentity};
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 use graven_wal::RealDisk;
 use graven_wal::repair::{EntryUnavailable, ReadableEntries};
 use tokio::sync::watch;
@@ -35,7 +35,7 @@ pub(crate) struct Phase {
     /// The log's intact entries, which other nodes may fetch; `None` until the log has been read.
     pub(crate) sound: Option<ReadableEntries<RealDisk>>,
     /// The index just before the log's first entry.
-    pub(crate) base: u64,
+    pub(crate) base: Index,
 }
 
 /// Answers clients and other nodes while this node repairs its log at startup.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_net::bulk::{Refusal, SNAPSHOTS_MAX, SnapshotReader, SnapshotWanted};
+use graven_replica::LogOffset;
 use graven_snapshot::body::{self, BodyError, BodyReader, INFO_BYTES};
 use graven_wal::RealDisk;
 use tracing::{error, warn};
@@ -47,7 +48,7 @@ impl SnapshotSource {
         let (file, guard) = match wanted {
             SnapshotWanted::Id(id) => (body::file_of(id), None),
             SnapshotWanted::Own { offset } => {
-                let file = self.choose_own(offset, begun)?;
+                let file = self.choose_own(LogOffset(offset), begun)?;
                 // Marks the file as in use before opening it, so that the cleanup of old snapshots
                 // does not remove it.
                 let guard = self.readers.register(&file);
@@ -67,10 +68,10 @@ impl SnapshotSource {
     /// Chooses which state machine snapshot to send; its offset must be at least `offset`. Prefers
     /// the snapshot that the peer has partly downloaded (`begun`), and falls back to the newest if
     /// that snapshot no longer exists. If there is none, a machine with its own store writes one.
-    fn choose_own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
+    fn choose_own(&self, offset: LogOffset, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());
-        let own = infos.filter(|info| info.header.name.is_own() && info.header.offset >= offset);
+        let own = infos.filter(|info| info.header.name.is_own() && LogOffset(info.header.offset) >= offset);
         let best = own.max_by_key(|info| (info.encode() == begun, info.header.offset));
         best.map(|info| info.header.file_name()).ok_or_else(|| match self.requests.request(offset) {
             Requested::Writing => Refusal::Busy,

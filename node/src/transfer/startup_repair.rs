@@ -20,6 +20,7 @@ use graven_net::backoff::Backoff;
 use graven_net::server::{DamagedRange, NodeState, Server, ServerConfig};
 use graven_net::task;
 use graven_net::tls::{Identity as Certified, NodeIdentity, TlsIdentity};
+use graven_raft::Index;
 use graven_replica::disk::restore;
 use graven_replica::disk::restore::{CUT_CHECKPOINTS, RestoreError};
 use graven_replica::membership::Members;
@@ -114,7 +115,8 @@ pub(crate) async fn repair_log(
 
     let peers = peers_file::read(config);
     let health = LogHealth { state: NodeState::Recovering, range: None };
-    let phase = watch::Sender::new(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: 0 });
+    let phase =
+        watch::Sender::new(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: Index::ZERO });
     let reloading = crate::certificate::keep_reloading(tls.clone());
     let mut startup_repair = StartupRepair { config, until, tls, me, peers, phase, server: None, announce };
     let result = tokio::select! {
@@ -162,7 +164,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         self.phase.send_modify(|phase| {
             phase.peers.clone_from(&self.peers);
             phase.incarnation = identity.incarnation;
-            phase.base = log_repair.base().index;
+            phase.base = Index(log_repair.base().index);
         });
         self.publish_entries(&log_repair);
 
@@ -233,7 +235,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         let open = move || {
             let origin = restore::origin(&disk);
             let mut log_repair = LogRepair::open_behind(disk.clone(), options, origin)?;
-            log_repair.note_committed(restore::committed_by_checkpoints(&disk));
+            log_repair.note_committed(restore::committed_by_checkpoints(&disk).0);
             Ok(log_repair)
         };
         let opened = task::spawn_blocking(open).await;
@@ -303,7 +305,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             return Ok(());
         }
 
-        let base = wanted.base.index;
+        let base = Index(wanted.base.index);
         error!("the checkpoint at the start of this log, at entry {base}, cannot be used: fetching another node's");
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
@@ -337,7 +339,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             if all_answered {
                 return Err(StartError::Unmendable {
                     dir: self.config.data_dir.clone(),
-                    damage: format!("the checkpoint before entry {} cannot be used", base + 1),
+                    damage: format!("the checkpoint before entry {} cannot be used", base.next()),
                     why: format!("no other node has a matching one ({reasons})"),
                     alone: false,
                 });
@@ -398,9 +400,9 @@ struct Open<'a> {
 }
 
 impl Hole for Open<'_> {
-    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError> {
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<Index>>, RepairError> {
         let wanted = self.log_repair.wanted().filter(|wanted| wanted.hole == self.number);
-        Ok(wanted.map(|wanted| wanted.first..=wanted.last))
+        Ok(wanted.map(|wanted| Index(wanted.first)..=Index(wanted.last)))
     }
 
     fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError> {

@@ -7,6 +7,7 @@ use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
 };
 use graven_protocol::ErrorCode;
+use graven_raft::Index;
 
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
@@ -17,6 +18,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::features::list::AppendChecks;
 use crate::hooks::{AppendRules, Target};
+use crate::offsets::LogOffset;
 
 /// A log entry under construction, with the answers to its requests.
 pub(crate) struct EntryDraft {
@@ -42,8 +44,8 @@ impl EntryDraft {
             spec: HeaderSpec {
                 kind: Kind::Records,
                 term: ctx.core.term().0,
-                index: last.index + 1,
-                base_offset: last.next_offset,
+                index: last.index.next().0,
+                base_offset: last.next_offset.0,
                 count: 0,
                 timestamp_ms,
             },
@@ -62,7 +64,8 @@ impl EntryDraft {
         // Each process has a new seed. The time covers a virtual machine that is restored with its
         // memory.
         let seed = ctx.config.raft.seed ^ self.spec.timestamp_ms;
-        let opening = Opening::new(sessions, self.feature_level, tag, self.spec.index, seed);
+        let index = self.index();
+        let opening = Opening::new(sessions, self.feature_level, tag, index, seed);
 
         let body = opening.encode();
         self.spec.kind = Kind::Session;
@@ -71,9 +74,13 @@ impl EntryDraft {
             self.chunks.push(body.into());
         }
 
-        let session = opening.id(self.spec.index);
-        sessions.open_as(self.spec.index, session, opening.rule);
+        let session = opening.id(index);
+        sessions.open_as(index, session, opening.rule);
         self.replies.push((request, Answer::SessionOpened { session }));
+    }
+
+    pub(crate) fn index(&self) -> Index {
+        Index(self.spec.index)
     }
 
     /// Whether `group` keeps the entry within `max_bytes`. The first append may have any size.
@@ -130,9 +137,9 @@ impl EntryDraft {
         header: &GroupHeader,
         target: &AppendTarget<'_>,
     ) -> Result<Option<Placed>, Rejection> {
-        let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
+        let HeaderSpec { term, timestamp_ms, .. } = self.spec;
         if let Some(stored_at) = tables.rules.stored_at(&target.route)? {
-            return Ok(Some(placed(header, index, stored_at, term, timestamp_ms)));
+            return Ok(Some(placed(header, self.index(), stored_at.0, term, timestamp_ms)));
         }
 
         match tables.sessions.validate_at(header, target.offset, timestamp_ms) {
@@ -151,8 +158,8 @@ impl EntryDraft {
 
     /// Puts a valid append into the tables and the entry.
     fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &AppendTarget<'_>) -> Placed {
-        let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
-        let placed = placed(group.header(), index, target.offset, term, timestamp_ms);
+        let HeaderSpec { term, timestamp_ms, .. } = self.spec;
+        let placed = placed(group.header(), self.index(), target.offset, term, timestamp_ms);
 
         tables.rules.accept(target, &self.spec);
         tables.sessions.append(group.header(), placed);
@@ -172,8 +179,8 @@ impl EntryDraft {
     }
 
     /// The log offset that the next added record gets.
-    fn next_offset(&self) -> u64 {
-        self.spec.base_offset + u64::from(self.spec.count)
+    fn next_offset(&self) -> LogOffset {
+        LogOffset(self.spec.base_offset) + u64::from(self.spec.count)
     }
 }
 

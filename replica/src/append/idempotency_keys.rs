@@ -2,7 +2,7 @@
 //!
 //! An append with a key stores a digest of the key in its session field, and a digest of its
 //! records in its sequence field. So older software can store and read such an append too.
-//! [`KEY_BIT`] distinguishes a key from a session id, which is an entry index and never that large.
+//! [`KEY_BIT`] distinguishes a key from a session id, which never has that bit.
 //!
 //! The table of keys is a deterministic function of the log, and the leader checks appends against
 //! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are
@@ -13,6 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use graven_frame::GroupHeader;
 use graven_protocol::group_header::Dedup;
+use graven_raft::Index;
 
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
@@ -52,7 +53,7 @@ pub(crate) struct IdempotencyKeys {
     first: u64,
     /// The uncommitted log entries that extended the lifetime of all idempotency keys, as (index,
     /// milliseconds). They are kept so that a truncation can undo the extension.
-    excluded: VecDeque<(u64, u64)>,
+    excluded: VecDeque<(Index, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +127,7 @@ impl IdempotencyKeys {
 
     /// Extends the lifetime of all idempotency keys by `ms`, the length of an outage. `index` and
     /// `now_ms` are the index and timestamp of the entry that records the outage.
-    pub(crate) fn exclude(&mut self, index: u64, ms: u64, now_ms: u64) {
+    pub(crate) fn exclude(&mut self, index: Index, ms: u64, now_ms: u64) {
         let Some(newest) = self.newest() else { return };
 
         // Cap the extension so that no key's timestamp moves past `now_ms`. Otherwise later appends
@@ -150,7 +151,7 @@ impl IdempotencyKeys {
 
     /// Handles the commit of the entries up to `index`. Forgets the idempotency keys that had
     /// already expired at the time of the newest committed append that carries a key.
-    pub(crate) fn commit(&mut self, index: u64) {
+    pub(crate) fn commit(&mut self, index: Index) {
         while self.excluded.front().is_some_and(|(at, _)| *at <= index) {
             self.excluded.pop_front();
         }
@@ -166,7 +167,7 @@ impl IdempotencyKeys {
         }
     }
 
-    pub(crate) fn truncate(&mut self, index: u64) {
+    pub(crate) fn truncate(&mut self, index: Index) {
         while self.excluded.back().is_some_and(|(at, _)| *at >= index)
             && let Some((at, ms)) = self.excluded.pop_back()
         {
@@ -200,14 +201,14 @@ impl IdempotencyKeys {
         let mut out = Vec::with_capacity(24 * self.appends.len());
         put_varint(&mut out, self.appends.len() as u64);
 
-        let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
+        let mut before = Placed { sequence: 0, index: Index::ZERO, first: 0, count: 0, term: 0, timestamp_ms: 0 };
         for KeyedAppend { key, placed, .. } in self.appends.values() {
             out.extend(key.to_le_bytes());
             out.extend(placed.sequence.to_le_bytes());
 
             let Placed { index, first, count, term, timestamp_ms, .. } = *placed;
             let deltas = [
-                index.wrapping_sub(before.index),
+                index.0.wrapping_sub(before.index.0),
                 first.wrapping_sub(before.first),
                 count.into(),
                 term.wrapping_sub(before.term),
@@ -226,11 +227,11 @@ impl IdempotencyKeys {
         let mut keys = IdempotencyKeys::default();
         let count = from.varint_u64().filter(|count| (1..=KEYS_MAX as u64).contains(count))?;
 
-        let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
+        let mut before = Placed { sequence: 0, index: Index::ZERO, first: 0, count: 0, term: 0, timestamp_ms: 0 };
         for _ in 0..count {
             let key = from.u64()?;
             let sequence = from.u64()?;
-            let index = before.index.checked_add(from.varint_u64()?)?;
+            let index = Index(before.index.0.checked_add(from.varint_u64()?)?);
             // The difference between two offsets may wrap around. An append to a stream stores an
             // offset within that stream, so consecutive offsets can decrease.
             let first = before.first.wrapping_add(from.varint_u64()?);
@@ -255,7 +256,7 @@ mod tests {
     const KEY: u64 = KEY_BIT | 7;
 
     fn placed(records: u64, index: u64, timestamp_ms: u64) -> Placed {
-        Placed { sequence: records, index, first: 10 * index, count: 2, term: 1, timestamp_ms }
+        Placed { sequence: records, index: Index(index), first: 10 * index, count: 2, term: 1, timestamp_ms }
     }
 
     #[test]
@@ -267,7 +268,7 @@ mod tests {
         assert_eq!(keys.validate(KEY, 6, 100), KeyVerdict::OtherRecords);
         assert_eq!(keys.validate(KEY, 5, 100 + KEY_MS), KeyVerdict::New);
         keys.append(KEY, placed(6, 2, 100 + KEY_MS));
-        keys.commit(2);
+        keys.commit(Index(2));
         assert_eq!(keys.len(), 1, "the first one is forgotten");
         assert_eq!(keys.validate(KEY, 6, 100 + KEY_MS), KeyVerdict::Duplicate(placed(6, 2, 100 + KEY_MS)));
     }
@@ -276,8 +277,8 @@ mod tests {
     fn a_truncation_takes_keys_back_and_a_commit_forgets_none_that_hold() {
         let mut keys = IdempotencyKeys::default();
         (1..=9).for_each(|index| keys.append(KEY_BIT | index, placed(5, index, 100)));
-        keys.commit(4);
-        keys.truncate(7);
+        keys.commit(Index(4));
+        keys.truncate(Index(7));
         let known: Vec<u64> =
             (1..=9).filter(|index| keys.validate(KEY_BIT | index, 5, 100) != KeyVerdict::New).collect();
         assert_eq!(known, [1, 2, 3, 4, 5, 6]);
@@ -296,7 +297,7 @@ mod tests {
         );
         assert_eq!(keys.validate(new, 5, KEY_MS + 1), KeyVerdict::New);
         keys.append(new, placed(5, 1 << 40, KEY_MS + 1));
-        keys.commit(1 << 40);
+        keys.commit(Index(1 << 40));
         assert_eq!(keys.len(), KEYS_MAX, "a checkpoint can hold all of them");
     }
 

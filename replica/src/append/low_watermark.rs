@@ -10,21 +10,23 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
+use graven_raft::Index;
+
 /// A min-heap of (position, id) pairs. A stored position may be lower than the id's current one,
 /// and is corrected lazily.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct LowWatermark(BinaryHeap<Reverse<(u64, u64)>>);
+pub(crate) struct LowWatermark(BinaryHeap<Reverse<(Index, u64)>>);
 
 impl LowWatermark {
     /// Adds `id` to the heap at position `place`. The call is needed only for a new id, or if the
     /// id's position may have decreased.
-    pub(crate) fn note(&mut self, place: u64, id: u64) {
+    pub(crate) fn note(&mut self, place: Index, id: u64) {
         self.0.push(Reverse((place, id)));
     }
 
     /// The id with the lowest position; ties go to the lowest id. `place_of` returns the current
     /// position of an id, or `None` if it was removed.
-    pub(crate) fn first(&mut self, place_of: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+    pub(crate) fn first(&mut self, place_of: impl Fn(u64) -> Option<Index>) -> Option<u64> {
         while let Some(mut top) = self.0.peek_mut() {
             let Reverse((known, id)) = *top;
             match place_of(id) {
@@ -53,8 +55,8 @@ impl LowWatermark {
     }
 }
 
-impl FromIterator<(u64, u64)> for LowWatermark {
-    fn from_iter<T: IntoIterator<Item = (u64, u64)>>(places: T) -> Self {
+impl FromIterator<(Index, u64)> for LowWatermark {
+    fn from_iter<T: IntoIterator<Item = (Index, u64)>>(places: T) -> Self {
         LowWatermark(places.into_iter().map(Reverse).collect())
     }
 }
@@ -72,15 +74,15 @@ mod tests {
         /// removals and insertions.
         #[test]
         fn the_first_one_is_the_least_of_all(steps in proptest::collection::vec((0u64..8, 0u64..20, 0u8..4), 0..200)) {
-            let mut places: BTreeMap<u64, u64> = BTreeMap::new();
+            let mut places: BTreeMap<u64, Index> = BTreeMap::new();
             let mut oldest = LowWatermark::default();
             for (id, by, what) in steps {
                 match (what, places.get_mut(&id)) {
                     (0, _) => _ = places.remove(&id),
-                    (_, Some(place)) => *place += by,
+                    (_, Some(place)) => *place = *place + by,
                     (_, None) => {
-                        places.insert(id, by);
-                        oldest.note(by, id);
+                        places.insert(id, Index(by));
+                        oldest.note(Index(by), id);
                     }
                 }
                 if what == 1 {

@@ -11,7 +11,10 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use graven_raft::Index;
+
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::offsets::LogOffset;
 
 pub(crate) type Ready = (RequestId, Result<Answer, Rejection>);
 
@@ -22,22 +25,22 @@ pub(crate) struct PendingReplies {
     /// input.
     pub(crate) ready: Vec<Ready>,
     /// Answers to send when a log entry is committed, grouped by the index of that entry.
-    placed: VecDeque<(u64, Vec<(RequestId, Answer)>)>,
+    placed: VecDeque<(Index, Vec<(RequestId, Answer)>)>,
     /// Answers held until the log is committed up to an index.
-    held: VecDeque<(u64, Ready)>,
+    held: VecDeque<(Index, Ready)>,
     /// Answers that wait for a heartbeat round to confirm the leader, by round id. Each answer is
     /// stored with a log index that must also be committed first. The map is a `BTreeMap`, so that
     /// draining it is deterministic.
-    rounds: BTreeMap<u64, Vec<(u64, Ready)>>,
+    rounds: BTreeMap<u64, Vec<(Index, Ready)>>,
     /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
     reads: HashMap<u64, RequestId>,
     /// Confirmed reads, each with the read index that must become readable on this node.
-    reads_at: VecDeque<(u64, RequestId)>,
+    reads_at: VecDeque<(Index, RequestId)>,
 }
 
 impl PendingReplies {
     /// Sends `answer` to `request` once the entry at `index` is committed.
-    pub(crate) fn on_commit(&mut self, index: u64, request: RequestId, answer: Answer) {
+    pub(crate) fn on_commit(&mut self, index: Index, request: RequestId, answer: Answer) {
         match self.placed.back_mut() {
             Some((at, list)) if *at == index => list.push((request, answer)),
             _ => self.placed.push_back((index, vec![(request, answer)])),
@@ -46,7 +49,7 @@ impl PendingReplies {
 
     /// Delays an answer until heartbeat round `id` confirms the leader and the log is committed up
     /// to `index`.
-    pub(crate) fn hold_for_round(&mut self, id: u64, index: u64, ready: Ready) {
+    pub(crate) fn hold_for_round(&mut self, id: u64, index: Index, ready: Ready) {
         self.rounds.entry(id).or_default().push((index, ready));
     }
 
@@ -61,7 +64,7 @@ impl PendingReplies {
     }
 
     /// Marks as ready to send the answers that waited for the log to be committed up to `index`.
-    pub(crate) fn committed(&mut self, index: u64) {
+    pub(crate) fn committed(&mut self, index: Index) {
         while self.placed.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, list)) = self.placed.pop_front()
         {
@@ -77,7 +80,7 @@ impl PendingReplies {
     /// Handles the success of heartbeat round `id`, which confirmed the leader with the read index
     /// `index`. Answers that depend on entries above the index `committed` move to the queue
     /// `held`. That queue stays sorted by index, because heartbeat rounds end in order.
-    pub(crate) fn round_confirmed(&mut self, id: u64, index: u64, committed: u64) {
+    pub(crate) fn round_confirmed(&mut self, id: u64, index: Index, committed: Index) {
         for (at, ready) in self.rounds.remove(&id).into_iter().flatten() {
             if at <= committed {
                 self.ready.push(ready);
@@ -102,7 +105,7 @@ impl PendingReplies {
 
     /// Answers the linearizable reads whose read index is at most `index`, which this node can now
     /// serve.
-    pub(crate) fn readable(&mut self, index: u64, next_offset: u64) {
+    pub(crate) fn readable(&mut self, index: Index, next_offset: LogOffset) {
         let ready = &mut self.ready;
         self.reads_at.retain(|(at, request)| {
             let is_ready = *at <= index;

@@ -15,7 +15,7 @@
 
 use std::collections::VecDeque;
 
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 
 /// The entries in flight, and the limits that follow from their timing.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Clone, Copy)]
 struct InFlight {
-    index: u64,
+    index: Index,
     proposed_at: Tick,
     bytes: usize,
     /// The bytes that were already in flight when this entry was proposed.
@@ -50,7 +50,7 @@ impl Pipeline {
     }
 
     /// Records that the entry at `index`, of `bytes` bytes, was proposed.
-    pub(crate) fn on_proposal(&mut self, now: Tick, index: u64, bytes: usize) {
+    pub(crate) fn on_proposal(&mut self, now: Tick, index: Index, bytes: usize) {
         self.entries.push_back(InFlight { index, proposed_at: now, bytes, bytes_ahead: self.bytes });
         self.bytes += bytes;
 
@@ -60,7 +60,7 @@ impl Pipeline {
 
     /// Advances the time. The entries up to `durable_commit` are committed, and durable on this
     /// node.
-    pub(crate) fn advance(&mut self, now: Tick, durable_commit: u64) {
+    pub(crate) fn advance(&mut self, now: Tick, durable_commit: Index) {
         let mut newest = None;
         while let Some(entry) = self.entries.front().copied().filter(|entry| entry.index <= durable_commit) {
             self.entries.pop_front();
@@ -150,9 +150,9 @@ mod tests {
     struct Saturated {
         pipeline: Pipeline,
         now: Tick,
-        last_index: u64,
+        last_index: Index,
         busy_until: Tick,
-        commits: VecDeque<(Tick, u64)>,
+        commits: VecDeque<(Tick, Index)>,
     }
 
     impl Saturated {
@@ -160,7 +160,7 @@ mod tests {
         fn run(&mut self, bytes_per_us: usize, delay_us: u64) -> usize {
             for _ in 0..2000 {
                 while self.pipeline.has_room() {
-                    self.last_index += 1;
+                    self.last_index = self.last_index.next();
                     self.pipeline.on_proposal(self.now, self.last_index, ENTRY_BYTES);
                     self.busy_until = self.busy_until.max(self.now).after((ENTRY_BYTES / bytes_per_us) as u64);
                     self.commits.push_back((self.busy_until.after(delay_us), self.last_index));
@@ -177,18 +177,18 @@ mod tests {
     #[test]
     fn an_entry_waits_for_an_eighth_of_the_commit_time_or_for_an_empty_pipeline() {
         let mut pipeline = Pipeline::default();
-        pipeline.on_proposal(Tick(0), 1, 100);
+        pipeline.on_proposal(Tick(0), Index(1), 100);
         assert_eq!(pipeline.next_entry_at(), Some(Tick(SPACING_MIN_US)));
 
-        pipeline.advance(Tick(80_000), 1);
-        pipeline.on_proposal(Tick(80_000), 2, 100);
-        pipeline.advance(Tick(89_999), 1);
+        pipeline.advance(Tick(80_000), Index(1));
+        pipeline.on_proposal(Tick(80_000), Index(2), 100);
+        pipeline.advance(Tick(89_999), Index(1));
         assert_eq!(pipeline.next_entry_at(), Some(Tick(90_000)));
-        pipeline.advance(Tick(90_000), 1);
+        pipeline.advance(Tick(90_000), Index(1));
         assert_eq!(pipeline.next_entry_at(), None);
 
-        pipeline.on_proposal(Tick(90_000), 3, 100);
-        pipeline.advance(Tick(90_001), 3);
+        pipeline.on_proposal(Tick(90_000), Index(3), 100);
+        pipeline.advance(Tick(90_001), Index(3));
         assert_eq!(pipeline.next_entry_at(), None);
     }
 
@@ -217,7 +217,8 @@ mod tests {
         pipeline.advance(leader.now, leader.last_index);
         let window = pipeline.window_bytes();
 
-        for (index, took_us) in (leader.last_index + 1..).zip([10_000, 1_000_000, 10_000]) {
+        for (nth, took_us) in (1..).zip([10_000, 1_000_000, 10_000]) {
+            let index = leader.last_index + nth;
             pipeline.on_proposal(leader.now, index, 100);
             leader.now = leader.now.after(took_us);
             pipeline.advance(leader.now, index);

@@ -1,5 +1,7 @@
 //! The result of an append: where its records are in the log.
 
+use graven_raft::Index;
+
 /// Where an append's records are in the log. The session table stores this position to answer
 /// retries of the append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -8,8 +10,8 @@ pub struct Placed {
     /// The append's sequence number in its session.
     pub sequence: u64,
     /// Index of the entry that contains the append.
-    pub index: u64,
-    /// Offset of the first record.
+    pub index: Index,
+    /// Offset of the first record: a stream offset for an append to a stream, else a log offset.
     pub first: u64,
     pub count: u32,
     /// The entry's term; 0 in a session's result of a transaction.
@@ -22,7 +24,7 @@ impl Placed {
     /// The `term` that marks the result of a transaction. No entry has this term.
     pub(crate) const TRANSACTION_TERM: u64 = 0;
 
-    /// Whether this is the result of a transaction, whose `first` and `count` are not offsets.
+    /// Whether this is the result of a transaction, whose `first` and `count` do not locate records.
     pub(crate) fn is_of_transaction(&self) -> bool {
         self.term == Placed::TRANSACTION_TERM
     }

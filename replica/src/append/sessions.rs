@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use graven_frame::{FrameError, GroupHeader};
 use graven_protocol::group_header::{Dedup, Fence};
+use graven_raft::Index;
 
 pub(crate) use self::eviction::Eviction;
 use self::eviction::IdleSessions;
@@ -117,7 +118,8 @@ pub enum Verdict {
     /// The append is conditional on an expected offset, but its first record would get a different
     /// offset.
     Conflict {
-        /// The offset that the append's first record would get.
+        /// The offset that the append's first record would get: a stream offset for an append to a
+        /// stream, else a log offset.
         next_offset: u64,
     },
     /// The append's fencing token is too low, because a newer writer has taken over.
@@ -145,7 +147,7 @@ pub struct Sessions {
     fence: u64,
     keys: IdempotencyKeys,
     /// Undo records of uncommitted log entries, each with the index of its entry.
-    undo: VecDeque<(u64, Undo)>,
+    undo: VecDeque<(Index, Undo)>,
 }
 
 /// When the heap [`Sessions::evictable`] grows beyond this size, it is rebuilt without its stale
@@ -163,7 +165,7 @@ pub(crate) struct SessionsFootprint {
 #[derive(Debug, Clone, Default)]
 struct Session {
     last_sequence: u64,
-    active_at: u64,
+    active_at: Index,
     results: VecDeque<Placed>,
 }
 
@@ -171,7 +173,7 @@ impl Session {
     /// Log index of this session's oldest stored append result, which is its candidate for
     /// eviction. `None` if the session has at most [`RESULTS_KEPT`] results, because that many are
     /// never evicted.
-    fn oldest_evictable(&self) -> Option<u64> {
+    fn oldest_evictable(&self) -> Option<Index> {
         self.results.front().filter(|_| self.results.len() > RESULTS_KEPT).map(|oldest| oldest.index)
     }
 }
@@ -180,14 +182,14 @@ impl Session {
 enum Undo {
     Opened { id: u64 },
     Evicted { id: u64, session: Arc<Session> },
-    Appended { id: u64, active_at: u64 },
+    Appended { id: u64, active_at: Index },
     Forgotten { id: u64, placed: Placed },
     Fence { before: u64 },
 }
 
 impl Sessions {
     /// Checks whether an append may be written next. `next_offset` is the offset that its first
-    /// record would get, and `now_ms` the timestamp of its entry.
+    /// record would get, in its stream or else in the log. `now_ms` is the timestamp of its entry.
     #[must_use]
     pub fn validate_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
         if let Dedup::Key { key, digest } = Dedup::of(group) {
@@ -239,13 +241,13 @@ impl Sessions {
     }
 
     /// Opens a session whose id is `index`, the index of the log entry that opens it.
-    pub fn open(&mut self, index: u64) {
-        self.open_as(index, index, Eviction::Global);
+    pub fn open(&mut self, index: Index) {
+        self.open_as(index, index.0, Eviction::Global);
     }
 
     /// Like [`Sessions::open`], but the session gets the id `id` instead of the index of its log
     /// entry. At most one other session is evicted, by `rule`.
-    pub(crate) fn open_as(&mut self, index: u64, id: u64, rule: Eviction) {
+    pub(crate) fn open_as(&mut self, index: Index, id: u64, rule: Eviction) {
         self.table.insert(id, Arc::new(Session { active_at: index, ..Session::default() }));
         self.idle.insert(index, id);
         self.undo.push_back((index, Undo::Opened { id }));
@@ -261,7 +263,7 @@ impl Sessions {
     /// Removes all sessions after a disaster recovery, which may have lost some of their appends.
     /// `index` is the log entry that records the recovery. The minimum fencing token stays, so that
     /// fenced-off writers remain blocked.
-    pub fn void(&mut self, index: u64) {
+    pub fn void(&mut self, index: Index) {
         self.undo.extend(self.table.drain().map(|(id, session)| (index, Undo::Evicted { id, session })));
         self.results = 0;
         self.rebuild_heaps();
@@ -272,14 +274,14 @@ impl Sessions {
         self.fence
     }
 
-    pub(crate) fn set_fence(&mut self, index: u64, fence: u64) {
+    pub(crate) fn set_fence(&mut self, index: Index, fence: u64) {
         self.undo.push_back((index, Undo::Fence { before: self.fence }));
         self.fence = fence;
     }
 
     /// Extends the lifetime of idempotency keys by `ms`, the length of an outage. `index` and
     /// `now_ms` are the index and timestamp of the entry that records the outage.
-    pub(crate) fn exclude_time(&mut self, index: u64, ms: u64, now_ms: u64) {
+    pub(crate) fn exclude_time(&mut self, index: Index, ms: u64, now_ms: u64) {
         self.keys.exclude(index, ms, now_ms);
     }
 
@@ -320,7 +322,7 @@ impl Sessions {
     }
 
     /// Evicts the oldest results beyond [`RESULTS_MAX`], as a change of the entry `index`.
-    fn evict_results(&mut self, index: u64) {
+    fn evict_results(&mut self, index: Index) {
         while self.results > RESULTS_MAX {
             let Some(id) = self.evictable.first(|id| self.table.get(&id)?.oldest_evictable()) else { return };
             let forgotten = self.table.get_mut(&id).map(Arc::make_mut).and_then(|session| session.results.pop_front());
@@ -335,7 +337,7 @@ impl Sessions {
     }
 
     /// Discards the undo records of committed entries, up to `index`.
-    pub fn commit(&mut self, index: u64) {
+    pub fn commit(&mut self, index: Index) {
         while self.undo.front().is_some_and(|(at, _)| *at <= index) {
             self.undo.pop_front();
         }
@@ -343,7 +345,7 @@ impl Sessions {
     }
 
     /// Undoes all entries from `index` on, which were truncated.
-    pub fn truncate(&mut self, index: u64) {
+    pub fn truncate(&mut self, index: Index) {
         self.keys.truncate(index);
 
         let before = self.undo.len();
@@ -361,9 +363,9 @@ impl Sessions {
 
     /// A copy of the table as it was after entry `index`, with later entries undone.
     #[must_use]
-    pub fn as_of(&self, index: u64) -> Sessions {
+    pub fn as_of(&self, index: Index) -> Sessions {
         let mut then = self.clone();
-        then.truncate(index + 1);
+        then.truncate(index.next());
         then.undo.clear();
         then
     }
@@ -397,7 +399,7 @@ impl Sessions {
     }
 
     pub(crate) fn footprint(&self) -> SessionsFootprint {
-        let entries: BTreeSet<u64> = self.undo.iter().map(|(at, _)| *at).collect();
+        let entries: BTreeSet<Index> = self.undo.iter().map(|(at, _)| *at).collect();
         SessionsFootprint { sessions: self.table.len(), results: self.results, undo: entries.len() }
     }
 
@@ -463,13 +465,13 @@ mod tests {
     }
 
     fn placed(sequence: u64, index: u64) -> Placed {
-        Placed { sequence, index, first: index * 10, count: 1, term: 1, timestamp_ms: 0 }
+        Placed { sequence, index: Index(index), first: index * 10, count: 1, term: 1, timestamp_ms: 0 }
     }
 
     #[test]
     fn a_retry_finds_its_first_place_and_a_skipped_sequence_is_a_gap() {
         let mut sessions = Sessions::default();
-        sessions.open(5);
+        sessions.open(Index(5));
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Accept);
         sessions.append(&group(5, 1), placed(1, 6));
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
@@ -480,13 +482,13 @@ mod tests {
     #[test]
     fn truncation_takes_back_everything_above_and_nothing_below() {
         let mut sessions = Sessions::default();
-        sessions.open(5);
+        sessions.open(Index(5));
         sessions.append(&group(5, 1), placed(1, 6));
-        sessions.commit(6);
+        sessions.commit(Index(6));
         sessions.append(&group(5, 2), placed(2, 7));
         sessions.append(&GroupHeader { fence: Some(9), ..group(5, 3) }, placed(3, 7));
-        sessions.open(8);
-        sessions.truncate(7);
+        sessions.open(Index(8));
+        sessions.truncate(Index(7));
         assert_eq!(sessions.validate(&group(5, 2), 0), Verdict::Accept);
         assert_eq!(sessions.validate(&GroupHeader { fence: Some(1), ..group(5, 2) }, 0), Verdict::Accept);
         assert_eq!(sessions.validate(&group(8, 1), 0), Verdict::Expired);
@@ -505,7 +507,7 @@ mod tests {
             Frame::seal(spec, Chain::START, body, crc)
         };
         let mut sessions = Sessions::default();
-        sessions.open(5);
+        sessions.open(Index(5));
         crate::entry::apply_to_sessions(&mut sessions, &sealed(members.encode().expect("small"))).expect("whole");
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Accept);
         let voiding = sealed(members.encode_voiding_sessions().expect("small"));
@@ -516,22 +518,22 @@ mod tests {
     #[test]
     fn void_sessions_expire_and_come_back_when_the_entry_is_truncated() {
         let mut sessions = Sessions::default();
-        sessions.open(5);
+        sessions.open(Index(5));
         sessions.append(&GroupHeader { fence: Some(9), ..group(5, 1) }, placed(1, 6));
-        sessions.open(7);
-        sessions.commit(7);
-        sessions.void(8);
+        sessions.open(Index(7));
+        sessions.commit(Index(7));
+        sessions.void(Index(8));
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Expired);
         assert_eq!(sessions.validate(&group(7, 1), 0), Verdict::Expired);
         assert_eq!(sessions.footprint().sessions, 0);
-        sessions.open(9);
+        sessions.open(Index(9));
         assert_eq!(sessions.validate(&GroupHeader { fence: Some(8), ..group(9, 1) }, 0), Verdict::Fenced { fence: 9 });
         let (mut kept, mut gone) = (Vec::new(), Vec::new());
-        sessions.as_of(9).encode(&mut kept);
-        sessions.truncate(8);
+        sessions.as_of(Index(9)).encode(&mut kept);
+        sessions.truncate(Index(8));
         assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
         assert_eq!(sessions.validate(&group(7, 1), 0), Verdict::Accept);
-        sessions.as_of(7).encode(&mut gone);
+        sessions.as_of(Index(7)).encode(&mut gone);
         assert_ne!(kept, gone);
     }
 
@@ -539,22 +541,22 @@ mod tests {
     fn the_session_idle_for_the_longest_stretch_of_log_is_evicted_and_comes_back_on_truncation() {
         let mut sessions = Sessions::default();
         for index in 1..=SESSIONS_MAX as u64 {
-            sessions.open(index);
+            sessions.open(Index(index));
         }
         sessions.append(&group(1, 1), placed(1, 10_000));
-        sessions.commit(10_000);
-        sessions.open(10_001);
+        sessions.commit(Index(10_000));
+        sessions.open(Index(10_001));
         assert_eq!(sessions.validate(&group(2, 1), 0), Verdict::Expired);
         assert_eq!(sessions.validate(&group(1, 2), 0), Verdict::Accept);
         assert_eq!(sessions.len(), SESSIONS_MAX);
-        sessions.truncate(10_001);
+        sessions.truncate(Index(10_001));
         assert_eq!(sessions.validate(&group(2, 1), 0), Verdict::Accept);
     }
 
     #[test]
     fn results_of_one_session_are_bounded_and_old_ones_answer_expired() {
         let mut sessions = Sessions::default();
-        sessions.open(1);
+        sessions.open(Index(1));
         for sequence in 1..=RESULTS_PER_SESSION as u64 + 1 {
             sessions.append(&group(1, sequence), placed(sequence, sequence + 1));
         }
@@ -571,7 +573,7 @@ mod tests {
             assert_eq!(sessions.validate(&group, 0), Verdict::Accept, "{} sessions", sessions.len());
             sessions.append(&group, placed(*sequence, *index));
         }
-        sessions.commit(*index);
+        sessions.commit(Index(*index));
     }
 
     /// Regression test: too many results used to evict whole sessions, even recently active ones.
@@ -579,13 +581,13 @@ mod tests {
     #[test]
     fn many_busy_sessions_share_the_results_and_none_is_evicted() {
         let mut sessions = Sessions::default();
-        sessions.open(1);
+        sessions.open(Index(1));
         sessions.append(&group(1, 1), placed(1, 2));
         let (mut index, mut open) = (2, Vec::new());
         for more in [256, 768, 1024] {
             for _ in 0..more {
                 index += 1;
-                sessions.open(index);
+                sessions.open(Index(index));
                 open.push((index, 0));
             }
             (0..=RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
@@ -610,10 +612,10 @@ mod tests {
         let mut sessions = Sessions::default();
         let mut index = SESSIONS_MAX as u64;
         let mut dead: Vec<(u64, u64)> = (1..index).map(|id| (id, 0)).collect();
-        dead.iter().for_each(|(id, _)| sessions.open(*id));
+        dead.iter().for_each(|(id, _)| sessions.open(Index(*id)));
         (0..RESULTS_MAX / SESSIONS_MAX + 1).for_each(|_| append_in(&mut sessions, &mut dead, &mut index));
         index += 1;
-        sessions.open(index);
+        sessions.open(Index(index));
         let mut busy = [(index, 0)];
         (0..2 * RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut busy, &mut index));
         let oldest = busy[0].1 + 1 - RESULTS_PER_SESSION as u64;
@@ -625,7 +627,7 @@ mod tests {
         let mut sessions = Sessions::default();
         let mut open: Vec<(u64, u64)> = (1..=600).map(|id| (id, 0)).collect();
         let mut index = 600;
-        open.iter().for_each(|(id, _)| sessions.open(*id));
+        open.iter().for_each(|(id, _)| sessions.open(Index(*id)));
         (0..RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
         let (before, open_before) = (sessions.clone(), open.clone());
         for more in 1..=2000 {
@@ -634,7 +636,7 @@ mod tests {
             sessions.append(&group(*id, *sequence), placed(*sequence, index + more as u64));
         }
         assert_eq!(sessions.footprint().results, RESULTS_MAX);
-        sessions.truncate(index + 1);
+        sessions.truncate(Index(index + 1));
         let (mut expected, mut found) = (Vec::new(), Vec::new());
         before.encode(&mut expected);
         sessions.encode(&mut found);
@@ -646,7 +648,7 @@ mod tests {
             let (mut open, mut index) = (open_before.clone(), index);
             open.truncate(250);
             (0..20).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
-            (0..SESSIONS_MAX as u64).for_each(|more| sessions.open(index + 1 + more));
+            (0..SESSIONS_MAX as u64).for_each(|more| sessions.open(Index(index + 1 + more)));
             let mut bytes = Vec::new();
             sessions.encode(&mut bytes);
             bytes
@@ -659,10 +661,10 @@ mod tests {
         let mut sessions = Sessions::default();
         let with = |fence| GroupHeader { session: None, sequence: None, fence: Some(fence), ..group(1, 1) };
         sessions.append(&with(900), placed(1, 2));
-        sessions.set_fence(3, 7);
+        sessions.set_fence(Index(3), 7);
         assert_eq!(sessions.validate(&with(7), 0), Verdict::Accept);
         assert_eq!(sessions.validate(&with(6), 0), Verdict::Fenced { fence: 7 });
-        sessions.truncate(3);
+        sessions.truncate(Index(3));
         assert_eq!(sessions.validate(&with(7), 0), Verdict::Fenced { fence: 900 });
 
         assert_eq!(decode_session(&encode_fence(7)), Ok(SessionEntry::Fence(7)));
@@ -675,7 +677,7 @@ mod tests {
     #[test]
     fn an_expected_offset_and_a_fence_are_judged_after_the_sequence() {
         let mut sessions = Sessions::default();
-        sessions.open(1);
+        sessions.open(Index(1));
         let mut header = GroupHeader { expected_offset: Some(7), fence: Some(3), ..group(1, 1) };
         assert_eq!(sessions.validate(&header, 8), Verdict::Conflict { next_offset: 8 });
         assert_eq!(sessions.validate(&header, 7), Verdict::Accept);
@@ -695,7 +697,7 @@ mod tests {
         (number(), number(), number(), any::<u32>(), number(), number()).prop_map(
             |(sequence, index, first, count, term, timestamp_ms)| Placed {
                 sequence,
-                index,
+                index: Index(index),
                 first,
                 count,
                 term,
@@ -717,6 +719,7 @@ mod tests {
         ) {
             let mut sessions = Sessions { fence, ..Sessions::default() };
             for (id, (last_sequence, active_at, results)) in table {
+                let active_at = Index(active_at);
                 sessions.results += results.len();
                 sessions.table.insert(id, Arc::new(Session { last_sequence, active_at, results: results.into() }));
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_protocol::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
-use graven_raft::{Message, NodeId, Tick};
+use graven_raft::{Index, Message, NodeId, Tick};
 
 use crate::append::sessions::Placed;
 use crate::effect::DiskJob;
@@ -62,15 +62,15 @@ impl Stages {
 pub(crate) struct StageTimer {
     stages: Arc<Stages>,
     closed: VecDeque<Closed>,
-    commit_index: u64,
+    commit_index: Index,
     committed_at: Tick,
     /// The highest index that each follower has acknowledged.
-    acked: Vec<(NodeId, u64)>,
+    acked: Vec<(NodeId, Index)>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Closed {
-    index: u64,
+    index: Index,
     records: u64,
     at: Tick,
 }
@@ -78,14 +78,14 @@ struct Closed {
 impl StageTimer {
     /// Records when the log entry `index` was proposed. The latencies of the entry's later stages
     /// are measured from this time.
-    pub(crate) fn closed(&mut self, index: u64, records: u32, now: Tick) {
+    pub(crate) fn closed(&mut self, index: Index, records: u32, now: Tick) {
         if self.closed.len() == FRAMES_MAX {
             self.closed.pop_front();
         }
         self.closed.push_back(Closed { index, records: records.into(), at: now });
     }
 
-    pub(crate) fn committed(&mut self, index: u64, now: Tick) {
+    pub(crate) fn committed(&mut self, index: Index, now: Tick) {
         self.note(Stage::Commit, self.commit_index, index, now);
         self.commit_index = index;
         self.committed_at = now;
@@ -98,13 +98,13 @@ impl StageTimer {
         }
 
         let before = match self.acked.iter_mut().find(|(node, _)| *node == from) {
-            Some((_, acked)) => std::mem::replace(acked, matched.0.max(*acked)),
+            Some((_, acked)) => std::mem::replace(acked, (*matched).max(*acked)),
             None => {
-                self.acked.push((from, matched.0));
-                0
+                self.acked.push((from, *matched));
+                Index::ZERO
             }
         };
-        self.note(Stage::Follower, before, matched.0, now);
+        self.note(Stage::Follower, before, *matched, now);
     }
 
     /// Discards the recorded proposal times after a loss of leadership.
@@ -114,14 +114,14 @@ impl StageTimer {
     }
 
     /// Records that the entries after index `before`, up to `index`, have just completed `stage`.
-    fn note(&self, stage: Stage, before: u64, index: u64, now: Tick) {
+    fn note(&self, stage: Stage, before: Index, index: Index, now: Tick) {
         let first = self.closed.partition_point(|frame| frame.index <= before);
         for frame in self.closed.range(first..).take_while(|frame| frame.index <= index) {
             self.stages.note(stage, now.since(frame.at), frame.records);
         }
     }
 
-    fn closed_at(&self, index: u64) -> Option<Tick> {
+    fn closed_at(&self, index: Index) -> Option<Tick> {
         let at = self.closed.binary_search_by_key(&index, |frame| frame.index).ok()?;
         Some(self.closed[at].at)
     }
@@ -132,7 +132,7 @@ impl StageTimer {
 
     pub(crate) fn handed(&self, job: &DiskJob, now: Tick) {
         for header in job.frames.iter().map(graven_frame::Frame::header) {
-            if let Some(closed) = self.closed_at(header.index) {
+            if let Some(closed) = self.closed_at(Index(header.index)) {
                 self.stages.note(Stage::HandOver, now.since(closed), header.count.into());
             }
         }
@@ -153,7 +153,7 @@ impl StageTimer {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::{Index, Term};
+    use graven_raft::Term;
 
     use super::*;
 
@@ -166,13 +166,13 @@ mod tests {
     fn each_frame_is_timed_once_for_the_commit_and_once_for_each_follower() {
         let mut timing = StageTimer::default();
         for index in 5..=7 {
-            timing.closed(index, 10, Tick(index * 100));
+            timing.closed(Index(index), 10, Tick(index * 100));
         }
         timing.received(NodeId(2), &acked(6), Tick(1000));
         timing.received(NodeId(2), &acked(6), Tick(2000));
-        timing.committed(6, Tick(1000));
+        timing.committed(Index(6), Tick(1000));
         timing.received(NodeId(3), &acked(7), Tick(1000));
-        timing.committed(7, Tick(1100));
+        timing.committed(Index(7), Tick(1100));
         let read = timing.stages.read();
         let (commit, follower) = (read.of(Stage::Commit), read.of(Stage::Follower));
         assert_eq!((commit.count(), commit.sum_us), (30, 10 * (500 + 400 + 400)));
@@ -182,11 +182,11 @@ mod tests {
     #[test]
     fn frames_are_forgotten_beyond_the_bound_and_with_the_leadership() {
         let mut timing = StageTimer::default();
-        (1..=1000).for_each(|index| timing.closed(index, 1, Tick(index)));
+        (1..=1000).for_each(|index| timing.closed(Index(index), 1, Tick(index)));
         assert_eq!(timing.closed.len(), FRAMES_MAX);
-        assert_eq!((timing.closed_at(1000), timing.closed_at(1)), (Some(Tick(1000)), None));
+        assert_eq!((timing.closed_at(Index(1000)), timing.closed_at(Index(1))), (Some(Tick(1000)), None));
         timing.forget();
-        timing.committed(1000, Tick(2000));
+        timing.committed(Index(1000), Tick(2000));
         assert_eq!(timing.stages.read().of(Stage::Commit).count(), 0);
     }
 }

@@ -24,6 +24,7 @@ use crate::features::streams::schedule::hidden_name;
 use crate::features::streams::table::{NewStream, STREAMS_MAX, StreamCommand};
 use crate::features::transactions::{Step, Transaction};
 use crate::features::work::table::{CursorChange, CursorCommand};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Submitter;
 use crate::tables::table::Table;
 use crate::testing::{START, TestNode};
@@ -120,14 +121,15 @@ pub(super) fn add_other_tables(node: &mut TestNode, rows: Rows) {
         LockCommand::Claim(LockClaim { lease, number: 1, lock, value: String::new() })
     };
     submit(node, (1..=rows.locks).map(claim));
-    submit(node, (0..rows.cursors).map(|nth| CursorCommand::new(1, format!("c{nth}"), CursorChange::Create(0))));
+    let cursor = |nth| CursorCommand::new(1, format!("c{nth}"), CursorChange::Create(StreamOffset::ZERO));
+    submit(node, (0..rows.cursors).map(cursor));
 
     add_sessions(node, rows);
     add_kept_streams(node, rows);
     add_scheduled_records(node, rows);
 
-    let files = (0..rows.archive_files).map(archive_file).collect();
-    let list = FileList { serial: 1, front: rows.archive_files, files, ..FileList::default() };
+    let files = (0..rows.archive_files).map(LogOffset).map(archive_file).collect();
+    let list = FileList { serial: 1, front: LogOffset(rows.archive_files), files, ..FileList::default() };
     let set = Change::Command(ArchiveCommand::Set(list));
     node.replica.tables.archive.change(|archive| archive.apply(&set));
 
@@ -164,7 +166,7 @@ fn add_kept_streams(node: &mut TestNode, rows: Rows) {
     });
 
     let queue = node.replica.streams().named("queue").expect("created").info.id;
-    submit(node, [CursorCommand::new(queue, "reader".to_owned(), CursorChange::Create(1))]);
+    submit(node, [CursorCommand::new(queue, "reader".to_owned(), CursorChange::Create(StreamOffset(1)))]);
 }
 
 fn add_scheduled_records(node: &mut TestNode, rows: Rows) {
@@ -188,7 +190,7 @@ fn add_scheduled_records(node: &mut TestNode, rows: Rows) {
 }
 
 /// A packed file with the record at `offset`.
-pub(super) fn archive_file(offset: u64) -> ArchiveFile {
+pub(super) fn archive_file(offset: LogOffset) -> ArchiveFile {
     let packed = Packed {
         lane: FileClass::Main,
         has_plain: true,
@@ -199,9 +201,9 @@ pub(super) fn archive_file(offset: u64) -> ArchiveFile {
         prefix: 0,
     };
     ArchiveFile {
-        id: FileId { serial: 1, crc: offset as u32 },
+        id: FileId { serial: 1, crc: offset.0 as u32 },
         first_offset: offset,
-        next_offset: offset + 1,
+        next_offset: offset.next(),
         last_ms: 1,
         bytes: 1 << 20,
         checksums: Vec::new(),

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use graven_protocol::ErrorCode;
+use graven_raft::Index;
 
 use crate::append::pending_replies::Ready;
 use crate::context::Context;
@@ -60,7 +61,7 @@ pub(crate) trait Queue: Any + Debug + Send {
     /// A hook that the leader calls after each [`Queue::draft`]. `index` is the log index of the
     /// drafted entry, or `None` if no entry was logged. The tables already include the entry's
     /// changes.
-    fn finish(&mut self, _leader: &mut Leader<'_>, _index: Option<u64>) {}
+    fn finish(&mut self, _leader: &mut Leader<'_>, _index: Option<Index>) {}
 
     /// Called on loss of leadership. Removes and returns the requests that wait for a future entry,
     /// such as those that wait for a lock.

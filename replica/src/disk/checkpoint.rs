@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_protocol::levels::{DELTAS_LEVEL, KEY_HISTORY_LEVEL};
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 use graven_snapshot::Checkpoint;
 
 use super::log_hold::LogHold;
@@ -30,6 +30,7 @@ use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::log_view::Mark;
 use crate::membership::Members;
+use crate::offsets::LogOffset;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
 
 /// The oldest checkpoint format, which has no sections for tables. Software that supports only
@@ -61,7 +62,7 @@ const KEY_HISTORY_PARTS: u64 = 8;
 #[derive(Debug)]
 pub(crate) struct State {
     /// Log index of the membership entry that is in force at the checkpoint.
-    pub(crate) members_index: u64,
+    pub(crate) members_index: Index,
     pub(crate) members: Members,
     pub(crate) sessions: Sessions,
     pub(crate) tables: Tables,
@@ -75,7 +76,7 @@ pub struct StateError(&'static str);
 /// Encodes the replicated state for a checkpoint; `None` if the membership exceeds its size limit.
 /// `key_history_bytes` limits the recent changes of keys that are included.
 pub(crate) fn encode_state(
-    members_index: u64,
+    members_index: Index,
     members: &Members,
     sessions: &Sessions,
     tables: &Tables,
@@ -87,8 +88,8 @@ pub(crate) fn encode_state(
 
     let mut out = Vec::new();
     out.extend(STATE_WITHOUT_TABLES.to_le_bytes());
-    out.extend(tables.trims.visible().first_offset.to_le_bytes());
-    out.extend(members_index.to_le_bytes());
+    out.extend(tables.trims.visible().first_offset.0.to_le_bytes());
+    out.extend(members_index.0.to_le_bytes());
     out.extend((members.len() as u32).to_le_bytes());
     out.extend(members);
     if deltas {
@@ -128,8 +129,8 @@ impl State {
     }
 
     fn decode_fields(version: u32, from: &mut Fields<'_>) -> Option<State> {
-        let first_offset = from.u64()?;
-        let members_index = from.u64()?;
+        let first_offset = LogOffset(from.u64()?);
+        let members_index = Index(from.u64()?);
         let len = from.u32()? as usize;
         let members = Members::decode(from.bytes(len)?).ok()?;
         let sessions = match version {
@@ -174,21 +175,21 @@ pub(crate) struct Checkpoints {
     /// The last save of a checkpoint, if it failed because the disk was full.
     refused: Option<RefusedSave>,
     /// The index of the last entry that was deleted from the log.
-    pub(crate) released: u64,
+    pub(crate) released: Index,
     /// The log's first record offset at startup, or after the last checkpoint was installed from
     /// the leader.
-    pub(crate) log_begins: u64,
+    pub(crate) log_begins: LogOffset,
     /// The first offset that readers saw at startup; see [`Tables::first_offset`].
-    pub(crate) first_at_start: u64,
+    pub(crate) first_at_start: LogOffset,
     /// The log before this offset is archived or trimmed, so this node may delete it even without a
     /// trim entry.
-    unneeded: u64,
+    unneeded: LogOffset,
     /// Log index of the first batch that the oldest unfinished transaction has staged.
-    pub(crate) first_staged: Option<u64>,
+    pub(crate) first_staged: Option<Index>,
     /// The leader has finished all transactions that staged an entry at or before this index.
-    pub(crate) finished_up_to: u64,
+    pub(crate) finished_up_to: Index,
     /// The last entry of a follower that has stalled on a full disk.
-    pub(crate) follower_stalled_at: Option<u64>,
+    pub(crate) follower_stalled_at: Option<Index>,
     /// The entries that may not be in the bucket yet.
     pub(crate) hold: Option<LogHold>,
     /// The day of the last checkpoint's timestamp. Initially the day of the first entry seen.
@@ -220,27 +221,27 @@ impl Checkpoints {
     /// Creates the checkpoint bookkeeping at startup. `kept` lists the checkpoints on disk, `grown`
     /// is the size of the log after the newest checkpoint, and `base` is the entry just before the
     /// log's first entry.
-    pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: u64) -> Checkpoints {
+    pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: LogOffset) -> Checkpoints {
         Checkpoints {
             kept,
             grown,
             released: base.index,
             log_begins: base.next_offset,
             first_at_start,
-            first_offset: Arc::new(first_at_start.into()),
+            first_offset: Arc::new(first_at_start.0.into()),
             ..Checkpoints::default()
         }
     }
 
     /// Allows the log before `offset` to be deleted, because its records are archived or trimmed.
-    pub(crate) fn needs_no_log_before(&mut self, offset: u64) {
+    pub(crate) fn needs_no_log_before(&mut self, offset: LogOffset) {
         self.unneeded = self.unneeded.max(offset);
     }
 
     /// Allows the log to be deleted up to the last checkpoint at or before the entry `index`,
     /// because the leader has deleted that entry. A leader deletes only trimmed or archived records
     /// and finished transactions.
-    pub(crate) fn needs_no_entries_up_to(&mut self, index: u64) {
+    pub(crate) fn needs_no_entries_up_to(&mut self, index: Index) {
         if let Some(kept) = self.kept.iter().rfind(|kept| kept.index <= index).copied() {
             self.needs_no_log_before(kept.next_offset);
             self.finished_up_to = self.finished_up_to.max(kept.index);
@@ -259,7 +260,7 @@ impl Checkpoints {
     }
 
     /// The first offset that the log has, once the released segments are deleted.
-    pub(crate) fn log_front(&self) -> u64 {
+    pub(crate) fn log_front(&self) -> LogOffset {
         let released = self.kept.first().filter(|kept| kept.index == self.released);
         released.map_or(self.log_begins, |kept| kept.next_offset)
     }
@@ -319,7 +320,7 @@ impl Checkpoints {
 
     /// Whether a new checkpoint would be the first one after a stalled follower's last entry.
     fn would_overtake_follower(&self, ctx: &Context) -> bool {
-        let newest = self.kept.last().map_or(0, |kept| kept.index);
+        let newest = self.kept.last().map_or(Index::ZERO, |kept| kept.index);
         let uncovered = newest..ctx.log.readable().index;
         self.saving == 0 && self.follower_stalled_at.is_some_and(|index| uncovered.contains(&index))
     }
@@ -362,7 +363,7 @@ impl Checkpoints {
         let tables = tables.share();
 
         ctx.background.push(move || {
-            sessions.truncate(at.index + 1);
+            sessions.truncate(at.index.next());
             let state = encode_state(members_index, &members, &sessions, &tables, key_history_bytes);
             let checkpoint = state.map(|state| Checkpoint { cluster, base: at.into(), state });
             Outcome::Encoded(Encoded { checkpoint, table_bytes: tables.large_bytes(), grown })
@@ -377,7 +378,7 @@ impl Checkpoints {
     /// Queues the save of an encoded checkpoint, unless an install has replaced the log meanwhile.
     pub(crate) fn on_encoded(&mut self, ctx: &mut Context, mut encoded: Encoded) {
         let released = self.released;
-        let Some(checkpoint) = encoded.checkpoint.take_if(|checkpoint| checkpoint.base.index >= released) else {
+        let Some(checkpoint) = encoded.checkpoint.take_if(|checkpoint| Index(checkpoint.base.index) >= released) else {
             return self.discard(ctx, encoded);
         };
 
@@ -395,7 +396,7 @@ impl Checkpoints {
         self.saving -= 1;
 
         // An install can fail, and the old log then still needs its checkpoint.
-        if encoded.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.base.index >= self.released) {
+        if encoded.checkpoint.as_ref().is_some_and(|checkpoint| Index(checkpoint.base.index) >= self.released) {
             self.grown += encoded.grown;
         }
         ctx.background.free(encoded);
@@ -420,7 +421,7 @@ impl Checkpoints {
     }
 
     /// Forgets a missing or damaged checkpoint. If it was the newest, another one is due at once.
-    pub(crate) fn lost(&mut self, index: u64) {
+    pub(crate) fn lost(&mut self, index: Index) {
         self.lacks_newest |= self.kept.last().is_some_and(|newest| newest.index == index);
         self.kept.retain(|kept| kept.index != index);
     }
@@ -428,7 +429,7 @@ impl Checkpoints {
     /// The checkpoint for a follower that needs deleted entries. That is the oldest one, unless the
     /// follower would then lack something, because a still older one was lost.
     pub(crate) fn for_followers(&self, ctx: &Context, tables: &Tables) -> Option<Kept> {
-        let base = ctx.core.base().index.0;
+        let base = ctx.core.base().index;
         let oldest = self.kept.iter().find(|kept| kept.index >= base).copied()?;
 
         let first_needed = tables.trims.visible().first_offset.max(tables.archived_before());
@@ -445,22 +446,21 @@ impl Checkpoints {
         &mut self,
         ctx: &mut Context,
         pins: &mut LogPins,
-        first_offset: u64,
-        state_needs: u64,
+        first_offset: LogOffset,
+        state_needs: LogOffset,
         now: Tick,
     ) {
-        self.first_offset.store(first_offset, Ordering::Release);
+        self.first_offset.store(first_offset.0, Ordering::Release);
         let needed = first_offset.max(self.unneeded).min(state_needs);
 
         // Never delete beyond the applied index, even if the state machine's newest snapshot is
         // ahead of it. The Raft core would still try to send followers the deleted entries.
         let max_index = ctx.log.readable().index.min(ctx.applied);
         let trimmed = |kept: &&Kept| kept.next_offset <= needed;
-        let max_index = self
-            .first_staged
-            .map_or(max_index, |first| max_index.min(first.saturating_sub(1).max(self.finished_up_to)));
+        let max_index =
+            self.first_staged.map_or(max_index, |first| max_index.min(first.previous().max(self.finished_up_to)));
         let released = self.released;
-        let last = |kept: &[Kept], up_to: u64| {
+        let last = |kept: &[Kept], up_to: Index| {
             let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= up_to);
             found.copied().filter(|kept| kept.index > released)
         };
@@ -480,7 +480,7 @@ impl Checkpoints {
         self.kept.retain(|kept| kept.index >= at.index);
         // Tell the Raft core first, so that it stops sending the entries that are about to be
         // deleted.
-        ctx.core.trimmed(now, graven_raft::Index(at.index));
+        ctx.core.trimmed(now, at.index);
         ctx.chore(Chore::Release(at.index), After::Nothing);
     }
 }
@@ -505,20 +505,20 @@ mod tests {
     }
 
     fn placed(sequence: u64, index: u64) -> Placed {
-        Placed { sequence, index, first: index * 10, count: 3, term: 2, timestamp_ms: 77 }
+        Placed { sequence, index: Index(index), first: index * 10, count: 3, term: 2, timestamp_ms: 77 }
     }
 
     fn sessions() -> Sessions {
         let mut sessions = Sessions::default();
-        sessions.open(5);
+        sessions.open(Index(5));
         sessions.append(&group(5, 1, Some(4)), placed(1, 6));
-        sessions.open(7);
+        sessions.open(Index(7));
         sessions
     }
 
     fn trimmed(first_offset: u64) -> Tables {
         let mut tables = Tables::default();
-        tables.trims.change(|trims| trims.first_offset = first_offset);
+        tables.trims.change(|trims| trims.first_offset = LogOffset(first_offset));
         tables
     }
 
@@ -531,32 +531,32 @@ mod tests {
         (0..100).for_each(|request| node.replica.append(RequestId(request), group.clone()));
         node.replica.flush(node.now);
         node.settle();
-        assert_eq!(node.checkpoints().last(), Some(&100));
+        assert_eq!(node.checkpoints().last(), Some(&LogOffset(100)));
     }
 
     #[test]
     fn a_state_comes_back_as_it_was_without_what_is_not_committed() {
         let mut sessions = sessions();
-        sessions.commit(7);
+        sessions.commit(Index(7));
         sessions.append(&group(5, 2, Some(9)), placed(2, 8));
-        sessions.open(9);
+        sessions.open(Index(9));
         let members = Members::default();
-        let as_of = sessions.as_of(7);
-        let bytes = encode_state(1, &members, &as_of, &trimmed(3), 0).expect("small");
+        let as_of = sessions.as_of(Index(7));
+        let bytes = encode_state(Index(1), &members, &as_of, &trimmed(3), 0).expect("small");
         let back = State::decode(&bytes).expect("whole");
-        assert_eq!((back.tables.trims.visible().first_offset, back.members_index), (3, 1));
+        assert_eq!((back.tables.trims.visible().first_offset, back.members_index), (LogOffset(3), Index(1)));
         assert_eq!(back.sessions.validate(&group(5, 1, None), 0), Verdict::Duplicate(placed(1, 6)));
         assert_eq!(back.sessions.validate(&group(5, 2, None), 0), Verdict::Accept, "8 was not committed");
         assert_eq!(back.sessions.validate(&group(9, 1, None), 0), Verdict::Expired, "nor was 9");
         assert_eq!(back.sessions.validate(&group(7, 1, Some(3)), 0), Verdict::Fenced { fence: 4 });
-        let again = encode_state(1, &members, &back.sessions, &back.tables, 0);
+        let again = encode_state(Index(1), &members, &back.sessions, &back.tables, 0);
         assert_eq!(again, Some(bytes), "equal states, equal bytes");
     }
 
     #[test]
     fn cut_or_extended_states_are_refused() {
         let members = Members::default();
-        let mut bytes = encode_state(1, &members, &sessions(), &trimmed(3), 0).expect("small");
+        let mut bytes = encode_state(Index(1), &members, &sessions(), &trimmed(3), 0).expect("small");
         for end in 0..bytes.len() {
             assert!(State::decode(&bytes[..end]).is_err(), "cut at {end}");
         }
@@ -576,11 +576,11 @@ mod tests {
     #[test]
     fn a_state_of_every_version_is_read_and_written_at_its_feature_level() {
         let mut sessions = Sessions::default();
-        sessions.open(5);
-        sessions.open(7);
+        sessions.open(Index(5));
+        sessions.open(Index(7));
         let placed = |sequence, index, first, count, term, timestamp_ms| Placed {
             sequence,
-            index,
+            index: Index(index),
             first,
             count,
             term,
@@ -592,16 +592,17 @@ mod tests {
         for (level, golden) in (1..).zip(GOLDEN) {
             let State { members_index, members, tables, sessions: found } =
                 State::decode(golden).unwrap_or_else(|error| panic!("version {level}: {error}"));
-            assert_eq!((tables.trims.visible().first_offset, members_index, members.feature_level), (3, 1, level));
+            let first_offset = tables.trims.visible().first_offset;
+            assert_eq!((first_offset, members_index, members.feature_level), (LogOffset(3), Index(1), level));
             let encoded = |sessions: &Sessions| {
                 let mut out = Vec::new();
                 sessions.encode(&mut out);
                 out
             };
-            assert_eq!(encoded(&found), encoded(&sessions.as_of(9)), "version {level}");
+            assert_eq!(encoded(&found), encoded(&sessions.as_of(Index(9))), "version {level}");
             let orders = tables.snapshots.visible().get("orders").and_then(|named| named.current);
             assert_eq!(orders.map(|snapshot| snapshot.offset), (level > 1).then_some(50));
-            let again = encode_state(1, &members, &found, &tables, 0).expect("small");
+            let again = encode_state(Index(1), &members, &found, &tables, 0).expect("small");
             assert_eq!(again, golden, "version {level}");
             for end in 0..golden.len() {
                 assert!(State::decode(&golden[..end]).is_err(), "version {level}, cut at {end}");
@@ -615,7 +616,7 @@ mod tests {
     /// repeatedly, and several appends share one log entry.
     fn busy(each: u64) -> Sessions {
         let mut sessions = Sessions::default();
-        (1..=each).for_each(|id| sessions.open(id));
+        (1..=each).for_each(|id| sessions.open(Index(id)));
         let (mut index, mut first, mut timestamp_ms) = (each, 0, 1_700_000_000_000);
         for round in 0..2 * RESULTS_PER_SESSION as u64 {
             for id in 1..=each {
@@ -627,10 +628,10 @@ mod tests {
                 let (session, numbered) = (Some(id), Some(sequence));
                 let group =
                     GroupHeader { len: 64, count, session, sequence: numbered, expected_offset: None, fence: None };
-                sessions.append(&group, Placed { sequence, index, first, count, term: 7, timestamp_ms });
+                sessions.append(&group, Placed { sequence, index: Index(index), first, count, term: 7, timestamp_ms });
                 first += u64::from(count);
             }
-            sessions.commit(index);
+            sessions.commit(Index(index));
             (index, timestamp_ms) = (index + 1, timestamp_ms + 2);
         }
         sessions
@@ -652,7 +653,7 @@ mod tests {
     /// Size of a checkpoint, in thousandths of the default size of a log segment.
     fn share(sessions: &Sessions, tables: &Tables) -> u64 {
         let members = Members { feature_level: NEWEST_LEVEL, ..Members::default() };
-        let bytes = encode_state(1, &members, sessions, tables, 0).expect("small").len();
+        let bytes = encode_state(Index(1), &members, sessions, tables, 0).expect("small").len();
         bytes as u64 * 1000 / SEGMENT
     }
 
@@ -698,7 +699,7 @@ mod tests {
         disk.full(Some(disk.used_bytes() + (16 << 10)));
         let taken = (0..).take_while(|_| alone.append()).count() as u64;
         let newest = alone.checkpoints().last().copied().expect("some");
-        assert!(40 + taken - newest <= 16, "{newest} of {}: it is not put off when room runs out", 40 + taken);
+        assert!(40 + taken - newest.0 <= 16, "{newest} of {}: it is not put off when room runs out", 40 + taken);
         alone.replica.trim(alone.now, RequestId(2), newest);
         alone.settle();
         assert!(alone.append(), "there is room again");

@@ -5,6 +5,7 @@ use graven_snapshot::Checkpoint;
 use graven_wal::{LogBase, Waypoint};
 
 use crate::log_view::Mark;
+use crate::offsets::LogOffset;
 
 /// What a node found on its disk at startup; the input of [`Replica::new`](crate::Replica::new).
 #[derive(Debug, Clone)]
@@ -16,8 +17,8 @@ pub struct Restored {
     /// The terms in the log, each with its first index.
     pub term_runs: Vec<(Term, Index)>,
     /// The highest index known to be committed.
-    pub known_commit: u64,
-    pub last_index: u64,
+    pub known_commit: Index,
+    pub last_index: Index,
     /// The newest usable checkpoint; `None` if the state must be rebuilt from the whole log.
     pub checkpoint: Option<Checkpoint>,
     /// All durable checkpoints, oldest first.
@@ -36,17 +37,17 @@ pub struct Restored {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Kept {
     /// The last entry that the checkpoint covers.
-    pub index: u64,
+    pub index: Index,
     pub term: u64,
     /// Offset of the next record after the checkpoint.
-    pub next_offset: u64,
+    pub next_offset: LogOffset,
 }
 
 impl Kept {
     /// Describes a checkpoint whose last covered entry is `base`.
     #[must_use]
     pub fn of(base: &LogBase) -> Kept {
-        Kept { index: base.index, term: base.term, next_offset: base.next_offset }
+        Kept { index: Index(base.index), term: base.term, next_offset: LogOffset(base.next_offset) }
     }
 }
 
@@ -57,10 +58,10 @@ impl Kept {
 pub struct StatesKept {
     /// Offset of the state machine's newest snapshot. The leader trims the log up to the highest
     /// offset that a majority of the voters has snapshotted.
-    pub newest: u64,
+    pub newest: LogOffset,
     /// Offset of the oldest usable snapshot. The node keeps its log from there on, in case the
     /// newest snapshot turns out to be unreadable.
-    pub oldest: u64,
+    pub oldest: LogOffset,
 }
 
 /// How far a node's log may have reached before disk damage cut off its end.
@@ -68,6 +69,6 @@ pub struct StatesKept {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LostEnd {
     /// The highest index that the log may have had.
-    pub index: u64,
+    pub index: Index,
     pub term: u64,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use graven_raft::Index;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::repair::{Marker, MarkerError};
 use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
@@ -34,29 +35,29 @@ pub struct Ran {
     pub saved: Saved,
     /// The index up to which the log may now be deleted. Pass this index to [`let_go_step`], which
     /// deletes the files.
-    pub released: Option<u64>,
+    pub released: Option<Index>,
 }
 
 /// The checkpoints that were made durable, each identified by the index of its last entry. They are
 /// listed individually, because on a nearly full disk the save of any checkpoint may fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Saved([u64; SAVED_MAX]);
+pub struct Saved([Index; SAVED_MAX]);
 
 /// Maximum number of checkpoints in one report of completed disk jobs. It allows for all local
 /// saves in flight, plus one checkpoint installed from a peer.
 const SAVED_MAX: usize = SAVING_MAX + 1;
 
 impl Saved {
-    fn note(&mut self, index: u64) {
+    fn note(&mut self, index: Index) {
         // 0 marks a free slot; no checkpoint ends at entry 0.
-        if let Some(slot) = self.0.iter_mut().find(|slot| **slot == 0) {
+        if let Some(slot) = self.0.iter_mut().find(|slot| **slot == Index::ZERO) {
             *slot = index;
         }
     }
 
     /// Whether the checkpoint at entry `index` was made durable.
     #[must_use]
-    pub fn has(&self, index: u64) -> bool {
+    pub fn has(&self, index: Index) -> bool {
         self.0.contains(&index)
     }
 }
@@ -139,7 +140,7 @@ pub fn run_with<D: Disk>(
 
         // Record the commit index only after appending the frames. Before the append, that index
         // could refer to old entries that the frames are about to overwrite.
-        wal.note_commit(job.commit);
+        wal.note_commit(job.commit.0);
         if let Some(chore) = job.chore.take() {
             do_chore(wal, &chore, &mut ran)?;
         }
@@ -179,7 +180,7 @@ fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: 
 ///
 /// # Errors
 /// A file could not be deleted.
-pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<(), DiskError> {
+pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<(), DiskError> {
     if continue_release(wal, released)? {
         wal.release_step()?;
     }
@@ -192,15 +193,15 @@ pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Res
 ///
 /// # Errors
 /// A file could not be deleted.
-pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<Option<D::File>, DiskError> {
+pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<Option<D::File>, DiskError> {
     Ok(if continue_release(wal, released)? { wal.release_step_open()? } else { None })
 }
 
 /// Deletes a few old checkpoints once all trimmed log segments are deleted. Returns whether more
 /// files may remain to be deleted.
-fn continue_release<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bool, DiskError> {
+fn continue_release<D: Disk>(wal: &Wal<D>, released: &mut Option<Index>) -> Result<bool, DiskError> {
     let Some(index) = *released else { return Ok(false) };
-    if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
+    if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index.0, FORGOTTEN_AT_ONCE)? {
         *released = None;
         graven_snapshot::keep_spare(wal.disk())?;
     }
@@ -238,7 +239,7 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) ->
     }
 
     let Some(index) = saved_index(checkpoint, graven_snapshot::stage(wal.disk(), checkpoint))? else { return Ok(()) };
-    match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
+    match graven_snapshot::note_released(wal.disk(), index.0, Some(checkpoint.base)) {
         // The disk is full, so skip installing the checkpoint and leave the log unchanged.
         // A leftover checkpoint file with a temporary name is ignored at startup.
         Err(error) if error.is_full() => return Ok(()),
@@ -247,37 +248,37 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) ->
 
     wal.reset(checkpoint.base)?;
     wal.sync()?;
-    graven_snapshot::settle(wal.disk(), index)?;
+    graven_snapshot::settle(wal.disk(), index.0)?;
 
-    wal.release_before(index + 1)?;
-    graven_snapshot::forget(wal.disk(), index, usize::MAX)?;
+    wal.release_before(index.next().0)?;
+    graven_snapshot::forget(wal.disk(), index.0, usize::MAX)?;
     graven_snapshot::keep_spare(wal.disk())?;
     ran.saved.note(index);
     Ok(())
 }
 
 /// Records that the log starts after the entry `index`, so that the older segments can be deleted.
-fn release<D: Disk>(wal: &mut Wal<D>, index: u64, ran: &mut Ran) -> Result<(), DiskError> {
+fn release<D: Disk>(wal: &mut Wal<D>, index: Index, ran: &mut Ran) -> Result<(), DiskError> {
     // Ignore a read error. The file that records the log's new start does not need the
     // checkpoint's position. A damaged checkpoint is repaired by the background scrubber,
     // and must not prevent freeing disk space.
-    let base = graven_snapshot::read_base(wal.disk(), index).ok();
-    match graven_snapshot::note_released(wal.disk(), index, base) {
+    let base = graven_snapshot::read_base(wal.disk(), index.0).ok();
+    match graven_snapshot::note_released(wal.disk(), index.0, base) {
         // The disk is full, so delete nothing. Log files may be deleted only after the
         // log's new start is recorded on disk.
         Err(error) if error.is_full() => return Ok(()),
         noted => noted?,
     }
 
-    wal.release_from_now(index + 1);
+    wal.release_from_now(index.next().0);
     ran.released = Some(index);
     Ok(())
 }
 
 /// Interprets the result of writing `checkpoint`: its index, or `None` if the disk was full.
-fn saved_index(checkpoint: &Checkpoint, written: Result<(), CheckpointError>) -> Result<Option<u64>, DiskError> {
+fn saved_index(checkpoint: &Checkpoint, written: Result<(), CheckpointError>) -> Result<Option<Index>, DiskError> {
     match written {
-        Ok(()) => Ok(Some(checkpoint.base.index)),
+        Ok(()) => Ok(Some(Index(checkpoint.base.index))),
         // A full disk is not an error: the partly written file was removed, and nothing depends on
         // that file.
         Err(error) if error.is_full() => Ok(None),
@@ -313,7 +314,7 @@ mod tests {
     fn jobs(chores: impl IntoIterator<Item = Chore>) -> VecDeque<DiskJob> {
         let job = |(sequence, chore)| {
             let chore = Some(chore);
-            DiskJob { sequence, commit: 1, hard_state: None, frames: Vec::new(), chore }
+            DiskJob { sequence, commit: Index(1), hard_state: None, frames: Vec::new(), chore }
         };
         (1..).zip(chores).map(job).collect()
     }
@@ -329,7 +330,7 @@ mod tests {
                 graven_snapshot::save(&disk, &checkpoint(index, 100)).expect("room");
             }
             disk.full(Some(disk.used_bytes() + room));
-            let ran = run(&mut wal, &mut jobs([Chore::Release(20)])).expect("a full disk is no failure");
+            let ran = run(&mut wal, &mut jobs([Chore::Release(Index(20))])).expect("a full disk is no failure");
             let (mut released, mut steps) = (ran.released, 0);
             while released.is_some() {
                 let_go_step(&mut wal, &mut released).expect("no fault");
@@ -415,7 +416,7 @@ mod tests {
         let mut queue = jobs(chores);
         let ran = run(&mut wal, &mut queue).expect("a full disk is no failure");
         assert_eq!((ran.done, queue.len()), (Some(3), 0));
-        assert_eq!([2, 3, 9].map(|index| ran.saved.has(index)), [false, true, false]);
+        assert_eq!([2, 3, 9].map(|index| ran.saved.has(Index(index))), [false, true, false]);
         assert_eq!((wal.last_index(), graven_snapshot::stored(&disk).expect("a list")), (1, vec![3]));
     }
 
@@ -444,23 +445,23 @@ mod tests {
         let mut queue = VecDeque::new();
         let write = |wal: &mut Wal<SimDisk>, queue: &mut VecDeque<DiskJob>, sequence| {
             let frames = vec![record_after(&wal.tail())];
-            queue.push_back(DiskJob { sequence, commit: 1, hard_state: None, frames, chore: None });
+            queue.push_back(DiskJob { sequence, commit: Index(1), hard_state: None, frames, chore: None });
             run(wal, queue).expect("no fault")
         };
         (1..=60).for_each(|sequence| assert!(!write(&mut wal, &mut queue, sequence).disk_full));
         graven_snapshot::save(&disk, &checkpoint(50, 100)).expect("room");
         disk.full(Some(disk.used_bytes()));
         let last = (61..).find(|sequence| write(&mut wal, &mut queue, *sequence).disk_full).expect("it fills up");
-        let release = Some(Chore::Release(50));
+        let release = Some(Chore::Release(Index(50)));
         queue.push_back(DiskJob {
             sequence: last + 1,
-            commit: 1,
+            commit: Index(1),
             hard_state: None,
             frames: Vec::new(),
             chore: release,
         });
         let ran = run(&mut wal, &mut queue).expect("no fault");
-        assert_eq!((ran.done, ran.disk_full, ran.released), (None, true, Some(50)));
+        assert_eq!((ran.done, ran.disk_full, ran.released), (None, true, Some(Index(50))));
         let mut released = ran.released;
         while released.is_some() {
             let_go_step(&mut wal, &mut released).expect("no fault");

@@ -1,12 +1,14 @@
 //! Keeps the part of the log that still awaits its upload.
 
+use graven_raft::Index;
+
 use super::found::Kept;
 
 /// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogHold {
     /// The entries after this index are held.
-    pub(crate) after: u64,
+    pub(crate) after: Index,
     /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
     /// of the bucket would fill the disk.
     pub(crate) checkpoints_max: usize,
@@ -15,7 +17,7 @@ pub(crate) struct LogHold {
 impl LogHold {
     /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
     /// `kept` lists this node's checkpoints.
-    pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
+    pub(crate) fn release_up_to(self, kept: &[Kept], until: Index) -> Index {
         let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
         if held <= self.checkpoints_max { until.min(self.after) } else { until }
     }

@@ -30,7 +30,7 @@ pub(crate) struct Job {
     /// The term and last index to report to the Raft core as durable when the job completes.
     pub(crate) persist: Option<(Term, Index)>,
     /// Index of the first log entry that this disk job writes; `None` if the job writes no entries.
-    first: Option<u64>,
+    first: Option<Index>,
     pub(crate) after: After,
     bytes: usize,
 }
@@ -60,14 +60,14 @@ struct HeldMessage {
 pub(crate) struct DiskQueue {
     jobs: VecDeque<Job>,
     sequence: u64,
-    pub(crate) durable: u64,
+    pub(crate) durable: Index,
     messages: VecDeque<HeldMessage>,
     pub(crate) is_full: bool,
     room: FreeSpace,
 }
 
 impl DiskQueue {
-    pub(crate) fn new(durable: u64) -> DiskQueue {
+    pub(crate) fn new(durable: Index) -> DiskQueue {
         DiskQueue {
             jobs: VecDeque::new(),
             sequence: 0,
@@ -87,7 +87,7 @@ impl DiskQueue {
 
     /// Adds a job that persists Raft state, with `bytes` of entries from index `first` on. Returns
     /// its sequence number.
-    pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<u64>, bytes: usize) -> u64 {
+    pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<Index>, bytes: usize) -> u64 {
         self.sequence += 1;
         self.room.reserve(bytes);
 
@@ -128,9 +128,9 @@ impl DiskQueue {
 
     /// Lowers the durable index if the log was truncated. The durable index must not exceed `last`,
     /// the end of the log, and must not cover entries that queued disk jobs will overwrite.
-    pub(crate) fn settle_durable(&mut self, last: u64) {
-        let superseded = self.jobs.iter().filter_map(|job| job.first).min().unwrap_or(u64::MAX);
-        self.durable = self.durable.min(superseded - 1).min(last);
+    pub(crate) fn settle_durable(&mut self, last: Index) {
+        let superseded = self.jobs.iter().filter_map(|job| job.first).min().unwrap_or(Index::MAX);
+        self.durable = self.durable.min(superseded.previous()).min(last);
     }
 
     /// Sets the free space to the measured `room`, minus what the queued jobs will write.
@@ -168,8 +168,9 @@ impl DiskQueue {
     pub(crate) fn frames_with_room(&self, log: &LogView, frames: &[Frame]) -> usize {
         let is_held = |frame: &Frame| {
             let header = frame.header();
-            let held = log.mark(header.index).is_none_or(|mark| mark.term == header.term);
-            header.index <= log.last().index && held
+            let index = Index(header.index);
+            let held = log.mark(index).is_none_or(|mark| mark.term == header.term);
+            index <= log.last().index && held
         };
         let first_new = frames.iter().position(|frame| !is_held(frame)).unwrap_or(frames.len());
 

@@ -8,7 +8,7 @@
 //! hands over leadership, because it could not send the damaged entries to a lagging follower. It
 //! still accepts and acknowledges new entries, which the damage does not affect.
 
-use graven_raft::{AppendHead, NodeId, Role, Tick};
+use graven_raft::{AppendHead, Index, NodeId, Role, Tick};
 
 use crate::context::Context;
 use crate::disk::found::LostEnd;
@@ -22,19 +22,19 @@ pub(crate) struct Recovering {
     lost: LostEnd,
     /// The log index that this node must reach before it may vote again. It is the highest `prev`
     /// index or commit index that the leader of term `leader_term` has sent in an append.
-    until: u64,
+    until: Index,
     /// The highest term in which this node has received an append from a leader since startup.
     leader_term: u64,
 }
 
 impl Recovering {
     pub(crate) fn new(lost: LostEnd) -> Recovering {
-        Recovering { lost, until: 0, leader_term: 0 }
+        Recovering { lost, until: Index::ZERO, leader_term: 0 }
     }
 
     /// Whether this node has regained all entries that it may have acknowledged. `index` and `term`
     /// identify this node's last committed entry, which must be from the current leader's term.
-    fn is_over(&self, index: u64, term: u64) -> bool {
+    fn is_over(&self, index: Index, term: u64) -> bool {
         // If this node has a committed entry from a term after the loss, it also has all older
         // committed entries. Any other lost entries were never committed, so the log need not reach
         // its old length.
@@ -55,8 +55,8 @@ impl Recovering {
         // A new term resets the log index that this node must reach. The new leader was elected
         // without this node's vote, so it has every entry that earlier leaders committed (Raft
         // paper 5.4.3).
-        let before = if head.term.0 == self.leader_term { self.until } else { 0 };
-        self.until = before.max(head.prev.index.0).max(head.commit.0);
+        let before = if head.term.0 == self.leader_term { self.until } else { Index::ZERO };
+        self.until = before.max(head.prev.index).max(head.commit);
         self.leader_term = head.term.0;
     }
 }
@@ -147,11 +147,11 @@ fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::{Index, LogId, Term};
+    use graven_raft::{LogId, Term};
 
     use super::*;
 
-    const LOST: LostEnd = LostEnd { index: 110, term: 7 };
+    const LOST: LostEnd = LostEnd { index: Index(110), term: 7 };
 
     fn head(term: u64, prev: u64, commit: u64) -> AppendHead {
         AppendHead {
@@ -167,17 +167,20 @@ mod tests {
     #[test]
     fn nothing_is_over_before_the_leader_of_this_term_spoke() {
         let mut recovering = Recovering::new(LOST);
-        assert!(!recovering.is_over(110, 7));
+        assert!(!recovering.is_over(Index(110), 7));
         recovering.counted_on(&head(7, 105, 100));
-        assert!(recovering.is_over(110, 7) && !recovering.is_over(109, 7), "in its own term it counted on all of that");
-        assert!(!recovering.is_over(120, 8), "another leader has not spoken yet");
+        assert!(
+            recovering.is_over(Index(110), 7) && !recovering.is_over(Index(109), 7),
+            "in its own term it counted on all of that"
+        );
+        assert!(!recovering.is_over(Index(120), 8), "another leader has not spoken yet");
     }
 
     #[test]
     fn a_later_leader_need_not_bring_as_much_as_was_here() {
         let mut recovering = Recovering::new(LOST);
         recovering.counted_on(&head(8, 105, 100));
-        assert!(recovering.is_over(109, 8));
+        assert!(recovering.is_over(Index(109), 8));
     }
 
     #[test]
@@ -186,7 +189,7 @@ mod tests {
         for told in [head(7, 112, 100), head(8, 105, 100), head(7, 120, 100)] {
             recovering.counted_on(&told);
         }
-        assert!(recovering.is_over(106, 8), "112 and 120 may never come");
+        assert!(recovering.is_over(Index(106), 8), "112 and 120 may never come");
     }
 
     #[test]
@@ -194,7 +197,7 @@ mod tests {
         for told in [head(8, 112, 100), head(8, 105, 112)] {
             let mut recovering = Recovering::new(LOST);
             recovering.counted_on(&told);
-            assert!(!recovering.is_over(111, 8) && recovering.is_over(112, 8));
+            assert!(!recovering.is_over(Index(111), 8) && recovering.is_over(Index(112), 8));
         }
     }
 }

@@ -23,19 +23,19 @@ pub enum RestoreError {
     /// The replicated state in a checkpoint is invalid. `index` is the last log entry that the
     /// checkpoint covers.
     #[error("checkpoint at entry {index}: {cause}")]
-    State { index: u64, cause: StateError },
+    State { index: Index, cause: StateError },
     #[error("the membership in entry {index} cannot be read: a newer version wrote it; upgrade first")]
-    Members { index: u64 },
+    Members { index: Index },
     /// The log's early entries were deleted, and no usable checkpoint covers them.
     #[error(
         "the log begins at entry {first}, and there is no usable checkpoint of the entries before it: files are missing or damaged"
     )]
-    Headless { first: u64 },
+    Headless { first: Index },
     /// The log begins later than its recorded start, so segment files have gone missing.
     #[error(
         "the log begins at entry {first}, but only the entries up to {released} were released: files are missing; put them back"
     )]
-    FilesMissing { first: u64, released: u64 },
+    FilesMissing { first: Index, released: Index },
     /// A checkpoint covers entries that are missing from the log, although they were once durable
     /// on this node.
     #[error(
@@ -43,16 +43,16 @@ pub enum RestoreError {
     )]
     Shortened {
         /// Index of the last entry that the log still has.
-        last: u64,
+        last: Index,
         /// The last entry that the checkpoint covers.
-        index: u64,
+        index: Index,
     },
     /// The running hash in the checkpoint differs from the log's running hash at the same index.
     #[error("the checkpoint at entry {index} was made from a different log: the entries differ")]
-    Contradicted { index: u64 },
+    Contradicted { index: Index },
     /// The checkpoint has a different cluster id than the log.
     #[error("the checkpoint at entry {index} belongs to another cluster; it was copied here")]
-    Foreign { index: u64 },
+    Foreign { index: Index },
     #[error(transparent)]
     Snapshots(#[from] BodyError),
     #[error(transparent)]
@@ -72,9 +72,9 @@ pub fn restore<D: Disk>(
     recovered: &Recovered,
     reader: &LogReader,
 ) -> Result<(Restored, SetAside), RestoreError> {
-    let released = graven_snapshot::released(disk)?.index;
-    if recovered.base.index > released {
-        return Err(RestoreError::FilesMissing { first: recovered.first_index, released });
+    let released = Index(graven_snapshot::released(disk)?.index);
+    if Index(recovered.base.index) > released {
+        return Err(RestoreError::FilesMissing { first: Index(recovered.first_index), released });
     }
 
     graven_snapshot::settle(disk, recovered.base.index)?;
@@ -110,7 +110,7 @@ pub fn restore<D: Disk>(
         }
     }
     if checkpoint.is_none() && recovered.base.index > 0 {
-        return Err(RestoreError::Headless { first: recovered.first_index });
+        return Err(RestoreError::Headless { first: Index(recovered.first_index) });
     }
 
     kept.reverse();
@@ -139,9 +139,9 @@ pub const CUT_CHECKPOINTS: &str = "quarantine-checkpoints";
 /// The highest index that a readable checkpoint covers, and that is therefore known to be
 /// committed; 0 if there is no such checkpoint.
 #[must_use]
-pub fn committed_by_checkpoints<D: Disk>(disk: &D) -> u64 {
+pub fn committed_by_checkpoints<D: Disk>(disk: &D) -> Index {
     let stored = graven_snapshot::stored(disk).unwrap_or_default();
-    stored.into_iter().rev().find(|index| graven_snapshot::load(disk, *index).is_ok()).unwrap_or(0)
+    stored.into_iter().rev().find(|index| graven_snapshot::load(disk, *index).is_ok()).map_or(Index::ZERO, Index)
 }
 
 /// Ids of the named snapshots that are stored on this node's disk. A damaged snapshot file is set
@@ -176,26 +176,27 @@ pub fn newest_members(
 ) -> Result<Option<Members>, RestoreError> {
     if let Some(index) = recovered.memberships.last().copied() {
         let frame = reader.frame(index)?;
-        let malformed = |_| RestoreError::Members { index };
+        let malformed = |_| RestoreError::Members { index: Index(index) };
         return Members::decode(&frame.body().concat()).map(Some).map_err(malformed);
     }
 
     let Some(checkpoint) = &restored.checkpoint else { return Ok(None) };
-    let index = checkpoint.base.index;
+    let index = Index(checkpoint.base.index);
     let state = State::decode(&checkpoint.state).map_err(|cause| RestoreError::State { index, cause })?;
     Ok(Some(state.members))
 }
 
 /// Checks that a checkpoint belongs to this log.
 fn check(found: &Checkpoint, recovered: &Recovered, reader: &LogReader) -> Result<(), RestoreError> {
-    let index = found.base.index;
+    let index = Index(found.base.index);
     if found.cluster != recovered.identity.cluster {
         return Err(RestoreError::Foreign { index });
     }
-    if index > recovered.last_index {
-        return Err(RestoreError::Shortened { last: recovered.last_index, index });
+    let last = Index(recovered.last_index);
+    if index > last {
+        return Err(RestoreError::Shortened { last, index });
     }
-    let chain = if index == recovered.base.index { recovered.base.chain } else { reader.header(index)?.chain };
+    let chain = if index.0 == recovered.base.index { recovered.base.chain } else { reader.header(index.0)?.chain };
     if chain != found.base.chain {
         return Err(RestoreError::Contradicted { index });
     }
@@ -214,8 +215,8 @@ impl Restored {
             },
             base: recovered.base.into(),
             term_runs: recovered.term_runs.iter().map(|run| (Term(run.term), Index(run.first_index))).collect(),
-            known_commit: recovered.known_commit,
-            last_index: recovered.last_index,
+            known_commit: Index(recovered.known_commit),
+            last_index: Index(recovered.last_index),
             checkpoint,
             kept,
             waypoints: Vec::new(),
@@ -227,7 +228,7 @@ impl Restored {
     /// Index of the first log entry to load into the replica, which is the entry after the
     /// checkpoint.
     #[must_use]
-    pub fn next_index(&self) -> u64 {
-        self.checkpoint.as_ref().map_or(self.base.index, |checkpoint| checkpoint.base.index) + 1
+    pub fn next_index(&self) -> Index {
+        self.checkpoint.as_ref().map_or(self.base.index, |checkpoint| Index(checkpoint.base.index)).next()
     }
 }

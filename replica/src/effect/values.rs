@@ -1,5 +1,7 @@
 //! Plain values that effects and rejections carry for a feature.
 
+use crate::offsets::LogOffset;
+
 /// Metadata of a snapshot of an application's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {
@@ -15,6 +17,14 @@ pub struct SnapshotMeta {
     /// When the snapshot was announced in the log, by the leader's clock, in milliseconds since the
     /// epoch.
     pub timestamp_ms: u64,
+}
+
+impl SnapshotMeta {
+    /// The field `offset`, which is a `u64` because the released API of backups returns this type.
+    #[must_use]
+    pub fn log_offset(&self) -> LogOffset {
+        LogOffset(self.offset)
+    }
 }
 
 /// Why a stream rejects an append.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use graven_frame::Group;
 use graven_protocol::ErrorCode;
 use graven_protocol::scheduled::Scheduled;
+use graven_raft::Index;
 
 use crate::clock::cluster_time;
 use crate::commands::queue::Leader;
@@ -17,6 +18,7 @@ use crate::features::streams::partitions::others;
 use crate::features::streams::schedule::{Schedule, target_of};
 use crate::features::streams::table::{Stream, StreamCommand, Streams, encode_commands};
 use crate::features::transactions::{Extension, Step, Transaction};
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
 /// Lifetime of a watermark. A watermark expires so that a wrong clock cannot delay records for
@@ -41,10 +43,10 @@ const FLOW_ID: u64 = u64::MAX;
 #[derive(Debug, Clone)]
 pub struct DeliveryInput {
     /// The log must be readable up to this index before deliveries are planned from this input.
-    pub index: u64,
+    pub index: Index,
     /// The log's first offset, and the offset after entry `index`.
-    pub(crate) log_first: u64,
-    pub(crate) log_next: u64,
+    pub(crate) log_first: LogOffset,
+    pub(crate) log_next: LogOffset,
     /// A shared copy of the table. It counts up to the log's end if there are tasks, and otherwise
     /// as far as it is committed.
     streams: Arc<Streams>,
@@ -158,8 +160,8 @@ impl Replica {
     /// all later appends of the hidden stream on disk, even delivered ones. It also stops retention
     /// from trimming the log.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
-        let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
-        let offset = hidden.mark().place.saturating_sub(1);
+        let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.next_offset() - hidden.first_offset());
+        let offset = hidden.mark().place.offset_or_zero();
         let held = self.features.retention.as_ref().map_or(0, |retention| retention.held_back_from(offset));
         kept > 2 * hidden.schedule().bytes + self.ctx.config.checkpoint_bytes / SLACK_PARTS
             || held > 2 * self.tables.streams.summary.schedules.bytes

@@ -16,17 +16,18 @@
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
 
 /// The offset before which the log has expired.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Expiry {
-    pub(crate) before: u64,
+    pub(crate) before: LogOffset,
 }
 
 impl Table for Expiry {
-    type Command = u64;
+    type Command = LogOffset;
     const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = Some(14);
 
@@ -35,20 +36,20 @@ impl Table for Expiry {
         frame.header().kind == Kind::RESERVE_COMMAND && is_expiry(&frame.body().concat())
     }
 
-    fn command(frame: &Frame) -> Option<u64> {
-        frame.body().concat().strip_prefix(&HEAD)?.try_into().map(u64::from_le_bytes).ok()
+    fn command(frame: &Frame) -> Option<LogOffset> {
+        frame.body().concat().strip_prefix(&HEAD)?.try_into().map(u64::from_le_bytes).map(LogOffset).ok()
     }
 
-    fn apply(&mut self, before: &u64) {
+    fn apply(&mut self, before: &LogOffset) {
         self.before = self.before.max(*before);
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        (self.before > 0).then(|| self.before.to_le_bytes().to_vec())
+        (self.before > LogOffset::ZERO).then(|| self.before.0.to_le_bytes().to_vec())
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Expiry> {
-        Some(Expiry { before: from.u64().filter(|before| *before > 0)? })
+        Some(Expiry { before: LogOffset(from.u64().filter(|before| *before > 0)?) })
     }
 }
 
@@ -56,7 +57,7 @@ impl Replica {
     /// The offset before which the log's retention has expired all records, except those that
     /// streams keep. Readers of the whole log cannot read before this offset.
     #[must_use]
-    pub fn expired_before(&self) -> u64 {
+    pub fn expired_before(&self) -> LogOffset {
         self.tables.expiry.visible().before
     }
 }
@@ -65,8 +66,8 @@ pub(crate) fn is_expiry(body: &[u8]) -> bool {
     body.starts_with(&HEAD)
 }
 
-pub(super) fn encode_expiry(before: u64) -> Vec<u8> {
-    [HEAD, before.to_le_bytes()].concat()
+pub(super) fn encode_expiry(before: LogOffset) -> Vec<u8> {
+    [HEAD, before.0.to_le_bytes()].concat()
 }
 
 const HEAD: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];

@@ -51,7 +51,7 @@ impl Replica {
             return 0;
         }
 
-        let index = last.index + 1;
+        let index = last.index.next();
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         self.sessions.exclude_time(index, excluded, timestamp_ms);
         let body = encode_excluded(excluded);

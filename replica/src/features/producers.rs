@@ -20,6 +20,7 @@ use crate::codec::Fields;
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::membership::{Members, voids_sessions};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shared_map::SharedMap;
 use crate::tables::table::Table;
 
@@ -64,7 +65,7 @@ pub(crate) struct ProducerBatch {
 struct Span {
     sequence: u32,
     count: u32,
-    offset: u64,
+    offset: StreamOffset,
 }
 
 /// A producer's epoch and last batches in one stream.
@@ -72,7 +73,7 @@ struct Span {
 pub(crate) struct Row {
     epoch: u64,
     /// Log offset of the producer's last batch. It determines the order of eviction.
-    used_at: u64,
+    used_at: LogOffset,
     recent: Recent,
 }
 
@@ -123,7 +124,7 @@ impl ProducerBatch {
     pub(crate) fn of(append: &StreamAppend<'_>) -> Option<ProducerBatch> {
         let producer = append.head.producer?;
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
-        let span = Span { sequence, count: append.count, offset: append.head.number };
+        let span = Span { sequence, count: append.count, offset: StreamOffset(append.head.number) };
         let is_oldest = producer.sequence & OLDEST_BIT != 0;
         let key = Key { stream: append.id, producer: producer.kafka_id()? };
         Some(ProducerBatch { key, epoch: producer.epoch, span, is_oldest })
@@ -141,7 +142,7 @@ impl ProducerBatch {
     }
 
     /// Returns a copy of this batch with its stream offset set to `offset`.
-    pub(crate) fn at(self, offset: u64) -> ProducerBatch {
+    pub(crate) fn at(self, offset: StreamOffset) -> ProducerBatch {
         ProducerBatch { span: Span { offset, ..self.span }, ..self }
     }
 
@@ -179,12 +180,12 @@ pub(crate) struct Producers {
     /// Eviction candidates with their [`Row::used_at`], least recently used last. The list is built
     /// lazily, so that appends need not maintain an LRU order. A row that was used after the list
     /// was built is newer than all candidates.
-    oldest: Vec<(u64, Key)>,
+    oldest: Vec<(LogOffset, Key)>,
     /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
     /// A row that was last used before this log offset may have lost its later batches in a restore
     /// or a recovery.
-    restored_at: u64,
+    restored_at: LogOffset,
     /// Only for monitoring; not in checkpoints.
     window: ProducerWindow,
 }
@@ -194,9 +195,9 @@ pub(crate) struct Producers {
 #[non_exhaustive]
 pub struct ProducerWindow {
     /// One above the log offset of the newest evicted batch; 0 if this node has seen no eviction.
-    pub start: u64,
+    pub start: LogOffset,
     /// One above the log offset of the newest batch.
-    pub end: u64,
+    pub end: LogOffset,
 }
 
 impl Replica {
@@ -237,7 +238,7 @@ impl Producers {
         later.take_while(move |(key, _)| key.stream == stream)
     }
 
-    fn add(&mut self, at: u64, batch: &ProducerBatch) {
+    fn add(&mut self, at: LogOffset, batch: &ProducerBatch) {
         self.window.end = at.saturating_add(1);
         if let Some(row) = self.rows.get_mut(&batch.key) {
             row.add(batch);
@@ -250,8 +251,8 @@ impl Producers {
     }
 
     /// The lowest log offset above every [`Row::used_at`].
-    fn used_end(&self) -> u64 {
-        self.rows.values().map(|row| row.used_at.saturating_add(1)).max().unwrap_or(0)
+    fn used_end(&self) -> LogOffset {
+        self.rows.values().map(|row| row.used_at.saturating_add(1)).max().unwrap_or(LogOffset::ZERO)
     }
 
     fn predates_restore(&self, row: &Row) -> bool {
@@ -293,7 +294,7 @@ impl ProducerValidator<'_> {
     ///
     /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
     /// after a restore leaves a gap, the producer is treated as unknown.
-    pub(crate) fn validate(&self, batch: &ProducerBatch) -> Result<Option<u64>, Failure> {
+    pub(crate) fn validate(&self, batch: &ProducerBatch) -> Result<Option<StreamOffset>, Failure> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
         let verdict =
             validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
@@ -309,7 +310,7 @@ impl ProducerValidator<'_> {
     }
 
     /// Records that `batch` was added to the log entry, at the stream offset `offset`.
-    pub(crate) fn accept(&mut self, mut batch: ProducerBatch, offset: u64) {
+    pub(crate) fn accept(&mut self, mut batch: ProducerBatch, offset: StreamOffset) {
         batch.span.offset = offset;
         let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
         self.changed.entry(batch.key).or_insert_with(before).add(&batch);
@@ -335,7 +336,7 @@ pub(crate) fn validate_sequence(
     known: Option<&Row>,
     batch: &ProducerBatch,
     has_evicted: bool,
-) -> Result<Option<u64>, Failure> {
+) -> Result<Option<StreamOffset>, Failure> {
     let Span { sequence, count, .. } = batch.span;
     if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
         let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
@@ -362,13 +363,13 @@ pub(crate) fn validate_sequence(
     }
 
     let behind = expected.wrapping_sub(sequence) % SEQUENCES;
-    let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
+    let end = recent.last().map_or(StreamOffset::ZERO, |last| last.offset + u64::from(last.count));
     // Upper bound of the number of records that this producer has stored in the stream. If the list
     // of recent batches is not full, it has all of the producer's batches; otherwise use the
     // stream's length.
-    let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
+    let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end.0 };
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
-        return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
+        return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end.0));
     }
 
     let message = format!("the producer's next sequence number is {expected}, not {sequence}");
@@ -379,7 +380,7 @@ pub(crate) fn validate_sequence(
 #[derive(Debug)]
 pub(crate) enum ProducerEntry {
     /// Batches, each with its log offset.
-    Appended(Vec<(u64, ProducerBatch)>),
+    Appended(Vec<(LogOffset, ProducerBatch)>),
     /// The ids of dropped streams.
     Dropped(Vec<u64>),
     /// A restore or a recovery, which may have lost the end of the log.
@@ -456,8 +457,8 @@ impl Table for Producers {
 
     fn decode(from: &mut Fields<'_>) -> Option<Producers> {
         let bytes = from.bytes(from.rest().len())?;
-        let usual =
-            wire::decode::<DECODED_BYTES_MAX, (Vec<(Key, Row)>, _)>(bytes).map(|(rows, evicted)| (rows, evicted, 0));
+        let usual = wire::decode::<DECODED_BYTES_MAX, (Vec<(Key, Row)>, _)>(bytes)
+            .map(|(rows, evicted)| (rows, evicted, LogOffset::ZERO));
         let (rows, evicted, restored_at) = usual.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
         let mut table = Producers { evicted, restored_at, ..Producers::default() };
         for (key, row) in rows {
@@ -465,7 +466,7 @@ impl Table for Producers {
         }
         table.window.end = table.used_end();
 
-        let uses: BTreeSet<u64> = table.rows.values().map(|row| row.used_at).collect();
+        let uses: BTreeSet<LogOffset> = table.rows.values().map(|row| row.used_at).collect();
         (uses.len() == table.rows.len()).then_some(table)
     }
 }
@@ -486,33 +487,33 @@ mod tests {
         ProducerBatch {
             key: Key { stream: 1, producer: 7 },
             epoch,
-            span: Span { sequence, count, offset: 100 + u64::from(sequence) },
+            span: Span { sequence, count, offset: StreamOffset(100 + u64::from(sequence)) },
             is_oldest: false,
         }
     }
 
     fn table(batches: &[ProducerBatch]) -> Producers {
         let mut table = Producers::default();
-        table.apply(&ProducerEntry::Appended((0..).zip(batches.iter().copied()).collect()));
+        table.apply(&ProducerEntry::Appended((0..).map(LogOffset).zip(batches.iter().copied()).collect()));
         Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
     }
 
     /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
     /// refusal.
-    fn verdict(table: &Producers, batch: ProducerBatch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
+    fn verdict(table: &Producers, batch: ProducerBatch) -> Result<Option<StreamOffset>, (ErrorCode, &'static str)> {
         ProducerValidator::new(table).validate(&batch).map_err(|failure| {
             let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
             (failure.code, detail.unwrap_or_default())
         })
     }
 
-    const GAP: Result<Option<u64>, (ErrorCode, &str)> = Err((ErrorCode::Conflict, "limit"));
+    const GAP: Result<Option<StreamOffset>, (ErrorCode, &str)> = Err((ErrorCode::Conflict, "limit"));
 
     #[test]
     fn a_batch_is_next_repeated_early_or_fenced() {
         let table = table(&[0, 2, 4, 6, 8, 10].map(|sequence| batch(3, sequence, 2)));
         assert_eq!(verdict(&table, batch(3, 12, 9)), Ok(None));
-        assert_eq!(verdict(&table, batch(3, 2, 2)), Ok(Some(102)));
+        assert_eq!(verdict(&table, batch(3, 2, 2)), Ok(Some(StreamOffset(102))));
         assert_eq!(verdict(&table, batch(3, 0, 2)), Err((ErrorCode::Conflict, "next_offset")));
         assert_eq!(verdict(&table, batch(3, 10, 3)), GAP, "its last record is not stored");
         assert_eq!(verdict(&table, batch(3, 13, 1)), GAP);
@@ -528,7 +529,8 @@ mod tests {
         assert_eq!(verdict(&empty, batch(0, 5, 1)), Err((ErrorCode::SessionExpired, "")));
         assert_eq!((verdict(&empty, batch(0, 0, 1)), verdict(&empty, oldest(5))), (Ok(None), Ok(None)));
         let table = table(&[oldest(5)]);
-        assert_eq!((verdict(&table, oldest(5)), verdict(&table, batch(0, 6, 1))), (Ok(Some(105)), Ok(None)));
+        assert_eq!(verdict(&table, oldest(5)), Ok(Some(StreamOffset(105))));
+        assert_eq!(verdict(&table, batch(0, 6, 1)), Ok(None));
         assert_eq!(verdict(&table, oldest(7)), GAP, "a known producer cannot skip");
         assert_eq!(verdict(&table, batch(0, 4, 1)), GAP, "this stream has never stored it");
     }
@@ -537,7 +539,7 @@ mod tests {
     fn sequences_wrap_within_a_batch() {
         let table = table(&[batch(0, SEQUENCES - 2, 5)]);
         assert_eq!(verdict(&table, batch(0, 3, 1)), Ok(None));
-        assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(98 + u64::from(SEQUENCES))));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(StreamOffset(98 + u64::from(SEQUENCES)))));
         let table = self::table(&[SEQUENCES - 2, 3, 8, 13, 18].map(|sequence| batch(0, sequence, 5)));
         assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err((ErrorCode::Conflict, "next_offset")));
     }
@@ -550,9 +552,9 @@ mod tests {
         let mut table = table(&batches);
         assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
         assert_eq!(verdict(&table, ProducerBatch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
-        assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
+        assert_eq!(verdict(&table, other(0)), Ok(Some(StreamOffset(100))));
         for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
-            table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
+            table.apply(&ProducerEntry::Appended(vec![(LogOffset(at), other(id))]));
         }
         let is_known = [0, 1, 2, 3].map(|producer| table.rows.get(&Key { stream: 2, producer }).is_some());
         assert_eq!(is_known, [false, true, false, true], "producer 1 was used while it was a candidate");

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 
 use graven_frame::Kind;
-use graven_raft::{Follower, NodeId, ProposeError, Tick};
+use graven_raft::{Follower, Index, NodeId, ProposeError, Tick};
 
 use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
@@ -47,7 +47,7 @@ pub(crate) struct Growth {
 #[derive(Debug, Clone, Copy)]
 struct Note {
     at: Tick,
-    last: u64,
+    last: Index,
     bytes: u64,
 }
 
@@ -69,7 +69,7 @@ impl Growth {
         self.notes.clear();
     }
 
-    pub(crate) fn note(&mut self, at: Tick, last: u64) {
+    pub(crate) fn note(&mut self, at: Tick, last: Index) {
         let due = self.notes.back().is_none_or(|note| at.since(note.at) >= SAMPLE_EVERY_US && note.last != last);
         if !due {
             return;
@@ -82,7 +82,7 @@ impl Growth {
 
     /// The lag of a follower that has all entries up to `matched`, while the leader's log ends at
     /// `last`. `None` if the follower is further behind than the oldest sample of the log's growth.
-    fn lag(&self, now: Tick, matched: u64, last: u64) -> Option<Lag> {
+    fn lag(&self, now: Tick, matched: Index, last: Index) -> Option<Lag> {
         if matched >= last {
             return Some(Lag { bytes: 0, us: 0 });
         }
@@ -232,7 +232,7 @@ impl MembershipChange {
         let last = ctx.log.last().index;
         for joining in next.nodes.iter().filter(|member| member.role == MemberRole::Joining) {
             let follower = follower(ctx, joining.id);
-            let lag = follower.and_then(|follower| self.growth.lag(now.tick, follower.matched.0, last));
+            let lag = follower.and_then(|follower| self.growth.lag(now.tick, follower.matched, last));
             let timeout_us = ctx.core.peer_timeout_us(NodeId(joining.id));
             let max_bytes = PROMOTE_LAG_BYTES + ctx.core.path_bytes(NodeId(joining.id));
             let alive = follower.is_some_and(|follower| now.tick.since(follower.heard) < timeout_us);
@@ -247,7 +247,7 @@ impl MembershipChange {
                 let name = joining.name.clone();
                 return Err(match follower.and_then(|follower| entries_lacking(&follower, last)) {
                     Some(entries) => ChangeRefused::Behind { name, entries, alive },
-                    None => ChangeRefused::NotHeard { name, entries_max: last },
+                    None => ChangeRefused::NotHeard { name, entries_max: last.0 },
                 });
             }
         }
@@ -326,25 +326,25 @@ mod tests {
     #[test]
     fn lag_is_told_from_the_newest_note_that_the_follower_has_reached() {
         let mut growth = Growth::default();
-        assert_eq!(growth.lag(Tick(0), 0, 5), None, "nothing was noted");
-        growth.note(Tick(0), 5);
+        assert_eq!(growth.lag(Tick(0), Index::ZERO, Index(5)), None, "nothing was noted");
+        growth.note(Tick(0), Index(5));
         growth.grew(1000);
-        growth.note(Tick(SAMPLE_EVERY_US), 6);
+        growth.note(Tick(SAMPLE_EVERY_US), Index(6));
         growth.grew(10);
-        growth.note(Tick(SAMPLE_EVERY_US + 1), 7);
+        growth.note(Tick(SAMPLE_EVERY_US + 1), Index(7));
         assert_eq!(growth.notes.len(), 2, "too soon for another note");
         let now = Tick(3 * SAMPLE_EVERY_US);
-        assert_eq!(growth.lag(now, 7, 7), Some(Lag { bytes: 0, us: 0 }));
-        assert_eq!(growth.lag(now, 6, 7), Some(Lag { bytes: 10, us: 2 * SAMPLE_EVERY_US }));
-        assert_eq!(growth.lag(now, 5, 7), Some(Lag { bytes: 1010, us: 3 * SAMPLE_EVERY_US }));
-        assert_eq!(growth.lag(now, 4, 7), None, "further behind than was noted");
+        assert_eq!(growth.lag(now, Index(7), Index(7)), Some(Lag { bytes: 0, us: 0 }));
+        assert_eq!(growth.lag(now, Index(6), Index(7)), Some(Lag { bytes: 10, us: 2 * SAMPLE_EVERY_US }));
+        assert_eq!(growth.lag(now, Index(5), Index(7)), Some(Lag { bytes: 1010, us: 3 * SAMPLE_EVERY_US }));
+        assert_eq!(growth.lag(now, Index(4), Index(7)), None, "further behind than was noted");
     }
 
     #[test]
     fn notes_are_bounded() {
         let mut growth = Growth::default();
         for at in 0..1000 {
-            growth.note(Tick(at * SAMPLE_EVERY_US), at);
+            growth.note(Tick(at * SAMPLE_EVERY_US), Index(at));
         }
         assert_eq!(growth.notes.len(), SAMPLES_MAX);
     }

@@ -1,21 +1,23 @@
 //! Membership entries in the log, from the newest committed one on.
 
+use graven_raft::Index;
+
 use super::Members;
 
 /// The newest committed membership entry and all later membership entries, with their indexes. The
 /// older entries are kept because a truncation of the log can put one of them back in force.
 #[derive(Debug, Default)]
 pub(crate) struct MemberHistory {
-    entries: Vec<(u64, Members)>,
+    entries: Vec<(Index, Members)>,
     version: u64,
 }
 
 impl MemberHistory {
-    pub(crate) fn new(entries: Vec<(u64, Members)>) -> MemberHistory {
+    pub(crate) fn new(entries: Vec<(Index, Members)>) -> MemberHistory {
         MemberHistory { entries, version: 1 }
     }
 
-    pub(crate) fn entries(&self) -> &[(u64, Members)] {
+    pub(crate) fn entries(&self) -> &[(Index, Members)] {
         &self.entries
     }
 
@@ -26,8 +28,8 @@ impl MemberHistory {
     }
 
     /// Index of the newest membership entry; 0 if there is none.
-    pub(crate) fn index(&self) -> u64 {
-        self.entries.last().map_or(0, |(index, _)| *index)
+    pub(crate) fn index(&self) -> Index {
+        self.entries.last().map_or(Index::ZERO, |(index, _)| *index)
     }
 
     /// A counter that increases whenever the membership entries change, including by a truncation
@@ -36,12 +38,12 @@ impl MemberHistory {
         self.version
     }
 
-    pub(crate) fn push(&mut self, index: u64, members: Members) {
+    pub(crate) fn push(&mut self, index: Index, members: Members) {
         self.entries.push((index, members));
         self.version += 1;
     }
 
-    pub(crate) fn truncate(&mut self, index: u64) {
+    pub(crate) fn truncate(&mut self, index: Index) {
         while self.entries.pop_if(|(at, _)| *at >= index).is_some() {
             self.version += 1;
         }
@@ -49,14 +51,14 @@ impl MemberHistory {
 
     /// Drops the membership entries that are older than the newest committed membership entry,
     /// because no truncation can put them back in force.
-    pub(crate) fn commit(&mut self, commit: u64) {
+    pub(crate) fn commit(&mut self, commit: Index) {
         let committed = self.entries.partition_point(|(index, _)| *index <= commit);
         let dropped = self.entries.drain(..committed.saturating_sub(1)).count();
         self.version += u64::from(dropped > 0);
     }
 
     /// Replaces all membership entries with the membership from an installed checkpoint.
-    pub(crate) fn replace(&mut self, index: u64, members: Members) {
+    pub(crate) fn replace(&mut self, index: Index, members: Members) {
         self.entries = vec![(index, members)];
         self.version += 1;
     }

@@ -20,6 +20,7 @@ use crate::Replica;
 use crate::context::Context;
 use crate::features::list::Tables;
 use crate::hooks::{KeptFiles, TableHooks};
+use crate::offsets::LogOffset;
 use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 
 /// What a change of voters does about items that no running member has.
@@ -145,7 +146,8 @@ impl<'a> Inventory<'a> {
 
         let has_machine = |node: &NodeId| self.reports.machine_of(ctx, *node).is_some();
         let is_embedded = ctx.config.state_machine || self.reports.heard().keys().any(has_machine);
-        if is_embedded && self.tables.trims.latest().first_offset > 0 && ctx.feature_level() >= NAMES_LEVEL {
+        let is_trimmed = self.tables.trims.latest().first_offset > LogOffset::ZERO;
+        if is_embedded && is_trimmed && ctx.feature_level() >= NAMES_LEVEL {
             items.push(Item::MachineState);
         }
 
@@ -181,8 +183,8 @@ impl<'a> Inventory<'a> {
                 // A state that reaches the node's own log is enough. But the report is outdated if
                 // this leader may have replaced that log by a checkpoint since.
                 let reaches_own_log =
-                    matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index.0);
-                let covers_trims = report.snapshot >= self.tables.trims.latest().first_offset;
+                    matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index);
+                let covers_trims = LogOffset(report.snapshot) >= self.tables.trims.latest().first_offset;
                 Holding::Lacks(u64::from(!reaches_own_log && !covers_trims))
             }
             Item::Archive { fingerprint, files } => {
@@ -262,7 +264,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::{Message, Report};
+    use graven_raft::{Index, Message, Report};
     use graven_wal::sim::SimDisk;
 
     use super::*;
@@ -271,7 +273,7 @@ mod tests {
     #[test]
     fn a_member_without_a_state_is_named_although_a_majority_has_one() {
         let mut leader = TestNode::start(&SimDisk::new(1), 3, START);
-        leader.replica.tables.trims.change(|trims| trims.first_offset = 1);
+        leader.replica.tables.trims.change(|trims| trims.first_offset = LogOffset(1));
         let mut lacking_after = |node: u64, state: MachineState| {
             let report = Report { wall_ms: START.wall_ms, snapshot: 0, held: vec![state.encode()] };
             let message = Message::Report { term: leader.replica.view().term, report };
@@ -281,7 +283,7 @@ mod tests {
             Vec::from_iter(shortfalls.into_iter().map(|shortfall| (shortfall.copies, shortfall.lacking)))
         };
 
-        let whole = MachineState::ReachesLog { as_of: 1 };
+        let whole = MachineState::ReachesLog { as_of: Index(1) };
         assert_eq!(lacking_after(2, whole), []);
         assert_eq!(lacking_after(3, MachineState::Missing), [(2, vec!["n3".to_owned()])]);
         assert_eq!(lacking_after(3, whole), []);

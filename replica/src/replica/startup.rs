@@ -27,6 +27,7 @@ use crate::membership::change_members::MembershipChange;
 use crate::membership::feature_level::FeatureLevels;
 use crate::membership::history::MemberHistory;
 use crate::membership::leader_transfer::LeaderTransfers;
+use crate::offsets::LogOffset;
 use crate::replicate::divergence::DivergenceCheck;
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
@@ -62,7 +63,7 @@ impl Replica {
         let mut grown = 0;
         for frame in frames {
             let frame = frame?;
-            let index = frame.header().index;
+            let index = Index(frame.header().index);
             apply_to_sessions(&mut sessions, &frame)?;
             if let Some(found) = members_of(&frame)? {
                 members.push(index, found);
@@ -82,7 +83,7 @@ impl Replica {
         tables.pass(commit);
         let log_begins = restored.base.next_offset;
         let archive_end = tables.latest_archived_before();
-        let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { 0 });
+        let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { LogOffset::ZERO });
         tables.on_replayed();
         sessions.commit(commit);
         members.commit(commit);
@@ -147,19 +148,19 @@ fn core_of(
     restored: &Restored,
     log: &LogView,
     members: &MemberHistory,
-    applied: u64,
+    applied: Index,
     now: Now,
 ) -> Core {
-    let members = members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
+    let members = members.entries().iter().map(|(index, members)| (*index, members.membership()));
     let restored = graven_raft::Restored {
         hard_state: restored.hard_state,
-        first: Index(restored.base.index + 1),
-        base: LogId { term: Term(restored.base.term), index: Index(restored.base.index) },
+        first: restored.base.index.next(),
+        base: LogId { term: Term(restored.base.term), index: restored.base.index },
         term_runs: restored.term_runs.clone(),
-        last: Index(log.last().index),
+        last: log.last().index,
         memberships: members.collect(),
-        commit: Index(log.readable().index),
-        applied: Index(applied),
+        commit: log.readable().index,
+        applied,
     };
     Core::new(config.raft.clone(), restored, now.tick)
 }

@@ -18,7 +18,7 @@
 //! finds the same difference, asks the others, and stops.
 
 use graven_raft::quorum::{self, Verdict};
-use graven_raft::{Membership, NodeId, Tick};
+use graven_raft::{Index, Membership, NodeId, Tick};
 
 use crate::context::Context;
 use crate::effect::{Alarm, Compare, Effect, Now, Standing};
@@ -54,7 +54,7 @@ pub(crate) struct DivergenceCheck {
 
 #[derive(Debug, Clone, Copy)]
 struct Difference {
-    index: u64,
+    index: Index,
     /// The leader whose log entry differs from this node's entry.
     leader: NodeId,
     since: Tick,
@@ -88,7 +88,7 @@ impl Difference {
 impl DivergenceCheck {
     /// Suspends this node because its log conflicts with that of `leader` at `index`, and asks the
     /// other members which entry they have.
-    pub(crate) fn begin(&mut self, ctx: &mut Context, now: Tick, index: u64, leader: NodeId) {
+    pub(crate) fn begin(&mut self, ctx: &mut Context, now: Tick, index: Index, leader: NodeId) {
         ctx.diverged = true;
         ctx.core.abstain(now, true);
 
@@ -138,7 +138,7 @@ mod tests {
     /// The verdict that node 1 reaches when its log differs from that of the leader, node 2. The
     /// cluster has `voters` voters, and `said` lists the voters that have answered.
     fn verdict(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
-        let doubt = Difference { index: 9, leader: NodeId(2), since: Tick(0) };
+        let doubt = Difference { index: Index(9), leader: NodeId(2), since: Tick(0) };
         let voters = Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };
         let said: Vec<Said> = said.iter().map(|(node, agrees)| Said { node: NodeId(*node), agrees: *agrees }).collect();
         doubt.decide(NodeId(1), &voters, &said)

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use graven_raft::{Follower, NodeId, ProgressState, Tick};
+use graven_raft::{Follower, Index, NodeId, ProgressState, Tick};
 
 use crate::context::Context;
 
@@ -27,16 +27,16 @@ pub struct Lag {
 
 /// Number of entries that a follower lacks, while the leader's log ends at `last`. `None` until the
 /// leader knows where the follower's log ends.
-pub(crate) fn entries_lacking(follower: &Follower, last: u64) -> Option<u64> {
+pub(crate) fn entries_lacking(follower: &Follower, last: Index) -> Option<u64> {
     let has = match follower.state {
         _ if follower.round == 0 => return None,
-        ProgressState::Probe if follower.matched.0 == 0 => return None,
+        ProgressState::Probe if follower.matched == Index::ZERO => return None,
         // The follower is waiting for a checkpoint, so its match index may be unknown. The
         // follower's log ends just before the index `next`.
-        ProgressState::Snapshot => follower.next.0.saturating_sub(1),
-        _ => follower.matched.0,
+        ProgressState::Snapshot => follower.next.previous(),
+        _ => follower.matched,
     };
-    Some(last.saturating_sub(has))
+    Some(last.since(has))
 }
 
 #[derive(Debug, Default)]
@@ -110,8 +110,6 @@ impl FollowerLags {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::Index;
-
     use super::*;
 
     fn growing(lags: &[u64]) -> Vec<u64> {
@@ -147,7 +145,7 @@ mod tests {
             lost: None,
             full: false,
         };
-        let lacking = |state, matched, next, round| entries_lacking(&follower(state, matched, next, round), 100);
+        let lacking = |state, matched, next, round| entries_lacking(&follower(state, matched, next, round), Index(100));
         assert_eq!(lacking(ProgressState::Probe, 0, 98, 0), None, "down since before the leadership");
         assert_eq!(lacking(ProgressState::Snapshot, 0, 98, 0), None, "the same, when the log behind its place is gone");
         assert_eq!(lacking(ProgressState::Probe, 0, 98, 1), None, "alive, and the logs are not compared yet");

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 
 use graven_protocol::levels::REPORTS_LEVEL;
 use graven_protocol::space::SPACE_LEVEL;
-use graven_raft::{Message, NodeId, Report, Tick};
+use graven_raft::{Index, Message, NodeId, Report, Tick};
 
 use crate::context::Context;
 use crate::effect::{Effect, Now};
 use crate::histories::ColdCopy;
+use crate::offsets::LogOffset;
 
 /// Interval between a follower's status reports to the leader. The interval can be long, because
 /// the trims that depend on the reports are not urgent.
@@ -38,7 +39,7 @@ pub(crate) enum MachineState {
     Missing,
     /// The log begins at or before the newest snapshot. `as_of` is the node's readable index.
     ReachesLog {
-        as_of: u64,
+        as_of: Index,
     },
 }
 
@@ -46,13 +47,13 @@ impl MachineState {
     pub(crate) fn encode(self) -> u64 {
         match self {
             MachineState::Missing => MACHINE_STATE,
-            MachineState::ReachesLog { as_of } => MACHINE_STATE + 1 + as_of,
+            MachineState::ReachesLog { as_of } => MACHINE_STATE + 1 + as_of.0,
         }
     }
 
     /// Decodes a number from the report of a follower whose log ends at or before `last`.
-    fn decode(number: u64, last: u64) -> Option<MachineState> {
-        match number.checked_sub(MACHINE_STATE)?.checked_sub(1) {
+    fn decode(number: u64, last: Index) -> Option<MachineState> {
+        match number.checked_sub(MACHINE_STATE)?.checked_sub(1).map(Index) {
             None => Some(MachineState::Missing),
             Some(as_of) => (as_of <= last).then_some(MachineState::ReachesLog { as_of }),
         }
@@ -89,8 +90,8 @@ pub(crate) struct FollowerReports {
 impl FollowerReports {
     /// Creates the state at startup. `held` are the ids of the stored named snapshots, and
     /// `snapshot` is the offset of the state machine's newest snapshot.
-    pub(crate) fn found(held: &[u64], snapshot: u64) -> FollowerReports {
-        let own = Report { wall_ms: 0, snapshot, held: held.to_vec() };
+    pub(crate) fn found(held: &[u64], snapshot: LogOffset) -> FollowerReports {
+        let own = Report { wall_ms: 0, snapshot: snapshot.0, held: held.to_vec() };
         FollowerReports { own, ..FollowerReports::default() }
     }
 
@@ -116,8 +117,8 @@ impl FollowerReports {
 
     /// Notes the offset at which this node's log begins; `None` while a checkpoint may be about to
     /// replace the log.
-    pub(crate) fn set_log_front(&mut self, front: Option<u64>) {
-        let reaches_log = front.is_some_and(|front| self.own.snapshot >= front);
+    pub(crate) fn set_log_front(&mut self, front: Option<LogOffset>) {
+        let reaches_log = front.is_some_and(|front| LogOffset(self.own.snapshot) >= front);
         self.has_news |= self.state_reaches_log != reaches_log;
         self.state_reaches_log = reaches_log;
     }
@@ -180,7 +181,7 @@ impl FollowerReports {
         report.held.extend(ctx.cold_copy.map(ColdCopy::reported));
         report.held.sort_unstable();
         if let Some(spare) = ctx.space.report_spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
-            report.held.extend([ROOM_FOLLOWS, ctx.log.last().index, spare.cast_unsigned()]);
+            report.held.extend([ROOM_FOLLOWS, ctx.log.last().index.0, spare.cast_unsigned()]);
         }
 
         self.sent = Some(now.tick);
@@ -201,6 +202,7 @@ impl FollowerReports {
             let mut limit = None;
             let mut is_far_behind = false;
             if let [.., ROOM_FOLLOWS, index, spare] = report.held[..] {
+                let index = Index(index);
                 limit = Some(ctx.space.limit_of(index, spare.cast_signed()));
                 is_far_behind = ctx.space.is_far_behind(index);
                 report.held.truncate(report.held.len() - 3);

@@ -38,7 +38,7 @@ impl FullFollowers {
         let mut stalled = std::mem::replace(&mut self.behind, behind);
         stalled.retain(|node, matched| self.behind.get(node) == Some(matched));
 
-        checkpoints.follower_stalled_at = stalled.values().max().map(|matched| matched.0);
+        checkpoints.follower_stalled_at = stalled.values().max().copied();
 
         if ctx.feature_level() >= REPORTS_LEVEL {
             for to in stalled.into_keys() {
@@ -55,7 +55,7 @@ pub(crate) fn on_notice(ctx: &Context, checkpoints: &mut Checkpoints, notice: &R
     if let [leaders_base] = notice.held[..]
         && ctx.disk.is_full
     {
-        checkpoints.needs_no_entries_up_to(leaders_base);
+        checkpoints.needs_no_entries_up_to(Index(leaders_base));
     }
 }
 

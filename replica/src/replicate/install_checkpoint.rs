@@ -113,8 +113,8 @@ impl Installs {
     fn begins(&mut self, fetch: Fetch) -> Option<Alarm> {
         let before = self.catching_up.replace(fetch)?;
         (before.from != fetch.from && before.base.index < fetch.base.index).then_some(Alarm::FetchStartsOver {
-            from: (before.from, before.base.index.0),
-            to: (fetch.from, fetch.base.index.0),
+            from: (before.from, before.base.index),
+            to: (fetch.from, fetch.base.index),
         })
     }
 
@@ -151,7 +151,7 @@ impl Installs {
                 continue;
             };
 
-            let is_needed = ctx.core.offer_install(now, to, LogId { term: Term(term), index: Index(index) });
+            let is_needed = ctx.core.offer_install(now, to, LogId { term: Term(term), index });
             if !is_needed {
                 self.offers.remove(&to);
                 continue;
@@ -232,7 +232,7 @@ impl Installs {
             }
             Some(unneeded) => ctx.background.free(unneeded),
             None => {
-                ctx.alarm(Alarm::NotFetched { peer: fetch.from, index: fetch.base.index.0 });
+                ctx.alarm(Alarm::NotFetched { peer: fetch.from, index: fetch.base.index });
                 ctx.core.answer_install(now.tick, fetch.from, fetch.base, false);
             }
         }
@@ -246,7 +246,7 @@ impl Installs {
 
     /// Records whether the checkpoint from the leader fit on the disk. Of several consecutive
     /// failures, only the first raises an alarm.
-    pub(crate) fn note_room(&mut self, ctx: &mut Context, index: u64, had_room: bool, now: Tick) {
+    pub(crate) fn note_room(&mut self, ctx: &mut Context, index: Index, had_room: bool, now: Tick) {
         if !had_room && self.no_room.is_none() {
             ctx.alarm(Alarm::NoRoomForCheckpoint { index });
         }

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use graven_raft::{Follower, NodeId, ProgressState, Tick};
+use graven_raft::{Follower, Index, NodeId, ProgressState, Tick};
 
 use crate::context::Context;
 use crate::disk::found::Kept;
@@ -39,7 +39,7 @@ pub(crate) struct LogPins(BTreeMap<NodeId, Pin>);
 struct Pin {
     /// The last log index that the checkpoint offered to the follower covers. The leader keeps the
     /// entries after this index.
-    index: u64,
+    index: Index,
     since: Tick,
 }
 
@@ -55,10 +55,10 @@ enum Over {
 
 impl Pin {
     /// The highest index that the leader may delete without harming this follower's catch-up.
-    fn position(&self, follower: &Follower) -> u64 {
+    fn position(&self, follower: &Follower) -> Index {
         match follower.state {
             ProgressState::Snapshot => self.index,
-            _ => self.index.max(follower.matched.0),
+            _ => self.index.max(follower.matched),
         }
     }
 
@@ -71,7 +71,7 @@ impl Pin {
         now: Tick,
         kept: &[Kept],
         max_held: usize,
-        until: u64,
+        until: Index,
     ) -> Option<Over> {
         let position = self.position(follower);
         let newest = kept.last().map_or(until, |kept| kept.index);
@@ -80,7 +80,7 @@ impl Pin {
             Some(Over::Quietly)
         } else if held > max_held {
             Some(Over::Loudly("the log grew by more than is kept for a transfer"))
-        } else if held > 0 && follower.full && follower.matched.0 >= self.index {
+        } else if held > 0 && follower.full && follower.matched >= self.index {
             // The follower has the checkpoint, but cannot reach the entries that would free its
             // disk. A newer checkpoint skips them.
             Some(Over::Loudly("its disk is full"))
@@ -96,7 +96,7 @@ impl LogPins {
     /// Keeps the entries after the checkpoint at `index` for the follower `to`, which was offered
     /// that checkpoint. Returns `false` if the same checkpoint was offered before. A repeated offer
     /// does not extend the time for which the entries are kept.
-    pub(crate) fn offered(&mut self, to: NodeId, index: u64, now: Tick) -> bool {
+    pub(crate) fn offered(&mut self, to: NodeId, index: Index, now: Tick) -> bool {
         let new = self.0.get(&to).is_none_or(|pin| pin.index != index);
         if new {
             self.0.insert(to, Pin { index, since: now });
@@ -105,7 +105,7 @@ impl LogPins {
     }
 
     /// Each follower with a pin, and the last entry of the checkpoint that it was offered.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, Index)> {
         self.0.iter().map(|(node, pin)| (*node, pin.index))
     }
 
@@ -123,8 +123,8 @@ impl LogPins {
         kept: &[Kept],
         max_held: usize,
         now: Tick,
-        until: u64,
-    ) -> u64 {
+        until: Index,
+    ) -> Index {
         let mut lowest = until;
         let mut over = Vec::new();
 
@@ -153,9 +153,8 @@ impl LogPins {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::Index;
-
     use super::*;
+    use crate::offsets::LogOffset;
 
     fn follower(state: ProgressState, matched: u64, heard: Tick) -> Follower {
         Follower {
@@ -172,22 +171,22 @@ mod tests {
     }
 
     fn kept(count: u64) -> Vec<Kept> {
-        (1..=count).map(|nth| Kept { index: nth * 10, term: 1, next_offset: nth * 10 }).collect()
+        (1..=count).map(|nth| Kept { index: Index(nth * 10), term: 1, next_offset: LogOffset(nth * 10) }).collect()
     }
 
-    const PIN: Pin = Pin { index: 10, since: Tick(0) };
+    const PIN: Pin = Pin { index: Index(10), since: Tick(0) };
     const HELD_MAX: usize = 16;
 
     #[test]
     fn what_follows_the_offered_checkpoint_is_kept_and_then_what_follows_the_last_entry_it_has() {
         let fetching = follower(ProgressState::Snapshot, 7, Tick(0));
         let fed = follower(ProgressState::Replicate, 27, Tick(0));
-        assert_eq!((PIN.position(&fetching), PIN.position(&fed)), (10, 27));
-        assert_eq!(PIN.reason_to_end(&fetching, Tick(1), &kept(4), HELD_MAX, 30), None);
-        assert_eq!(PIN.reason_to_end(&fed, Tick(1), &kept(4), HELD_MAX, 30), None);
+        assert_eq!((PIN.position(&fetching), PIN.position(&fed)), (Index(10), Index(27)));
+        assert_eq!(PIN.reason_to_end(&fetching, Tick(1), &kept(4), HELD_MAX, Index(30)), None);
+        assert_eq!(PIN.reason_to_end(&fed, Tick(1), &kept(4), HELD_MAX, Index(30)), None);
         let there = follower(ProgressState::Replicate, 40, Tick(0));
         assert_eq!(
-            PIN.reason_to_end(&there, Tick(1), &kept(4), HELD_MAX, 30),
+            PIN.reason_to_end(&there, Tick(1), &kept(4), HELD_MAX, Index(30)),
             Some(Over::Quietly),
             "it has what no release can take"
         );
@@ -198,16 +197,19 @@ mod tests {
         let at = Tick(PIN_US_MAX + 1);
         let fetching = |heard| follower(ProgressState::Snapshot, 7, heard);
         let max_held = HELD_MAX as u64 + 1;
-        assert_eq!(PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(max_held), HELD_MAX, max_held * 10), None);
+        assert_eq!(
+            PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(max_held), HELD_MAX, Index(max_held * 10)),
+            None
+        );
         let more = max_held + 1;
         assert!(matches!(
-            PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(more), HELD_MAX, more * 10),
+            PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(more), HELD_MAX, Index(more * 10)),
             Some(Over::Loudly(_))
         ));
-        assert!(matches!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, 30), Some(Over::Loudly(_))));
-        assert_eq!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, 10), None, "nothing waits for it");
+        assert!(matches!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, Index(30)), Some(Over::Loudly(_))));
+        assert_eq!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, Index(10)), None, "nothing waits for it");
         assert_eq!(
-            PIN.reason_to_end(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), &kept(4), HELD_MAX, 30),
+            PIN.reason_to_end(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), &kept(4), HELD_MAX, Index(30)),
             Some(Over::Quietly)
         );
     }
@@ -215,7 +217,7 @@ mod tests {
     #[test]
     fn a_full_follower_loses_its_pin_only_after_it_has_installed_the_checkpoint() {
         let full = |state, matched| Follower { full: true, ..follower(state, matched, Tick(0)) };
-        let reason = |follower| PIN.reason_to_end(&follower, Tick(1), &kept(4), HELD_MAX, 30);
+        let reason = |follower| PIN.reason_to_end(&follower, Tick(1), &kept(4), HELD_MAX, Index(30));
 
         assert_eq!(reason(full(ProgressState::Snapshot, 7)), None);
         assert_eq!(reason(full(ProgressState::Replicate, 17)), Some(Over::Loudly("its disk is full")));
@@ -224,10 +226,10 @@ mod tests {
     #[test]
     fn an_offer_made_again_goes_on_and_another_begins_anew() {
         let mut pins = LogPins::default();
-        pins.offered(NodeId(2), 10, Tick(5));
-        pins.offered(NodeId(2), 10, Tick(9));
+        pins.offered(NodeId(2), Index(10), Tick(5));
+        pins.offered(NodeId(2), Index(10), Tick(9));
         assert_eq!(pins.0[&NodeId(2)].since, Tick(5));
-        pins.offered(NodeId(2), 20, Tick(9));
-        assert_eq!((pins.0[&NodeId(2)].index, pins.0[&NodeId(2)].since), (20, Tick(9)));
+        pins.offered(NodeId(2), Index(20), Tick(9));
+        assert_eq!((pins.0[&NodeId(2)].index, pins.0[&NodeId(2)].since), (Index(20), Tick(9)));
     }
 }

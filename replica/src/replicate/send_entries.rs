@@ -12,8 +12,8 @@ use crate::effect::{Effect, Load, Now};
 pub(crate) struct Append {
     pub(crate) to: NodeId,
     pub(crate) head: AppendHead,
-    pub(crate) first: u64,
-    pub(crate) last: u64,
+    pub(crate) first: Index,
+    pub(crate) last: Index,
     pub(crate) max_bytes: usize,
 }
 
@@ -35,7 +35,7 @@ impl EntrySender {
             return send_frames(ctx, now, &append, frames);
         }
 
-        let last = append.last.min(ctx.log.ring_first() - 1);
+        let last = append.last.min(ctx.log.ring_first().previous());
         let load = Load { token: ctx.next_token(), first: append.first, last, max_bytes: append.max_bytes };
         self.0.insert(load.token, append);
         ctx.effects.push_back(Effect::Load(load));

@@ -1,35 +1,36 @@
 //! Validation of the log entries received from a leader, before the Raft core processes them.
 
 use graven_frame::Frame;
-use graven_raft::{AppendHead, Entry};
+use graven_raft::{AppendHead, Entry, Index};
 
 use crate::entry::entry_of;
 use crate::log_view::{LogView, Mark};
 
 pub(crate) enum BadEntries {
-    Diverged(u64),
+    Diverged(Index),
     Malformed(&'static str),
 }
 
 /// Checks that frames are contiguous and match this node's log; returns their entries.
 pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -> Result<Vec<Entry>, BadEntries> {
     let mut entries = Vec::with_capacity(frames.len());
-    let mut before = log.mark(head.prev.index.0).filter(|mark| mark.term == head.prev.term.0);
+    let mut before = log.mark(head.prev.index).filter(|mark| mark.term == head.prev.term.0);
     if before.is_some_and(|mark| head.prev_chain != 0 && mark.chain.0 != head.prev_chain) {
-        return Err(BadEntries::Diverged(head.prev.index.0));
+        return Err(BadEntries::Diverged(head.prev.index));
     }
 
-    let mut index = head.prev.index.0;
+    let mut index = head.prev.index;
     for frame in frames {
         let header = frame.header();
-        index += 1;
-        if header.index != index || header.term > head.term.0 {
+        if Index(header.index).since(index) != 1 || header.term > head.term.0 {
             return Err(BadEntries::Malformed("indexes or terms are out of order"));
         }
+        index = index.next();
 
         if let Some(before) = &before {
-            let follows = header.chain_after(before.chain) == header.chain && header.base_offset == before.next_offset;
-            if !follows && before.index == head.prev.index.0 {
+            let follows =
+                header.chain_after(before.chain) == header.chain && header.base_offset == before.next_offset.0;
+            if !follows && before.index == head.prev.index {
                 return Err(BadEntries::Diverged(before.index));
             }
             if !follows {

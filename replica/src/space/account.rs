@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use graven_protocol::ErrorCode;
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 use graven_wal::{FreeSpace, Quota};
 
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed, with_padding};
@@ -149,7 +149,7 @@ pub(crate) struct Account {
 
 impl Account {
     /// Charges a new entry, which `tables` already include.
-    pub(crate) fn note_entry(&mut self, index: u64, frame_len: usize, tables: &Tables) {
+    pub(crate) fn note_entry(&mut self, index: Index, frame_len: usize, tables: &Tables) {
         let had_room = self.room() > 0;
         self.written.add(index, signed(FreeSpace::record_bytes(frame_len)));
         self.copies = copies(tables, self.disk.segment);
@@ -267,12 +267,12 @@ impl Account {
     }
 
     /// The limit of a follower that had `spare` bytes after the entry `index`.
-    pub(crate) fn limit_of(&self, index: u64, spare: i64) -> i64 {
+    pub(crate) fn limit_of(&self, index: Index, spare: i64) -> i64 {
         self.written.at(index) + spare.clamp(-UNLIMITED, UNLIMITED)
     }
 
     /// Whether [`Account::limit_of`] charges a follower at `index` for only a part of its backlog.
-    pub(crate) fn is_far_behind(&self, index: u64) -> bool {
+    pub(crate) fn is_far_behind(&self, index: Index) -> bool {
         self.written.has_forgotten(index)
     }
 

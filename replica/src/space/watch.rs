@@ -129,7 +129,7 @@ impl Replica {
 
         // The checkpoints among the missing entries can take as much space as the entries.
         let written = &self.ctx.space.written;
-        Some(limit - (written.total() - written.at(follower.matched.0)))
+        Some(limit - (written.total() - written.at(follower.matched)))
     }
 
     fn limits(&self, own_limit: i64, now: Tick) -> ClusterLimits {
@@ -211,7 +211,7 @@ const STARVED_US: u64 = 15_000_000;
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::{Message, Report};
+    use graven_raft::{Index, Message, Report};
     use graven_wal::sim::SimDisk;
 
     use super::*;
@@ -254,7 +254,7 @@ mod tests {
         let behind = leader.replica.view().last_index;
         let last = behind + 2048;
         for index in behind + 1..=last {
-            leader.replica.ctx.space.written.add(index, 1 << 20);
+            leader.replica.ctx.space.written.add(Index(index), 1 << 20);
         }
         report(&mut leader, 2, last, 0);
 

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use graven_raft::Index;
+
 /// The disk space of all entries that this process has added to its log.
 #[derive(Debug, Default)]
 pub(super) struct Written {
@@ -13,7 +15,7 @@ pub(super) struct Written {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Sample {
-    index: u64,
+    index: Index,
     total: i64,
 }
 
@@ -23,10 +25,10 @@ impl Written {
     }
 
     /// Counts the entry `index`, which may supersede earlier entries.
-    pub(super) fn add(&mut self, index: u64, bytes: i64) {
-        if index != self.last.index + 1 {
+    pub(super) fn add(&mut self, index: Index, bytes: i64) {
+        if index != self.last.index.next() {
             self.samples.clear();
-            self.last.index = index - 1;
+            self.last.index = index.previous();
         }
 
         if self.samples.back().is_none_or(|sample| self.last.total - sample.total >= SAMPLE_EVERY_BYTES) {
@@ -39,7 +41,7 @@ impl Written {
     }
 
     /// Whether [`Written::at`] may overstate the total after the entry `index`.
-    pub(super) fn has_forgotten(&self, index: u64) -> bool {
+    pub(super) fn has_forgotten(&self, index: Index) -> bool {
         let oldest = self.samples.front().unwrap_or(&self.last);
         index < oldest.index || self.last.total - self.at(index) >= BACKLOG_BYTES_MAX
     }
@@ -47,7 +49,7 @@ impl Written {
     /// The approximate total after the entry `index`. The result is at most [`BACKLOG_BYTES_MAX`]
     /// below the current total, because a node that lags further may never receive all later
     /// entries.
-    pub(super) fn at(&self, index: u64) -> i64 {
+    pub(super) fn at(&self, index: Index) -> i64 {
         if index >= self.last.index {
             return self.last.total;
         }

@@ -11,6 +11,7 @@ pub(crate) mod table;
 use std::sync::LazyLock;
 
 use graven_frame::{Frame, FrameError, Kind};
+use graven_raft::Index;
 
 use self::table::LogTable;
 use crate::append::idempotency_keys::IdempotencyKeys;
@@ -18,6 +19,7 @@ use crate::background::Background;
 use crate::codec::Fields;
 use crate::features::list::Tables;
 use crate::hooks::TableHooks;
+use crate::offsets::LogOffset;
 // Re-exports that keep released paths working.
 #[doc(hidden)]
 pub use crate::features::{
@@ -57,20 +59,20 @@ impl Tables {
             self.all_mut().into_iter().try_for_each(|table| table.note(frame))?;
         }
         for command in &commands {
-            self.begin_command(frame.header().index);
+            self.begin_command(Index(frame.header().index));
             self.note(command)?;
         }
         Ok(())
     }
 
-    pub(crate) fn truncate(&mut self, index: u64, background: &mut Background) {
+    pub(crate) fn truncate(&mut self, index: Index, background: &mut Background) {
         for table in self.all_mut() {
             table.truncate(index, background);
         }
     }
 
     /// Makes the entries up to `index` visible to readers.
-    pub(crate) fn pass(&mut self, index: u64) {
+    pub(crate) fn pass(&mut self, index: Index) {
         for table in self.all_mut() {
             table.pass(index);
         }
@@ -89,9 +91,9 @@ impl Tables {
     /// `log_begins`. After a restart, the two offsets can differ until the node learns that its
     /// last trim is committed. The result is never stored as a trim, because a node with a full
     /// disk also deletes log segments without a trim, to make room for a checkpoint.
-    pub(crate) fn first_offset(&self, log_begins: u64) -> u64 {
+    pub(crate) fn first_offset(&self, log_begins: LogOffset) -> LogOffset {
         let is_trimmed = self.trims.latest().first_offset >= log_begins;
-        self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { 0 })
+        self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { LogOffset::ZERO })
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, Kind};
+use graven_raft::Index;
 
 use crate::background::Background;
 use crate::codec::Fields;
@@ -47,7 +48,7 @@ pub(crate) struct Replicated<T: Table> {
     latest: Arc<T>,
     /// Commands that are applied to `latest` but not yet to `visible`, each with the index of its
     /// entry.
-    pending: VecDeque<(u64, T::Command)>,
+    pending: VecDeque<(Index, T::Command)>,
     version: u64,
 }
 
@@ -75,7 +76,7 @@ impl<T: Table> Replicated<T> {
     }
 
     /// The commands up to entry `index` that are in the log but not yet visible to readers.
-    pub(crate) fn pending_up_to(&self, index: u64) -> impl Iterator<Item = &T::Command> {
+    pub(crate) fn pending_up_to(&self, index: Index) -> impl Iterator<Item = &T::Command> {
         self.pending.iter().take_while(move |(at, _)| *at <= index).map(|(_, command)| command)
     }
 
@@ -106,9 +107,9 @@ pub(crate) trait LogTable {
     /// only after a call of `pass`.
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError>;
     /// Undoes the log entries from `index` on. Those entries must not be visible to readers yet.
-    fn truncate(&mut self, index: u64, background: &mut Background);
+    fn truncate(&mut self, index: Index, background: &mut Background);
     /// Makes the entries up to `index`, now committed and durable, visible to readers.
-    fn pass(&mut self, index: u64);
+    fn pass(&mut self, index: Index);
     /// A counter that increases with every change that readers can see.
     fn version(&self) -> u64;
     /// Raises this table's change counter above the counter of `before`, the old table that this
@@ -130,12 +131,12 @@ impl<T: Table> LogTable for Replicated<T> {
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         if let Some(command) = command::<T>(frame)? {
             Arc::make_mut(&mut self.latest).apply(&command);
-            self.pending.push_back((frame.header().index, command));
+            self.pending.push_back((Index(frame.header().index), command));
         }
         Ok(())
     }
 
-    fn truncate(&mut self, index: u64, background: &mut Background) {
+    fn truncate(&mut self, index: Index, background: &mut Background) {
         let kept = self.pending.partition_point(|(at, _)| *at < index);
         if kept == self.pending.len() {
             return;
@@ -148,7 +149,7 @@ impl<T: Table> LogTable for Replicated<T> {
         }
     }
 
-    fn pass(&mut self, index: u64) {
+    fn pass(&mut self, index: Index) {
         while self.pending.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, command)) = self.pending.pop_front()
         {

@@ -12,6 +12,7 @@ use graven_frame::{Frame, Kind};
 use crate::codec::Fields;
 use crate::features::list::Tables;
 use crate::hooks::TableHooks;
+use crate::offsets::LogOffset;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
@@ -20,12 +21,12 @@ const TRIM_VERSION: u32 = 1;
 /// header, not in a section.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Trims {
-    pub(crate) first_offset: u64,
+    pub(crate) first_offset: LogOffset,
 }
 
 impl Table for Trims {
     /// The offset before which all records are trimmed.
-    type Command = u64;
+    type Command = LogOffset;
     const KIND: Kind = Kind::RESERVE_COMMAND;
     const SECTION: Option<u32> = None;
 
@@ -33,14 +34,14 @@ impl Table for Trims {
         frame.header().kind == Kind::RESERVE_COMMAND && !Tables::is_feature_command(&frame.body().concat())
     }
 
-    fn command(frame: &Frame) -> Option<u64> {
+    fn command(frame: &Frame) -> Option<LogOffset> {
         let body = frame.body().concat();
         let (head, offset) = body.split_at_checked(8)?;
-        let offset = offset.try_into().map(u64::from_le_bytes).ok();
+        let offset = offset.try_into().map(u64::from_le_bytes).map(LogOffset).ok();
         offset.filter(|_| head[..] == u64::from(TRIM_VERSION).to_le_bytes()[..])
     }
 
-    fn apply(&mut self, first_offset: &u64) {
+    fn apply(&mut self, first_offset: &LogOffset) {
         self.first_offset = self.first_offset.max(*first_offset);
     }
 
@@ -54,13 +55,14 @@ impl Table for Trims {
 }
 
 /// Body of an entry that trims all records before the offset `before`.
-pub(crate) fn encode_trim(before: u64) -> Vec<u8> {
-    [u64::from(TRIM_VERSION).to_le_bytes(), before.to_le_bytes()].concat()
+pub(crate) fn encode_trim(before: LogOffset) -> Vec<u8> {
+    [u64::from(TRIM_VERSION).to_le_bytes(), before.0.to_le_bytes()].concat()
 }
 
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
+    use graven_raft::Index;
 
     use super::*;
     use crate::tables::table::{LogTable, Replicated};
@@ -77,21 +79,22 @@ mod tests {
     fn trims_take_effect_in_order_where_they_may_be_seen_and_a_truncation_takes_them_back() {
         let mut trims = Replicated::<Trims>::default();
         for (index, offset) in [(3, 10), (5, 30), (8, 40)] {
-            trims.note(&trim(index, encode_trim(offset))).expect("well formed");
+            trims.note(&trim(index, encode_trim(LogOffset(offset)))).expect("well formed");
         }
-        assert_eq!(trims.latest().first_offset, 40);
-        trims.truncate(8, &mut crate::background::Background::default());
-        assert_eq!(trims.latest().first_offset, 30);
+        assert_eq!(trims.latest().first_offset, LogOffset(40));
+        trims.truncate(Index(8), &mut crate::background::Background::default());
+        assert_eq!(trims.latest().first_offset, LogOffset(30));
         for (passed, first_offset) in [(2, 0), (4, 10), (4, 10), (9, 30)] {
-            trims.pass(passed);
-            assert_eq!(trims.visible().first_offset, first_offset, "behind entry {passed}");
+            trims.pass(Index(passed));
+            assert_eq!(trims.visible().first_offset, LogOffset(first_offset), "behind entry {passed}");
         }
     }
 
     #[test]
     fn a_body_that_is_no_trim_is_refused() {
-        assert_eq!(Trims::command(&trim(1, encode_trim(7))), Some(7));
-        for bad in [vec![], vec![1], encode_trim(7)[..15].to_vec(), [encode_trim(7), vec![0]].concat(), vec![0; 16]] {
+        let good = encode_trim(LogOffset(7));
+        assert_eq!(Trims::command(&trim(1, good.clone())), Some(LogOffset(7)));
+        for bad in [vec![], vec![1], good[..15].to_vec(), [good, vec![0]].concat(), vec![0; 16]] {
             assert_eq!(Trims::command(&trim(1, bad.clone())), None, "{bad:?}");
         }
     }

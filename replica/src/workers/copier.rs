@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use graven_frame::{Body, Group};
 use graven_protocol::streams::StreamHeadRef;
+use graven_raft::Index;
 use graven_wal::{LogReader, ReadError};
 
 use crate::features::staged::copy::{PART_BYTES, Part, Progress, WHOLE_BYTES};
@@ -17,21 +18,21 @@ const INDEXES_MAX: usize = 65_536;
 pub enum CopyError {
     /// The entry with this index is damaged on this node.
     #[error("the staged entry {0} is damaged")]
-    Damaged(u64),
+    Damaged(Index),
     /// The log no longer has the entry with this index. If the transaction is still unfinished, the
     /// cluster was recovered from a node that had not caught up.
     #[error("the staged entry {0} is missing")]
-    Lost(u64),
+    Lost(Index),
     /// Any other failure of the log's reader.
     #[error(transparent)]
     Read(ReadError),
 }
 
 impl CopyError {
-    fn of(index: u64, cause: ReadError) -> CopyError {
+    fn of(index: Index, cause: ReadError) -> CopyError {
         match cause {
             ReadError::Trimmed { .. } => CopyError::Lost(index),
-            ReadError::Damaged(damage) => CopyError::Damaged(damage.first_index),
+            ReadError::Damaged(damage) => CopyError::Damaged(Index(damage.first_index)),
             cause => CopyError::Read(cause),
         }
     }
@@ -46,19 +47,19 @@ pub struct Copier {
     indexes_max: usize,
     at: ReadPosition,
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
-    next: Vec<u64>,
+    next: Vec<Index>,
     /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
     /// stack holds the last log index of each run, with the earliest run on top.
-    runs: Vec<u64>,
+    runs: Vec<Index>,
 }
 
 /// Where the last successful read of a [`Copier`] has stopped.
 #[derive(Debug, Default)]
 struct ReadPosition {
     /// Index of the transaction's last staged entry.
-    last: u64,
+    last: Index,
     /// Index of the last entry that was read.
-    through: u64,
+    through: Index,
 }
 
 impl Default for Copier {
@@ -88,11 +89,12 @@ impl Copier {
             self.runs = vec![from.last];
         }
 
-        let max_bytes = if from.copied == 0 && from.bytes <= self.whole_bytes { u64::MAX } else { self.part_bytes };
+        let max_bytes =
+            if from.copied == Index::ZERO && from.bytes <= self.whole_bytes { u64::MAX } else { self.part_bytes };
         let mut part = Part { from: from.clone(), through: from.copied, bytes: 0, groups: Vec::new() };
         while part.through < from.last {
             let index = self.next_index(log, part.through)?;
-            let frame = log.frame(index).map_err(|cause| CopyError::of(index, cause))?;
+            let frame = log.frame(index.0).map_err(|cause| CopyError::of(index, cause))?;
             let bytes = frame.body().len() as u64;
             if part.bytes > 0 && part.bytes + bytes > max_bytes {
                 break;
@@ -119,7 +121,7 @@ impl Copier {
 
     /// The index of the transaction's next staged entry after `done`. Follows the links without
     /// verifying checksums, which would require reading all records.
-    fn next_index(&mut self, log: &LogReader, done: u64) -> Result<u64, CopyError> {
+    fn next_index(&mut self, log: &LogReader, done: Index) -> Result<Index, CopyError> {
         if self.next.is_empty() {
             let mut index = self.runs.pop().unwrap_or(done);
             while index > done {
@@ -136,11 +138,11 @@ impl Copier {
 }
 
 /// The index of the staged entry before the one at `index`, in the same transaction.
-fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
-    let frame = log.frame(index).map_err(|cause| CopyError::of(index, cause))?;
+fn previous(log: &LogReader, index: Index) -> Result<Index, CopyError> {
+    let frame = log.frame(index.0).map_err(|cause| CopyError::of(index, cause))?;
     let previous = Staged::previous_of(&frame).filter(|previous| *previous < index).ok_or(CopyError::Damaged(index))?;
     // A damaged link must not be mistaken for a lost entry.
-    if (1..log.first_index()).contains(&previous) && frame.verify(None).is_err() {
+    if (1..log.first_index()).contains(&previous.0) && frame.verify(None).is_err() {
         return Err(CopyError::Damaged(index));
     }
     Ok(previous)
@@ -148,10 +150,10 @@ fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
 
 /// Finds the damaged log entry whose corrupt back link led from the staged entry `last` to the
 /// unrelated entry `wrong`.
-fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
+fn damaged_link(log: &LogReader, last: Index, wrong: Index) -> Index {
     let mut index = last;
     while index > wrong
-        && log.frame(index).is_ok_and(|frame| frame.verify(None).is_ok())
+        && log.frame(index.0).is_ok_and(|frame| frame.verify(None).is_ok())
         && let Ok(before) = previous(log, index)
     {
         index = before;

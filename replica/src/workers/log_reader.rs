@@ -6,23 +6,25 @@
 //! The caller calls [`ReadCursor::step`] and carries out the result.
 
 use graven_frame::{Frame, Kind};
+use graven_raft::Index;
 use graven_wal::ReadError;
 
 use crate::effect::View;
+use crate::offsets::LogOffset;
 use crate::workers::archive::reader::{Archived, RecordReadError, RecordReader};
 
 /// A reader's position in the log. It yields committed records in order, and reports any that were
 /// trimmed before they could be read.
 #[derive(Debug, Clone)]
 pub struct ReadCursor {
-    next: u64,
+    next: LogOffset,
     /// Index of the next log entry to read; `None` if it must be looked up from the offset `next`.
-    entry: Option<u64>,
+    entry: Option<Index>,
     /// The offset that was last reported in a [`Step::CaughtUp`]. It is kept so that no offset is
     /// reported twice.
-    told: Option<u64>,
+    told: Option<LogOffset>,
     /// All records in the log entries up to this index have been returned to the reader.
-    passed: u64,
+    passed: Index,
     /// Records that were prefetched from the archive and not yet returned to the reader.
     archived: Archived,
 }
@@ -35,14 +37,14 @@ pub enum Step {
     /// Tell the reader that the records `from..to` were trimmed. Reading continues at `to`.
     Trimmed {
         /// The offset of the first trimmed record that the reader will not receive.
-        from: u64,
+        from: LogOffset,
         /// The offset of the first record that still exists after the trimmed range.
-        to: u64,
+        to: LogOffset,
     },
     /// Tell the reader that it has all committed records.
     CaughtUp {
         /// The next offset of the committed log, which is also the reader's current position.
-        next_offset: u64,
+        next_offset: LogOffset,
     },
     /// There is nothing to read. Wait until the replica publishes a new [`View`].
     Wait,
@@ -51,34 +53,35 @@ pub enum Step {
 impl ReadCursor {
     /// A cursor that starts at offset `next`, which may be beyond the end of the log.
     #[must_use]
-    pub fn new(next: u64) -> ReadCursor {
-        ReadCursor { next, entry: None, told: None, passed: 0, archived: Archived::default() }
+    pub fn new(next: LogOffset) -> ReadCursor {
+        ReadCursor { next, entry: None, told: None, passed: Index::ZERO, archived: Archived::default() }
     }
 
     /// Offset of the next record to return. The offset jumps forward if records are trimmed before
     /// the reader gets them.
     #[must_use]
-    pub fn next_offset(&self) -> u64 {
+    pub fn next_offset(&self) -> LogOffset {
         self.next
     }
 
     /// Index of the next log entry to read; `None` before the first read, and after the cursor has
     /// skipped trimmed records.
     #[must_use]
-    pub fn entry(&self) -> Option<u64> {
+    pub fn entry(&self) -> Option<Index> {
         self.entry
     }
 
     /// The log index up to which the reader has received all records.
     #[must_use]
-    pub fn passed(&self) -> u64 {
+    pub fn passed(&self) -> Index {
         self.passed
     }
 
     /// The next action, given the replica's current `view`.
     #[must_use]
     pub fn step(&mut self, view: &View) -> Step {
-        let to = if self.next < view.first_offset { view.first_offset } else { self.next_stored() };
+        let first_offset = LogOffset(view.first_offset);
+        let to = if self.next < first_offset { first_offset } else { self.next_stored() };
         if self.next < to {
             let from = std::mem::replace(&mut self.next, to);
             self.entry = None;
@@ -86,16 +89,17 @@ impl ReadCursor {
             return Step::Trimmed { from, to: self.next };
         }
 
-        if self.next < view.next_offset {
+        let next_offset = LogOffset(view.next_offset);
+        if self.next < next_offset {
             return Step::Read;
         }
 
         // The read cursor may be beyond the committed end of the log, because a state machine that
         // was restored from a snapshot can be ahead of the commit index that this node knows.
-        if self.next >= view.next_offset {
-            self.passed = self.passed.max(view.readable_index);
+        if self.next >= next_offset {
+            self.passed = self.passed.max(Index(view.readable_index));
         }
-        if self.next == view.next_offset && self.told != Some(self.next) {
+        if self.next == next_offset && self.told != Some(self.next) {
             self.told = Some(self.next);
             return Step::CaughtUp { next_offset: self.next };
         }
@@ -110,13 +114,13 @@ impl ReadCursor {
     }
 
     /// The offset of the next record, skipping any known gap in the archive.
-    fn next_stored(&self) -> u64 {
-        self.archived_ahead().first().map_or(self.archived.end, |frame| frame.header().base_offset)
+    fn next_stored(&self) -> LogOffset {
+        self.archived_ahead().first().map_or(self.archived.end, |frame| LogOffset(frame.header().base_offset))
     }
 
     fn archived_ahead(&self) -> &[Frame] {
         let frames = &self.archived.frames;
-        &frames[frames.partition_point(|frame| frame.next_offset() <= self.next)..]
+        &frames[frames.partition_point(|frame| LogOffset(frame.next_offset()) <= self.next)..]
     }
 
     /// Returns about `max_bytes` of the frames that were prefetched from the archive, and moves the
@@ -125,11 +129,14 @@ impl ReadCursor {
         let mut found = Vec::new();
         let mut bytes = 0;
         while bytes <= max_bytes
-            && let Some(frame) =
-                self.archived_ahead().first().filter(|frame| frame.header().base_offset <= self.next).cloned()
+            && let Some(frame) = self
+                .archived_ahead()
+                .first()
+                .filter(|frame| LogOffset(frame.header().base_offset) <= self.next)
+                .cloned()
         {
             bytes += frame.encoded_len();
-            self.next = frame.next_offset();
+            self.next = LogOffset(frame.next_offset());
             found.push(frame);
         }
         self.forget_archived();
@@ -139,7 +146,7 @@ impl ReadCursor {
     /// Frees the archive frames that the reader has already received, because they use memory or
     /// keep their archive file open.
     fn forget_archived(&mut self) {
-        if (1..=self.next).contains(&self.archived.end) {
+        if LogOffset::ZERO < self.archived.end && self.archived.end <= self.next {
             self.archived = Archived::default();
         }
     }
@@ -158,11 +165,11 @@ impl ReadCursor {
     ) -> Result<Vec<Frame>, RecordReadError> {
         let reader = records.log();
         let mut found = self.take_archived(max_bytes);
-        while found.is_empty() && self.next < view.next_offset && !self.is_at_gap() {
+        while found.is_empty() && self.next < LogOffset(view.next_offset) && !self.is_at_gap() {
             let from = match self.entry {
                 Some(index) => index,
-                None => match reader.index_of_offset(self.next) {
-                    Ok(Some(index)) => index,
+                None => match reader.index_of_offset(self.next.0) {
+                    Ok(Some(index)) => Index(index),
                     Ok(None) => return Ok(found),
                     Err(ReadError::Trimmed { .. }) => {
                         self.archived = records.archived(self.next, max_bytes)?;
@@ -172,10 +179,10 @@ impl ReadCursor {
                 },
             };
 
-            if from > view.readable_index {
+            if from > Index(view.readable_index) {
                 return Ok(found);
             }
-            let frames = match reader.frames(from, view.readable_index, max_bytes) {
+            let frames = match reader.frames(from.0, view.readable_index, max_bytes) {
                 // The entry was deleted, but the next record may still exist in a later entry or in
                 // the archive. Look that record up again by its offset.
                 Err(ReadError::Trimmed { .. }) => {
@@ -197,7 +204,7 @@ impl ReadCursor {
     #[must_use]
     pub fn read_in_memory(&mut self, records: &RecordReader, view: &View, max_bytes: usize) -> Vec<Frame> {
         while let Some(from) = self.entry {
-            let frames = records.log().frames_in_memory(from, view.readable_index, max_bytes);
+            let frames = records.log().frames_in_memory(from.0, view.readable_index, max_bytes);
             if frames.is_empty() {
                 break;
             }
@@ -212,9 +219,10 @@ impl ReadCursor {
     /// Moves the read cursor past `frames`, and returns the frames that contain records.
     fn take(&mut self, mut frames: Vec<Frame>) -> Vec<Frame> {
         let Some(last) = frames.last() else { return frames };
-        self.entry = Some(last.header().index + 1);
-        self.passed = last.header().index;
-        self.next = self.next.max(last.next_offset());
+        let index = Index(last.header().index);
+        self.entry = Some(index.next());
+        self.passed = index;
+        self.next = self.next.max(LogOffset(last.next_offset()));
         frames.retain(|frame| frame.header().kind == Kind::Records);
         frames
     }

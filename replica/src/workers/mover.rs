@@ -17,6 +17,7 @@ use crate::features::scheduled::batch::{Deliveries, OVERHEAD_BYTES, ScheduledBat
 use crate::features::streams::front::Mark;
 use crate::features::streams::schedule::{Key, Schedule};
 use crate::features::streams::table::Stream;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
 use crate::workers::streams::directory::Entries;
 use crate::workers::streams::reader::StreamCursor;
@@ -126,8 +127,7 @@ impl Mover {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
     key: Key,
-    /// The batch's log offset plus one.
-    place: u64,
+    place: LogPosition,
 }
 
 /// A min-heap of the waiting batches in the part of a hidden stream that was read so far.
@@ -137,12 +137,12 @@ struct Heap {
     cursor: Option<StreamCursor>,
     /// The hidden stream's first offset at the time when trimmed batches were last removed from the
     /// heap.
-    first_offset: u64,
+    first_offset: StreamOffset,
 }
 
 impl Heap {
     fn is_complete(&self, hidden: &Stream) -> bool {
-        self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.info.next_offset)
+        self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.next_offset())
     }
 
     /// Removes delivered and trimmed batches from the heap, and reads about `max_bytes` bytes of
@@ -168,12 +168,12 @@ impl Heap {
         let cursor = match &mut self.cursor {
             Some(cursor) if cursor.next_offset() >= hidden.first_offset() => cursor,
             outdated => {
-                let start = StreamStart::Offset(hidden.first_offset());
+                let start = StreamStart::Offset(hidden.first_offset().0);
                 outdated.insert(StreamCursor::open_in(entries, hidden, start)?.0)
             }
         };
         let mut bytes = 0;
-        while bytes < max_bytes && cursor.next_offset() < hidden.info.next_offset {
+        while bytes < max_bytes && cursor.next_offset() < hidden.next_offset() {
             for stored in cursor.next_stored(entries, hidden)? {
                 let key = ScheduledBatch::key_of(&stored.group).filter(|key| *key > moved);
                 self.waiting.extend(key.map(|key| Reverse(Waiting { key, place: stored.place })));
@@ -185,7 +185,7 @@ impl Heap {
     }
 
     /// The log positions of the `count` oldest waiting batches, in ascending order.
-    fn oldest(&self, count: usize) -> Vec<u64> {
+    fn oldest(&self, count: usize) -> Vec<LogPosition> {
         let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
         for Reverse(Waiting { place, .. }) in &self.waiting {
             if oldest.len() < count {
@@ -214,7 +214,7 @@ struct Planner<'a, 'b> {
 
 impl Planner<'_, '_> {
     /// Plans the move. `log_next` is the log's next offset at the start of the round.
-    fn plan(&mut self, log_next: u64) -> Result<Move, RecordReadError> {
+    fn plan(&mut self, log_next: LogOffset) -> Result<Move, RecordReadError> {
         let Task { hidden, partitions, watermark, .. } = self.task;
         let mut left = hidden.schedule();
         let mut deliveries = Deliveries::new(partitions);
@@ -243,9 +243,9 @@ impl Planner<'_, '_> {
         let (copies, trim_to) = self.compact()?;
 
         let trim_to = trim_to.unwrap_or(Mark {
-            offset: hidden.info.next_offset,
+            offset: hidden.next_offset(),
             bytes_before: hidden.info.bytes,
-            place: log_next + 1,
+            place: LogPosition::of(log_next),
             timestamp_ms: 1,
             ..Mark::default()
         });
@@ -296,9 +296,10 @@ impl Planner<'_, '_> {
 
     /// Reads the batch at the log position `place`, and returns it with the `Mark` for trimming the
     /// hidden stream up to the batch. `None` if the log has lost the batch.
-    fn read(&mut self, place: u64) -> Result<Option<(ScheduledBatch, Mark)>, RecordReadError> {
+    fn read(&mut self, place: LogPosition) -> Result<Option<(ScheduledBatch, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
-        let batch = ScheduledBatch::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
+        let batch =
+            ScheduledBatch::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place.offset_or_zero() })?;
         // Avoid timestamp 0, which in a `Mark` means "not looked up yet" and would make retention
         // read the batch.
         let mark =

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_replica::LogOffset;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::ReadError;
@@ -85,7 +86,7 @@ impl Applied {
         for (command, at) in self.commands.iter().zip(0..) {
             self.first.entry(command.clone()).or_insert(at);
         }
-        self.feed = Some(ReadCursor::new(offset));
+        self.feed = Some(ReadCursor::new(LogOffset(offset)));
         self.restored = offset;
     }
 

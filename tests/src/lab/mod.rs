@@ -377,7 +377,7 @@ impl Lab {
         for server in 1..=self.servers {
             let Some(process) = &self.cluster.node(server).process else { continue };
             let node = self.cluster.node(server);
-            let state = (node.states.newest, self.cluster.checkers_log());
+            let state = (node.states.newest.0, self.cluster.checkers_log());
             let applied = &mut self.applied[server as usize];
             applied.catch_up(server, node.life, process, state)?;
             let Some(command) = applied.at(offset) else { continue };
@@ -399,7 +399,7 @@ impl Lab {
         for server in 1..=self.servers {
             let Some(process) = &self.cluster.node(server).process else { continue };
             let node = self.cluster.node(server);
-            let state = (node.states.newest, self.cluster.checkers_log());
+            let state = (node.states.newest.0, self.cluster.checkers_log());
             let applied = &mut self.applied[server as usize];
             applied.catch_up(server, node.life, process, state)?;
             if let Some(offset) = applied.offset_of(command) {

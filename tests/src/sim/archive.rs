@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
+use graven_replica::LogOffset;
 use graven_replica::archive::file::{is_intact, read_range};
 use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
@@ -123,9 +124,10 @@ impl Cluster {
                     (process.archive.timing.get_or_insert(drawn), process.clock.now(now_us).wall_ms);
                 (timing.time_ms, timing.keeps_format_1) = (time_ms, timing.keeps_format_1 && now_us < UPGRADE_US);
                 if is_demanded && !is_healed {
-                    timing.demand = Some(Demand { until: process.replica.view().next_offset, since_ms: time_ms });
+                    let until = LogOffset(process.replica.view().next_offset);
+                    timing.demand = Some(Demand { until, since_ms: time_ms });
                 }
-                let mut task = process.replica.archive_task(Some(until));
+                let mut task = process.replica.archive_task(Some(LogOffset(until)));
                 task.timing = *timing;
                 process.archive.task = Some(task);
             }
@@ -206,7 +208,7 @@ impl Cluster {
         self.stats.dropped_files += dropped;
         self.stats.archive_repairs += round.damaged.len() as u64;
         let packed = step.as_ref().filter(|step| step.replaces.is_empty()).and_then(|step| step.packed.as_ref());
-        self.stats.compactions += u64::from(packed.is_some_and(|packed| packed.omits_before > 0));
+        self.stats.compactions += u64::from(packed.is_some_and(|packed| packed.omits_before > LogOffset::ZERO));
         if !round.trims.is_empty() {
             self.ask(node, Request::Stream(StreamRequest::Planned(round.trims)));
         }
@@ -309,12 +311,12 @@ impl Cluster {
     /// Reads at least `count` offsets of the log on `node`, from the offset `from` on.
     pub(crate) fn read_log(&self, node: u64, from: u64, count: u64) -> Checked {
         let Some(process) = self.node(node).process.as_ref() else { return Ok(()) };
-        let (view, mut cursor, mut next) = (process.replica.view(), ReadCursor::new(from), from);
+        let (view, mut cursor, mut next) = (process.replica.view(), ReadCursor::new(LogOffset(from)), from);
         // Only the first frame, and the one after a trim, may begin before the reader's offset.
         let mut may_overlap = true;
         while next < view.next_offset.min(from.saturating_add(count)) {
             let frames = match cursor.step(&view) {
-                Step::Trimmed { from, to } if from == next && to > from => {
+                Step::Trimmed { from: LogOffset(from), to: LogOffset(to) } if from == next && to > from => {
                     self.checkers.are_trimmed(from..to)?;
                     (next, may_overlap) = (to, to == view.first_offset);
                     continue;

@@ -10,7 +10,7 @@ use graven_replica::keys::table::KeyChange;
 use graven_replica::streams::table::{NewStream, StreamCommand};
 use graven_replica::transactions::entry::Attempt;
 use graven_replica::transactions::{Step, Transacted, Transaction};
-use graven_replica::{Answer, Rejection, Replica, RequestId};
+use graven_replica::{Answer, Rejection, Replica, RequestId, StreamOffset};
 
 use crate::check::bank::{ACCOUNTS, Booking, number_in};
 use crate::check::{Checked, violated};
@@ -63,14 +63,15 @@ impl Cluster {
         let mut steps = legs.map(booking).to_vec();
         let [expects, has_keys, advances, acks, meets_other] = [300, 500, 200, 400, 150].map(|it| self.rng.chance(it));
         let replica = self.replica(node)?;
-        let end_of = |id| replica.streams().get(id).map_or(0, |stream| stream.info.next_offset);
+        let end_of = |id| replica.streams().get(id).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
         steps.extend(expects.then(|| Step::Stream { id: ids[from], next_offset: Some(end_of(ids[from])) }));
         if has_keys {
             steps.extend(legs.map(|(account, amount)| change_of(replica, ACCOUNTS[account], amount)));
         }
         if advances {
             let cursor = (ids[0], CURSOR.to_owned());
-            let expected = Some(replica.stream_cursors().get(&cursor).map_or(0, |queue| queue.offset()));
+            let expected =
+                Some(replica.stream_cursors().get(&cursor).map_or(StreamOffset::ZERO, |queue| queue.offset()));
             steps.push(Step::Advance { cursor, offset: end_of(ids[0]), expected, by_admin: false });
         }
         // The last append goes to a stream that may be closed or dropped by then.

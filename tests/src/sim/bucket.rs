@@ -11,6 +11,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use graven_raft::Index;
 use graven_replica::bucket::restore::LogWalk;
 use graven_replica::bucket::{
     Base, BaseName, BucketCommand, BucketUploader, FileUploads, Listing, Name, Repairs, Settings, Store as _, Time,
@@ -84,7 +85,7 @@ fn at_once<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// The last entry that follows the entry `after` in the log objects, without a gap.
-fn log_end(listing: &Listing, after: u64) -> u64 {
+fn log_end(listing: &Listing, after: Index) -> Index {
     listing.logs().fold(after, |end, log| if log.first <= end + 1 { end.max(log.last) } else { end })
 }
 
@@ -136,7 +137,7 @@ impl Cluster {
         }
         let progress = thread.keeper.progress(process.replica.view().term.0);
         if progress.recovery_point_ms == Some(time.wall_ms) {
-            bucket.promise(progress.uploaded.unwrap_or(0));
+            bucket.promise(progress.uploaded.map_or(0, |uploaded| uploaded.0));
         }
 
         let uploaded = progress.uploaded.filter(|_| has_sent);
@@ -213,7 +214,7 @@ impl Cluster {
             // After a gap, the recovery point stays behind the uploads until the next base. A
             // leader's clock may be behind the log's.
             let wanted_ms = process.map_or(0, |it| it.clock.now(began).wall_ms).min(entry_ms.saturating_sub(1));
-            if progress.recovery_point_ms >= Some(wanted_ms) && progress.uploaded >= Some(index) {
+            if progress.recovery_point_ms >= Some(wanted_ms) && progress.uploaded >= Some(Index(index)) {
                 return Ok(true);
             }
             // Files of format 1 are never uploaded, and some simulated nodes never convert them.
@@ -266,22 +267,22 @@ impl Cluster {
         let checkpoint = base.read_checkpoint(bucket, cluster).await.map_err(|it| it.to_string())?;
         let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|it| it.to_string())?;
         let (begins, mut at, mut walk) = (*state.at(), *state.at(), LogWalk::new(bucket, cluster, listing));
-        while at.index < until.max(name.index) {
+        while at.index < until.max(name.index.0) {
             let frames = walk.next(&at).await.unwrap_or_default();
             let Some(last) = frames.last().map(|frame| *frame.header()) else { break };
             if log.get(last.index as usize - 1).is_none_or(|frame| *frame.header() != last) {
                 return Err(format!("its entry {} is not the committed one", last.index));
             }
-            for frame in frames.iter().filter(|frame| frame.header().index <= name.index) {
+            for frame in frames.iter().filter(|frame| frame.header().index <= name.index.0) {
                 state.push(frame).map_err(|it| it.to_string())?;
             }
             at = graven_wal::LogBase::after(&last);
         }
-        if at.index < name.index || state.lacks_batches_up_to(begins.index) {
+        if at.index < name.index.0 || state.lacks_batches_up_to(begins.index) {
             return Err(format!("its log has only the entries after {} up to {}", begins.index, at.index));
         }
         if begins.next_offset > state.first_offset()
-            && (base.list != *state.archive() || base.list.front < begins.next_offset)
+            && (base.list != *state.archive() || base.list.front.0 < begins.next_offset)
         {
             return Err(format!("it lacks records before offset {}", begins.next_offset));
         }

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BinaryHeap};
 use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
 use graven_protocol::incarnation;
 use graven_raft::invariants::check_step;
-use graven_raft::{AppendHead, Message, NodeId, Role};
+use graven_raft::{AppendHead, Index, Message, NodeId, Role};
 use graven_replica::background::Job;
 use graven_replica::membership::{Member, MemberRole, Members};
-use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, Now, Rejection, Replica};
+use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, LogOffset, Now, Rejection, Replica};
 use graven_snapshot::Checkpoint;
 use graven_wal::ReadError;
 
@@ -631,13 +631,13 @@ impl Cluster {
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         process.applying = false;
         let offset = self.checkers.log().get(index as usize - 1).map_or(0, Frame::next_offset);
-        self.input_of(node, life, |replica, now| replica.applied(now, index))?;
-        self.maybe_save_state(node, life, offset)
+        self.input_of(node, life, |replica, now| replica.applied(now, Index(index)))?;
+        self.maybe_save_state(node, life, LogOffset(offset))
     }
 
     fn on_loaded(&mut self, node: u64, life: u64, load: Load) -> Checked {
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
-        let mut frames = match process.reader.frames(load.first, load.last, load.max_bytes) {
+        let mut frames = match process.reader.frames(load.first.0, load.last.0, load.max_bytes) {
             Ok(frames) => frames,
             Err(error) => {
                 if let ReadError::Damaged(damage) = error {

@@ -1,7 +1,7 @@
 //! Consumers that advance named cursors, while other clients set and drop the same cursors.
 
 use graven_replica::cursors::table::Move;
-use graven_replica::{Answer, Rejection, RequestId};
+use graven_replica::{Answer, LogOffset, Rejection, RequestId};
 
 use crate::check::cursors::Table;
 use crate::check::{Checked, violated};
@@ -23,8 +23,8 @@ impl Cluster {
         let offset = if self.rng.chance(800) { self.rng.below(records + 1) } else { records + self.rng.below(3) };
         let wanted = match self.rng.below(20) {
             0 => Move::Drop(name),
-            1 | 2 => Move::Set(name, offset),
-            _ => Move::Advance(name, offset),
+            1 | 2 => Move::Set(name, LogOffset(offset)),
+            _ => Move::Advance(name, LogOffset(offset)),
         };
         self.ask(node, Request::Move { wanted, asked: 0 });
     }
@@ -44,10 +44,12 @@ impl Cluster {
     pub(crate) fn moved(&mut self, wanted: &Move, asked: usize, answer: Result<Answer, Rejection>) -> Checked {
         let at = match (wanted, answer) {
             (Move::Drop(_), Ok(Answer::CursorDropped { .. })) => None,
-            (Move::Advance(_, to), Ok(Answer::CursorAt { offset })) if offset >= *to => Some(offset),
-            (Move::Set(_, to), Ok(Answer::CursorAt { offset })) if offset == *to => Some(offset),
+            (Move::Advance(_, to), Ok(Answer::CursorAt { offset })) if offset >= *to => Some(offset.0),
+            (Move::Set(_, to), Ok(Answer::CursorAt { offset })) if offset == *to => Some(offset.0),
             (_, Ok(other)) => return violated("answers", format!("{wanted:?} was answered with {other:?}")),
-            (Move::Advance(_, to) | Move::Set(_, to), Err(Rejection::Beyond { next_offset })) if next_offset >= *to => {
+            (Move::Advance(_, to) | Move::Set(_, to), Err(Rejection::Beyond { next_offset }))
+                if next_offset >= to.0 =>
+            {
                 return violated("answers", format!("{wanted:?} was refused, the log ends at {next_offset}"));
             }
             (_, Err(_)) => return Ok(()),
@@ -68,7 +70,7 @@ impl Cluster {
         let process = self.node(node).process.as_ref();
         match (answer, process) {
             (Ok(Answer::ReadIndex { .. }), Some(process)) => {
-                self.checkers.cursors.seen(asked, name, process.replica.cursor(name))
+                self.checkers.cursors.seen(asked, name, process.replica.cursor(name).map(|offset| offset.0))
             }
             (Ok(other), _) => violated("answers", format!("a read was answered with {other:?}")),
             (Err(_), _) => Ok(()),
@@ -83,7 +85,8 @@ impl Cluster {
             return Ok(());
         }
         process.cursors_seen = Some(version);
-        let table: Table = process.replica.cursors_after("").map(|(name, offset)| (name.to_owned(), offset)).collect();
+        let table: Table =
+            process.replica.cursors_after("").map(|(name, offset)| (name.to_owned(), offset.0)).collect();
         let readable = process.replica.view().readable_index;
         self.checkers.cursors.shows(node, readable, &table)
     }

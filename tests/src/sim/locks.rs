@@ -208,7 +208,7 @@ impl Cluster {
         let LockRequest { client, sent_at, what } = request;
         if let (Wanted::Append(group), Ok(Answer::Appended(placed))) = (what, &answer) {
             self.stats.acked += 1;
-            return self.checkers.acknowledged(node, placed.index, placed.first, group);
+            return self.checkers.acknowledged(node, placed.index.0, placed.first, group);
         }
         if self.rng.chance(self.profile.client_loss) {
             return Ok(());

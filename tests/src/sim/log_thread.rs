@@ -2,6 +2,7 @@
 //! the daemon's background work when idle, and ends the process after an I/O error.
 
 use graven_frame::Frame;
+use graven_raft::Index;
 use graven_replica::Chore;
 use graven_replica::disk::jobs::{DiskError, DiskReport, Saved};
 use graven_wal::AppendError;
@@ -71,7 +72,7 @@ impl Cluster {
                 self.checkers.durability.synced(node, frame);
             }
             match &job.chore {
-                Some(Chore::Install(checkpoint)) if done && ran.saved.has(checkpoint.base.index) => {
+                Some(Chore::Install(checkpoint)) if done && ran.saved.has(Index(checkpoint.base.index)) => {
                     self.checkers.installed(node, &checkpoint.base)?;
                     self.checkers.holds(node, checkpoint.base.next_offset)?;
                     self.begins_elsewhere(node, checkpoint.base.next_offset)?;
@@ -79,7 +80,9 @@ impl Cluster {
                         process.first_seen = process.reader.first_index();
                     }
                 }
-                Some(Chore::Save(saved)) if done && ran.saved.has(saved.base.index) => self.stats.checkpoints += 1,
+                Some(Chore::Save(saved)) if done && ran.saved.has(Index(saved.base.index)) => {
+                    self.stats.checkpoints += 1
+                }
                 Some(Chore::Release(_)) if done => self.stats.releases += 1,
                 _ => {}
             }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use graven_frame::{Frame, FrameError};
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 use graven_replica::Retention;
 use graven_replica::StatesKept;
 use graven_replica::archive::RecordReader;
@@ -15,7 +15,7 @@ use graven_replica::disk::jobs::{self, DiskReport};
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::histories::ColdCopy;
 use graven_replica::scheduled::mover::Mover;
-use graven_replica::{DiskJob, Replica, ReplicaConfig, StateError};
+use graven_replica::{DiskJob, LogOffset, Replica, ReplicaConfig, StateError};
 use graven_snapshot::CheckpointError;
 use graven_wal::sim::SimDisk;
 use graven_wal::{FreeSpace, Identity, LogReader, OpenError, Options, Recovered, SyncMethod, Wal};
@@ -75,7 +75,7 @@ pub struct Node {
     /// Durable snapshots of the node's state machine.
     pub(crate) states: StatesKept,
     /// The offset that a snapshot of the state machine must reach, because the log begins there.
-    pub(crate) needs_state: u64,
+    pub(crate) needs_state: LogOffset,
     /// The operator's mark that the disk is a cold copy.
     pub(crate) cold_copy: Option<ColdCopy>,
     /// End of the current pause of the process.
@@ -134,7 +134,7 @@ pub struct Process {
     /// The first entry of the log at the last check.
     pub(crate) first_seen: u64,
     /// Last entry whose segments may be deleted, while some of them remain.
-    pub(crate) released: Option<u64>,
+    pub(crate) released: Option<Index>,
     pub(crate) scrub: Scrub,
 }
 
@@ -182,7 +182,7 @@ impl Node {
             cluster,
             snapshots: BTreeSet::new(),
             states: StatesKept::default(),
-            needs_state: 0,
+            needs_state: LogOffset::ZERO,
             cold_copy: None,
             paused_until: 0,
             hangs_until: 0,
@@ -252,7 +252,7 @@ impl Node {
             retention: if profile.retention { retention::settings() } else { Retention::default() },
             level_wait: std::time::Duration::ZERO,
         };
-        let behind = frames.iter().filter(|frame| frame.header().index >= restored.next_index());
+        let behind = frames.iter().filter(|frame| frame.header().index >= restored.next_index().0);
         let mut replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
             .map_err(|error| StartError::Read(error.0))?;
         replica.use_background();

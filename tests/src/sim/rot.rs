@@ -13,6 +13,7 @@
 //! In these two cases the simulation restores the disk.
 
 use graven_frame::Frame;
+use graven_raft::Index;
 use graven_replica::LostEnd;
 use graven_replica::disk::restore;
 use graven_wal::repair::{self, LogRepair, Marker, RepairError};
@@ -228,7 +229,7 @@ impl Cluster {
         let Ok(mut mender) = LogRepair::open_behind(disk.clone(), self.node(node).options(), origin) else {
             return Ok(Mended::Beyond);
         };
-        mender.note_committed(restore::committed_by_checkpoints(&disk));
+        mender.note_committed(restore::committed_by_checkpoints(&disk).0);
         if mender.holes().is_empty() && !repair::is_requested(&disk) {
             // The log looks complete, but a checkpoint covers more entries, so there was rot before
             // a sync point.
@@ -319,7 +320,7 @@ impl Cluster {
 pub(crate) fn recovering(disk: &SimDisk) -> Result<Option<LostEnd>, StartError> {
     match Marker::read(disk) {
         Ok(marker) if marker.as_ref().is_none_or(|marker| marker.hard_state_certain) => {
-            Ok(marker.map(|marker| LostEnd { index: marker.highest_index, term: marker.highest_term }))
+            Ok(marker.map(|marker| LostEnd { index: Index(marker.highest_index), term: marker.highest_term }))
         }
         other => Err(StartError::Read(format!("a vote may be lost: {other:?}"))),
     }

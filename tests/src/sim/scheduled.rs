@@ -114,7 +114,7 @@ impl Cluster {
         let times = 1 + self.rng.below(10) / 9;
         let Some(process) = self.node_mut(node).process.as_mut() else { return Ok(()) };
         process.is_surveying = false;
-        if process.replica.view().readable_index < survey.index {
+        if process.replica.view().readable_index < survey.index.0 {
             return Ok(());
         }
         let plans = Vec::from_iter((0..times).map(|_| process.mover.plan(&process.records, &survey)));

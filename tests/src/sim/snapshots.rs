@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use graven_frame::Frame;
 use graven_raft::NodeId;
 use graven_replica::snapshots::table::SnapshotMeta;
-use graven_replica::{Answer, Rejection, Replica, StatesKept};
+use graven_replica::{Answer, LogOffset, Rejection, Replica, StatesKept};
 
 use crate::check::membership::{is_quorum, membership_in};
 use crate::check::named_snapshots::Meaning;
@@ -40,10 +40,8 @@ impl Cluster {
             _ => records,
         };
         let id = self.rng.draw() | 1;
-        self.ask(
-            node,
-            Request::Put { name, snapshot: SnapshotMeta { id, offset, bytes: 1, digest: 1, timestamp_ms: 0 } },
-        );
+        let snapshot = SnapshotMeta { id, offset, bytes: 1, digest: 1, timestamp_ms: 0 };
+        self.ask(node, Request::Put { name, snapshot });
     }
 
     /// Deletes a snapshot file of `node`.
@@ -64,7 +62,7 @@ impl Cluster {
     /// Saves a snapshot on the leader and then proposes it, because the file must be durable first.
     pub(crate) fn on_put(&mut self, node: u64, request: u64, name: String, snapshot: SnapshotMeta) -> Checked {
         let Some(process) = self.node_mut(node).process.as_mut() else { return Ok(()) };
-        if process.replica.may_offer(&name, snapshot.offset).is_err() {
+        if process.replica.may_offer(&name, snapshot.log_offset()).is_err() {
             return Ok(());
         }
         self.node_mut(node).snapshots.insert(snapshot.id);
@@ -75,7 +73,7 @@ impl Cluster {
 
     pub(crate) fn put_answered(&mut self, snapshot: SnapshotMeta, answer: Result<Answer, Rejection>) -> Checked {
         match answer {
-            Ok(Answer::SnapshotNamed { offset }) if offset == snapshot.offset => {
+            Ok(Answer::SnapshotNamed { offset }) if offset == snapshot.log_offset() => {
                 self.stats.snapshots += 1;
                 self.checkers.named_snapshots.answered(snapshot.id)
             }
@@ -147,7 +145,7 @@ impl Cluster {
 
     /// Saves a snapshot of the state machine every `states` records. It has applied all records
     /// before `offset`.
-    pub(crate) fn maybe_save_state(&mut self, node: u64, life: u64, offset: u64) -> Checked {
+    pub(crate) fn maybe_save_state(&mut self, node: u64, life: u64, offset: LogOffset) -> Checked {
         let every = self.profile.states;
         if every == 0 || !self.has_state(node) || offset < self.node(node).states.newest + every {
             return Ok(());
@@ -165,7 +163,7 @@ impl Cluster {
     /// snapshot that ends there or later.
     pub(crate) fn released_to(&self, node: u64, first: u64) -> Checked {
         let own = self.node(node).states.oldest;
-        match self.profile.states > 0 && own < first {
+        match self.profile.states > 0 && own.0 < first {
             true => violated(
                 "P2",
                 format!("node {node} released its log up to {first}, but its latest snapshot ends at {own}"),
@@ -182,7 +180,7 @@ impl Cluster {
     /// Lets the state machine of `node` fetch a snapshot, if it has none that reaches the offset
     /// `first`, at which the log begins after a start or an install.
     pub(crate) fn begins_elsewhere(&mut self, node: u64, first: u64) -> Checked {
-        self.node_mut(node).needs_state = first;
+        self.node_mut(node).needs_state = LogOffset(first);
         let has_machine = self.node(node).process.as_ref().is_some_and(|process| process.state_machine);
         if !has_machine || self.has_state(node) {
             return Ok(());
@@ -205,14 +203,14 @@ impl Cluster {
 
         // In profiles whose machines save no snapshots, clients trim, and any state can be had.
         let first = self.node(node).needs_state;
-        let saved = self.nodes.iter().map(|node| node.states.newest).max().unwrap_or(0);
+        let saved = self.nodes.iter().map(|node| node.states.newest).max().unwrap_or(LogOffset::ZERO);
         let best = if self.profile.states == 0 { first } else { saved };
         if best < first {
             let detail = format!("the log of node {node} begins at {first}, and no node has a state beyond {best}");
             return Err(Violation { property: "P2", detail });
         }
 
-        let kept = StatesKept { newest: best, oldest: 0 };
+        let kept = StatesKept { newest: best, oldest: LogOffset::ZERO };
         self.node_mut(node).states = kept;
         self.input_of(node, life, |replica, now| replica.states_kept(now, kept))
     }
@@ -225,7 +223,7 @@ impl Cluster {
         }
 
         let membership = self.checkers.log()[..index as usize].iter().rev().find_map(membership_in);
-        let reached = self.nodes.iter().filter(|node| node.states.newest >= before).map(|node| NodeId(node.id));
+        let reached = self.nodes.iter().filter(|node| node.states.newest.0 >= before).map(|node| NodeId(node.id));
         let reached = reached.collect();
         if membership.is_some_and(|membership| !is_quorum(&membership, &reached)) {
             return violated("P2", format!("trimmed up to {before}, and only {reached:?} have a snapshot of that"));

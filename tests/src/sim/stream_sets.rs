@@ -6,6 +6,7 @@ use graven_frame::Frame;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
 use graven_replica::streams::set::{Joined, Misses, SetCursor};
+use graven_replica::{LogOffset, StreamOffset};
 
 use crate::check::{Checked, violated};
 use crate::cluster::Cluster;
@@ -27,26 +28,27 @@ impl Cluster {
         let members: Vec<Joined> = rows
             .map(|stream| {
                 let floor = stream.info.source.filter(|_| topic.is_none()).map_or(0, |source| source.next_offset());
-                Joined { stream: Arc::clone(stream), floor, misses: Misses::FromPosition }
+                Joined { stream: Arc::clone(stream), floor: StreamOffset(floor), misses: Misses::FromPosition }
             })
             .collect();
-        let (mut cursor, mut got, mut told) = (SetCursor::new(from), Vec::new(), Vec::new());
-        cursor.update(members.clone(), view.next_offset);
-        while cursor.next_offset() < view.next_offset {
-            let frames =
-                match cursor.read(&mut Entries::new(&process.records, view.first_offset), view.next_offset, 2048) {
-                    Ok(frames) => frames,
-                    Err(error) => return self.excuse(node, &error),
-                };
+        let (mut cursor, mut got, mut told) = (SetCursor::new(LogOffset(from)), Vec::new(), Vec::new());
+        let log_first = LogOffset(view.first_offset);
+        let horizon = LogOffset(view.next_offset);
+        cursor.update(members.clone(), horizon);
+        while cursor.next_offset() < horizon {
+            let frames = match cursor.read(&mut Entries::new(&process.records, log_first), horizon, 2048) {
+                Ok(frames) => frames,
+                Err(error) => return self.excuse(node, &error),
+            };
             told.extend(std::iter::from_fn(|| cursor.take_loss()).map(|loss| loss.stream));
             got.extend(frames.iter().flat_map(Frame::records).flatten().map(|(at, record)| (at, record.payload())));
         }
         let mut wanted = Vec::new();
         for Joined { stream, floor, .. } in &members {
-            let is_trimmed = |number: u64, at: u64| number < stream.first_offset() || at < view.first_offset;
+            let is_trimmed = |number: u64, at: u64| number < stream.first_offset().0 || at < view.first_offset;
             let mut has_lost = false;
             let records = (0..stream.info.next_offset).zip(self.checkers.streams.records(stream.info.id));
-            for (number, (at, payload)) in records.filter(|(number, (at, _))| number >= floor && *at >= from) {
+            for (number, (at, payload)) in records.filter(|(number, (at, _))| *number >= floor.0 && *at >= from) {
                 has_lost |= is_trimmed(number, at);
                 if self.checkers.streams.may_lack(stream.info.id, number) && got.iter().all(|(own, _)| *own != at) {
                     continue;

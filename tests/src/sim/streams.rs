@@ -20,7 +20,7 @@ use graven_replica::streams::table::{NewStream, Stream, StreamCommand, StreamRef
 use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
 use graven_replica::streams::trim::{DueStreams, PlannedTrims};
 use graven_replica::topics::commands::TopicCommand;
-use graven_replica::{Answer, Rejection, RequestId};
+use graven_replica::{Answer, LogOffset, Rejection, RequestId, StreamOffset};
 
 use crate::check::{Checked, violated};
 use crate::cluster::Cluster;
@@ -74,7 +74,7 @@ impl Cluster {
             80..110 if self.profile.archive => StreamRequest::Topic(TopicCommand::Compact(id, dice < 104)),
             80..120 => StreamRequest::Change(StreamCommand::Touch(id)),
             120..160 => {
-                let before = self.rng.below(stream.info.next_offset + 2);
+                let before = StreamOffset(self.rng.below(stream.info.next_offset + 2));
                 StreamRequest::Change(StreamCommand::Trim { id, before })
             }
             160..200 => {
@@ -127,7 +127,7 @@ impl Cluster {
         // So may the archive, after a later trim or drop of a stream.
         let now = |stream: &Arc<Stream>| process.replica.streams().get(stream.info.id).map(Arc::as_ptr);
         let is_current = !self.profile.archive || due.streams.iter().all(|it| now(it) == Some(Arc::as_ptr(it)));
-        if process.replica.view().first_offset == due.log_first && is_current {
+        if process.replica.view().first_offset == due.log_first.0 && is_current {
             self.checkers.streams.planned(due, &trims)?;
         }
         if !trims.is_empty() {
@@ -204,12 +204,12 @@ impl Cluster {
         let stream = process.replica.streams().named(name).filter(|stream| stream.info.next_offset > 0)?;
         let (first_offset, offset) = (process.replica.view().first_offset, further % stream.info.next_offset);
         let start = StreamStart::Offset(offset);
-        let (cursor, begins) = StreamCursor::open(&process.records, stream, first_offset, start).ok()?;
-        let mut place = cursor.next_place().filter(|_| begins == offset)?;
+        let (cursor, begins) = StreamCursor::open(&process.records, stream, LogOffset(first_offset), start).ok()?;
+        let mut place = cursor.next_place().filter(|_| begins.0 == offset)?.0;
         // Creates a fork as older releases did, linked to the source's first append in the entry.
         // Those releases never run in a cluster that archives.
         if !self.profile.archive && further % 3 > 0 {
-            let entry = process.records.frame_at(place - 1).ok()??;
+            let entry = process.records.frame_at(LogOffset(place - 1)).ok()??;
             let mut at = entry.header().base_offset + 1;
             let mut appends = entry.groups().flatten().map(|group| {
                 let next = at + u64::from(group.header().count);
@@ -242,14 +242,15 @@ impl Cluster {
         let (id, end) = (stream.info.id, stream.info.next_offset);
         let checker = &self.checkers.streams;
         checker.shows(node, view.readable_index, (id, end, stream.info.is_closed))?;
-        checker.begins(node, view.readable_index, id, stream.first_offset())?;
+        checker.begins(node, view.readable_index, id, stream.first_offset().0)?;
         let unread = |error: RecordReadError| match error {
             _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) || self.may_lack_records(node, &error) => Ok(()),
             error => violated("P4", format!("node {node} cannot read stream {id}: {error:?}")),
         };
+        let log_first = LogOffset(view.first_offset);
         let clock = if from % 4 == 3 { Clock::Append } else { Clock::Producer };
         for query in [TimeQuery::Since(checker.timestamp(id, from, clock).max(0)), TimeQuery::Highest] {
-            let entries = &mut Entries::new(&process.records, view.first_offset);
+            let entries = &mut Entries::new(&process.records, log_first);
             let found = TimeSearch::open(entries, stream, clock, query).and_then(|mut search| {
                 while !search.step(entries, stream, 2048)? {}
                 Ok(search.found())
@@ -260,21 +261,21 @@ impl Cluster {
             }
         }
         let start = StreamStart::Offset(from);
-        let mut cursor = match StreamCursor::open(&process.records, stream, view.first_offset, start) {
+        let mut cursor = match StreamCursor::open(&process.records, stream, log_first, start) {
             Ok((cursor, _)) => cursor,
             Err(error) => return unread(error),
         };
-        let mut next = cursor.next_offset();
+        let mut next = cursor.next_offset().0;
         let (mut begins, mut returned) = (next, Vec::new());
         while next < end {
-            let step = match cursor.read(&process.records, stream, view.first_offset, 2048) {
+            let step = match cursor.read(&process.records, stream, log_first, 2048) {
                 Ok(step) => step,
                 Err(error) => return unread(error),
             };
             let before = next;
-            next = checker.given(id, next, &step, (view.first_offset, stream.first_offset()))?;
+            next = checker.given(id, next, &step, (view.first_offset, stream.first_offset().0))?;
             match &step {
-                StreamStep::Trimmed { to, .. } => begins = *to,
+                StreamStep::Trimmed { to, .. } => begins = to.0,
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => {
                     returned.extend(frames.iter().flat_map(Frame::records).flatten().map(|(at, _)| at));
                 }
@@ -332,10 +333,10 @@ impl Cluster {
         }
         let rejection = match answer {
             Ok(Answer::Appended(placed)) => {
-                let frame = self.checkers.log().get(placed.index as usize - 1);
+                let frame = self.checkers.log().get(placed.index.0 as usize - 1);
                 let (offset, landed) = self.checkers.streams.answered(frame, key, placed.first)?;
                 self.stats.stream_appends += 1;
-                return self.checkers.acknowledged(node, placed.index, offset, &landed);
+                return self.checkers.acknowledged(node, placed.index.0, offset, &landed);
             }
             Ok(other) => return violated("answers", format!("an append to a stream was answered with {other:?}")),
             Err(rejection) => rejection,

@@ -142,7 +142,7 @@ impl Cluster {
         let Some(process) = &self.node(node).process else { return Ok(()) };
         let from = process.replica.progress_of(name);
         let from = if client.is_some() { from.for_client() } else { from };
-        if process.replica.view().readable_index < from.last {
+        if process.replica.view().readable_index < from.last.0 {
             return Ok(());
         }
         let Ok(part) = Copier::with_limits(WHOLE_BYTES, WHOLE_BYTES, 2).read(&process.reader, &from) else {

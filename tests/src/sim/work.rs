@@ -5,7 +5,7 @@ use graven_protocol::work::{Report, Terms};
 use graven_replica::transactions::Step;
 use graven_replica::work::order::OrderedTake;
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
-use graven_replica::{Answer, Rejection, RequestId};
+use graven_replica::{Answer, Rejection, RequestId, StreamOffset};
 
 use crate::check::Checked;
 use crate::check::work::order::is_ordered;
@@ -47,7 +47,7 @@ impl Cluster {
         let held = self.checkers.work.some_hold(stream, self.rng.below(1 << 20)).filter(|_| self.rng.chance(500));
         let mut superseded = Vec::new();
         let change = match (queue, held) {
-            (None, _) => CursorChange::Create(0),
+            (None, _) => CursorChange::Create(StreamOffset::ZERO),
             (Some(_), Some((hold, mut offsets))) => {
                 let reports = [
                     Report::Ack,
@@ -61,12 +61,12 @@ impl Cluster {
                     offsets.remove(self.rng.below(2) as usize);
                 }
                 superseded = self.checkers.work.reporting(stream, hold, &offsets, &report);
-                CursorChange::Report { hold, offsets, report }
+                CursorChange::Report { hold, offsets: offsets.into_iter().map(StreamOffset).collect(), report }
             }
             (Some(_), None) => {
                 let (max, retry_ms) = (1 + self.rng.below(3) as u32, self.rng.below(100));
                 let terms = Terms { max, lease_ms: LEASE_MS, attempts: 3, retry_ms, ..Terms::default() };
-                CursorChange::Take { terms, first: 0, end: 0 }
+                CursorChange::Take { terms, first: StreamOffset::ZERO, end: StreamOffset::ZERO }
             }
         };
         let node = if self.rng.chance(900) { self.leader().unwrap_or(node) } else { node };
@@ -80,6 +80,7 @@ impl Cluster {
         let mut ids = NAMES.into_iter().filter_map(|name| Some(streams.named(name)?.info.id));
         let (stream, (hold, offsets)) = ids.find_map(|id| Some((id, self.checkers.work.some_hold(id, dice)?)))?;
         self.checkers.work.reporting(stream, hold, &offsets, &Report::Ack);
+        let offsets = offsets.into_iter().map(StreamOffset).collect();
         Some(Step::Ack { cursor: (stream, CURSOR.to_owned()), hold, offsets })
     }
 

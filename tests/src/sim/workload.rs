@@ -8,7 +8,7 @@ use graven_replica::keys::commands::KeyRequest;
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::change::MemberChange;
 use graven_replica::snapshots::table::SnapshotMeta;
-use graven_replica::{Answer, Rejection, Replica, RequestId};
+use graven_replica::{Answer, LogOffset, Rejection, Replica, RequestId};
 use graven_wal::ReadError;
 
 use crate::check::{Asked, Checked, Violation};
@@ -129,7 +129,7 @@ impl Cluster {
             }
             Request::Transfer { to } => self.input(node, |replica, now| replica.transfer(now, id, NodeId(to))),
             Request::Change(change) => self.input(node, |replica, now| replica.change_members(now, id, &change)),
-            Request::Trim { before } => self.input(node, |replica, now| replica.trim(now, id, before)),
+            Request::Trim { before } => self.input(node, |replica, now| replica.trim(now, id, LogOffset(before))),
             Request::Put { name, snapshot } => self.on_put(node, request, name, snapshot),
             Request::DropName { name } => self.input(node, |replica, now| replica.drop_snapshot(now, id, &name)),
             Request::Move { wanted, .. } => self.on_move(node, request, wanted),
@@ -177,7 +177,7 @@ impl Cluster {
                 return match answer {
                     Ok(Answer::ReadIndex { next_offset }) => {
                         self.stats.reads += 1;
-                        self.checkers.read_answered(*asked, next_offset)
+                        self.checkers.read_answered(*asked, next_offset.0)
                     }
                     Ok(other) => unexpected(Ok(other)),
                     Err(_) => Ok(()),
@@ -199,10 +199,10 @@ impl Cluster {
             }
             Request::Trim { before } => {
                 return match answer {
-                    Ok(Answer::Trimmed { first_offset }) => self.checkers.trimmed(*before, first_offset),
+                    Ok(Answer::Trimmed { first_offset }) => self.checkers.trimmed(*before, first_offset.0),
                     // The reason of a refusal must match the log.
-                    Err(Rejection::NeededBySnapshot { offset, .. }) if offset >= *before => unexpected(answer),
-                    Err(Rejection::TrimBeyond { next_offset }) if next_offset >= *before => unexpected(answer),
+                    Err(Rejection::NeededBySnapshot { offset, .. }) if offset.0 >= *before => unexpected(answer),
+                    Err(Rejection::TrimBeyond { next_offset }) if next_offset.0 >= *before => unexpected(answer),
                     Ok(other) => unexpected(Ok(other)),
                     Err(_) => Ok(()),
                 };
@@ -246,7 +246,7 @@ impl Cluster {
             }
             Request::Outside { group, .. } => {
                 if let Ok(Answer::Appended(placed)) = answer {
-                    self.checkers.acknowledged(node, placed.index, placed.first, group)?;
+                    self.checkers.acknowledged(node, placed.index.0, placed.first, group)?;
                     self.stats.acked += 1;
                 }
                 self.answered.insert(request.0, answer);
@@ -260,7 +260,7 @@ impl Cluster {
                 if placed.count != header.count || Some(placed.sequence) != header.sequence {
                     return unexpected(answer);
                 }
-                self.checkers.acknowledged(node, placed.index, placed.first, group)?;
+                self.checkers.acknowledged(node, placed.index.0, placed.first, group)?;
                 self.stats.acked += 1;
             }
             (None, Ok(Answer::SessionOpened { session })) => self.checkers.session_opened(session)?,
@@ -366,7 +366,7 @@ impl Cluster {
         {
             subscriber.node = other;
             subscriber.life = self.nodes[other as usize - 1].life;
-            subscriber.feed = Some(ReadCursor::new(next));
+            subscriber.feed = Some(ReadCursor::new(LogOffset(next)));
             subscriber.view = None;
             if self.node(other).paused_until(self.now_us).is_none() {
                 self.input(other, |replica, now| replica.tell_of_readers(now))?;
@@ -404,7 +404,7 @@ impl Cluster {
                         }
                         // The view is from before a trim.
                         Err(RecordReadError::Log(ReadError::Trimmed { .. }))
-                            if feed.next_offset() < news.first_offset =>
+                            if feed.next_offset().0 < news.first_offset =>
                         {
                             view = news;
                             continue;
@@ -431,10 +431,10 @@ impl Cluster {
                     }
                 }
                 Step::CaughtUp { next_offset } => {
-                    self.checkers.caught_up(at, next_offset, view.next_offset)?;
+                    self.checkers.caught_up(at, next_offset.0, view.next_offset)?;
                 }
                 Step::Wait => break,
-                Step::Trimmed { from, to } => self.checkers.told_trimmed(at, from, to)?,
+                Step::Trimmed { from, to } => self.checkers.told_trimmed(at, from.0, to.0)?,
             }
         }
         Ok(())

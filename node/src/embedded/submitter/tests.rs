@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use graven_frame::{Chain, Frame, GroupHeader, HeaderSpec, Kind};
+use graven_raft::Index;
 use graven_replica::Rejection;
 use graven_replica::append::sessions::{Placed, Sessions, Verdict};
 use rand::rngs::StdRng;
@@ -17,13 +18,13 @@ use crate::service::Confirmation;
 struct Cluster {
     rng: StdRng,
     sessions: Sessions,
-    index: u64,
+    index: Index,
     log: Vec<Frame>,
-    next_offset: u64,
+    next_offset: LogOffset,
     /// The number of entries that this node has applied or skipped.
     applied: usize,
     /// The offsets that restored snapshots have covered.
-    skipped: Vec<std::ops::Range<u64>>,
+    skipped: Vec<std::ops::Range<LogOffset>>,
     waiting: Arc<Waiting<Bytes>>,
     faults: Faults,
 }
@@ -38,7 +39,7 @@ enum Faults {
 }
 
 impl Cluster {
-    fn append(&mut self, group: &Group) -> Result<u64, Failure> {
+    fn append(&mut self, group: &Group) -> Result<LogOffset, Failure> {
         let lost = || Failure::unknown(ErrorCode::Unavailable, "the connection is lost");
         match self.rng.random_range(0..100) {
             0..3 => return Err(Failure::leader_changed()),
@@ -48,25 +49,26 @@ impl Cluster {
             _ => {}
         }
 
-        let first = match self.sessions.validate(group.header(), self.next_offset) {
+        let first = match self.sessions.validate(group.header(), self.next_offset.0) {
             Verdict::Accept => self.store(group),
-            Verdict::Duplicate(placed) => placed.first,
+            Verdict::Duplicate(placed) => LogOffset(placed.first),
             Verdict::Gap { expected } => return Err(client_error(Rejection::Gap { expected })),
             _ => return Err(client_error(Rejection::SessionExpired)),
         };
         if self.rng.random_ratio(1, 20) { Err(lost()) } else { Ok(first) }
     }
 
-    fn store(&mut self, group: &Group) -> u64 {
+    fn store(&mut self, group: &Group) -> LogOffset {
         let GroupHeader { count, sequence, .. } = *group.header();
         let first = self.next_offset;
-        self.index += 1;
+        self.index = self.index.next();
         self.next_offset += u64::from(count);
 
         let index = self.index;
-        let placed = Placed { sequence: sequence.unwrap(), index, first, count, term: 1, timestamp_ms: 0 };
+        let placed = Placed { sequence: sequence.unwrap(), index, first: first.0, count, term: 1, timestamp_ms: 0 };
         self.sessions.append(group.header(), placed);
-        let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset: first, count, timestamp_ms: 0 };
+        let spec =
+            HeaderSpec { kind: Kind::Records, term: 1, index: index.0, base_offset: first.0, count, timestamp_ms: 0 };
         self.log.push(Frame::seal(spec, Chain::default(), group.body().clone(), group.crc()));
         first
     }
@@ -75,7 +77,7 @@ impl Cluster {
     fn step_machine(&mut self) {
         let Some(frame) = self.log.get(self.applied) else { return };
         if self.faults == Faults::All && self.rng.random_ratio(1, 30) {
-            self.skipped.push(frame.header().base_offset..self.next_offset);
+            self.skipped.push(LogOffset(frame.header().base_offset)..self.next_offset);
             self.applied = self.log.len();
             return self.waiting.on_restored(self.next_offset);
         }
@@ -85,9 +87,10 @@ impl Cluster {
         self.applied += 1;
     }
 
-    fn offsets_of(&self, payload: &Bytes) -> Vec<u64> {
+    fn offsets_of(&self, payload: &Bytes) -> Vec<LogOffset> {
         let records = self.log.iter().flat_map(Frame::records).map(Result::unwrap);
-        records.filter(|(_, record)| *record.borrowed_payload() == **payload).map(|(offset, _)| offset).collect()
+        let matching = records.filter(|(_, record)| *record.borrowed_payload() == **payload);
+        matching.map(|(offset, _)| LogOffset(offset)).collect()
     }
 }
 
@@ -96,10 +99,10 @@ struct Link(Arc<Mutex<Cluster>>);
 impl LeaderLink for Link {
     fn open_session(&self) -> BoxFuture<'_, Result<u64, Failure>> {
         let mut cluster = self.0.lock().unwrap();
-        cluster.index += 1;
+        cluster.index = cluster.index.next();
         let index = cluster.index;
         cluster.sessions.open(index);
-        std::future::ready(Ok(index)).boxed()
+        std::future::ready(Ok(index.0)).boxed()
     }
 
     fn send(&self, group: Group) -> BoxFuture<'_, Confirmation> {
@@ -123,13 +126,13 @@ impl LeaderLink for Link {
 }
 
 fn start(seed: u64, faults: Faults) -> (Arc<Mutex<Cluster>>, Submitter<Bytes>) {
-    let waiting = Arc::new(Waiting::new(0));
+    let waiting = Arc::new(Waiting::new(LogOffset::ZERO));
     let cluster = Arc::new(Mutex::new(Cluster {
         rng: StdRng::seed_from_u64(seed),
         sessions: Sessions::default(),
-        index: 0,
+        index: Index::ZERO,
         log: Vec::new(),
-        next_offset: 0,
+        next_offset: LogOffset::ZERO,
         applied: 0,
         skipped: Vec::new(),
         waiting: Arc::clone(&waiting),
@@ -200,13 +203,13 @@ async fn a_record_of_an_expired_session_is_unknown_and_is_not_sent_again() {
     submit_all(&cluster, &submitter).await;
     // Lets the last answers arrive.
     tokio::time::sleep(TIMEOUT).await;
-    cluster.lock().unwrap().sessions.void(0);
+    cluster.lock().unwrap().sessions.void(Index::ZERO);
 
     let payload = Bytes::from("late");
     let Err(NodeError::Failed(failure)) = submitter.submit((Bytes::new(), payload.clone())).await else { panic!() };
     assert_eq!((failure.code, failure.outcome), (ErrorCode::SessionExpired, Outcome::Unknown));
     assert!(submit_all(&cluster, &submitter).await.iter().all(|(_, result)| result.is_ok()));
-    assert_eq!(cluster.lock().unwrap().offsets_of(&payload), [0; 0]);
+    assert_eq!(cluster.lock().unwrap().offsets_of(&payload), [LogOffset::ZERO; 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -94,9 +94,9 @@ async fn read(
     from: Progress,
 ) -> Result<(Copier, Result<Part, CopyError>), Failure> {
     let last = from.last;
-    if log.view.borrow().readable_index < last {
+    if log.view.borrow().readable_index < last.0 {
         let mut view = log.view.clone();
-        let is_readable = timeout(WAIT_MAX, view.wait_for(|view| view.readable_index >= last)).await.is_ok();
+        let is_readable = timeout(WAIT_MAX, view.wait_for(|view| view.readable_index >= last.0)).await.is_ok();
         if !is_readable {
             return Err(client_error(Refusal::Busy.into()));
         }

@@ -14,10 +14,11 @@ use graven_net::server::{Ack, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::Role;
 use graven_net::wall_clock::now_ms;
+use graven_raft::Index;
 use graven_replica::shares::Submitter;
 use graven_replica::staged::table::{Listed, OpenTransactions};
 use graven_replica::staged::{Action, Claim, STAGE_BYTES_MAX, StagedBatches};
-use graven_replica::{Answer, Rejection, Replica};
+use graven_replica::{Answer, Rejection, Replica, StreamOffset};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
@@ -139,7 +140,7 @@ async fn results(requests: Vec<Staging>) -> AppendResults {
         match answer.and_then(|answer| answer.typed::<StagedBatches>()) {
             Ok(StagedBatches { offsets, timestamp_ms: timestamp }) => {
                 let ack = |first, records| Ack { first, last: first + records - 1, records, term: 0, timestamp };
-                let acks = offsets.into_iter().zip(counts).map(|(first, count)| Ok(ack(first?, count.into())));
+                let acks = offsets.into_iter().zip(counts).map(|(first, count)| Ok(ack(first?.0, count.into())));
                 results.extend(acks.map(|ack| ack.map_err(client_error)));
             }
             Err(failure) => results.extend(counts.iter().map(|_| Err(failure.clone()))),
@@ -162,7 +163,7 @@ impl NodeHandle {
         &self,
         streams: BTreeMap<u64, bool>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<BTreeMap<u64, Option<u64>>, Failure>> {
+    ) -> BoxFuture<'_, Result<BTreeMap<u64, Option<StreamOffset>>, Failure>> {
         Box::pin(async move {
             let mut awaited = None;
             loop {
@@ -180,7 +181,7 @@ impl NodeHandle {
 }
 
 /// Pairs of a stream id and the index of the entry that opened a transaction on it.
-type Awaited = BTreeSet<(u64, u64)>;
+type Awaited = BTreeSet<(u64, Index)>;
 
 /// Returns the transactions of `before` that are still open, and the end offset of each existing
 /// stream. A stream's offset is `None` if one of the open transactions affects that stream.
@@ -188,13 +189,13 @@ fn unsettled(
     replica: &Replica,
     streams: &BTreeMap<u64, bool>,
     before: Option<Awaited>,
-) -> (Awaited, BTreeMap<u64, Option<u64>>) {
+) -> (Awaited, BTreeMap<u64, Option<StreamOffset>>) {
     let mut left = replica.transactional_ids().awaited(streams);
     left.retain(|awaited| before.as_ref().is_none_or(|before| before.contains(awaited)));
 
     let end = |&id: &u64| {
-        let is_settled = left.range((id, 0)..=(id, u64::MAX)).next().is_none();
-        Some((id, Some(replica.streams().get(id)?.info.next_offset).filter(|_| is_settled)))
+        let is_settled = left.range((id, Index::ZERO)..=(id, Index::MAX)).next().is_none();
+        Some((id, Some(replica.streams().get(id)?.next_offset()).filter(|_| is_settled)))
     };
     let ends = streams.keys().filter_map(end).collect();
     (left, ends)

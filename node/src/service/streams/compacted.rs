@@ -10,6 +10,7 @@ use graven_net::tls::Access;
 use graven_protocol::archive::{
     Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones,
 };
+use graven_raft::Index;
 use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 
@@ -65,7 +66,8 @@ impl Admitted {
 
     /// Waits while this node still reads archive files with tombstones of `source`, at or after the
     /// offset `from`, that the cluster has removed. A read of these files would fail as soon as the
-    /// node has fetched their replacements.
+    /// node has fetched their replacements. `from` is a stream offset if `source` is one stream,
+    /// and otherwise a log offset.
     ///
     /// # Errors
     /// `unavailable` if that takes long, so that the client asks another node.
@@ -102,7 +104,7 @@ const FILES_POLL: Duration = Duration::from_millis(20);
 
 /// The version of the archive files that this node reads. It lags behind the node's tables until
 /// the node has fetched the newer files.
-fn files_as_of(context: &NodeContext) -> u64 {
+fn files_as_of(context: &NodeContext) -> Index {
     context.storage.records.list().as_of
 }
 
@@ -110,7 +112,7 @@ fn files_as_of(context: &NodeContext) -> u64 {
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
     compacted: Compacted,
-    tombstones_as_of: u64,
+    tombstones_as_of: Index,
 }
 
 impl Progress {
@@ -125,8 +127,8 @@ impl Progress {
     ///
     /// Older files still have the values that those tombstones delete. So the version must grow
     /// when the node changes to the newer files, or a reader that reconnects would keep the values.
-    fn tombstones(self, files_as_of: u64) -> RemovedTombstones {
-        RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of.min(files_as_of) }
+    fn tombstones(self, files_as_of: Index) -> RemovedTombstones {
+        RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of.min(files_as_of).0 }
     }
 }
 
@@ -164,7 +166,7 @@ async fn describe(
 /// Notices that the archive has changed between two reads of a subscription.
 #[derive(Debug)]
 pub(super) struct ArchiveWatch {
-    as_of: u64,
+    as_of: Index,
 }
 
 impl ArchiveWatch {
@@ -174,7 +176,7 @@ impl ArchiveWatch {
 
     /// The archive's previous `as_of`, if it has changed since the last call. Tombstones with a
     /// higher `tombstones_as_of` were removed meanwhile.
-    pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<u64> {
+    pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<Index> {
         let before = std::mem::replace(&mut self.as_of, files_as_of(context));
         (before != self.as_of).then_some(before)
     }

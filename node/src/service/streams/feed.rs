@@ -7,11 +7,11 @@ use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::streams::StreamStart;
-use graven_replica::View;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
+use graven_replica::{LogOffset, StreamOffset, View};
 use tokio::sync::watch;
 
 use super::compacted::ArchiveWatch;
@@ -34,11 +34,11 @@ pub struct StreamFeed {
     followed: Following,
     cursor: StreamCursor,
     /// The first offset at or after the subscription's start that was not trimmed when it began.
-    pub(crate) begins: u64,
-    until: Option<u64>,
+    pub(crate) begins: StreamOffset,
+    until: Option<StreamOffset>,
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
     /// once per offset.
-    caught_up_at: Option<u64>,
+    caught_up_at: Option<StreamOffset>,
     /// The frames and gap notices from the last read that have not been sent to the subscriber yet.
     unsent: VecDeque<FeedItem>,
     /// Whether the last item sent to the subscriber was a notice of an offset gap left by
@@ -82,7 +82,7 @@ pub(crate) async fn open(
     }
 
     let reader = context.storage.records.clone();
-    let first_offset = context.log.view.borrow().first_offset;
+    let first_offset = LogOffset(context.log.view.borrow().first_offset);
     let find = move || Waiter::Opening.run(|| StreamCursor::open(&reader, &stream, first_offset, start));
     let found = with_permit(&context.storage.disk_reads.old, find).await?;
     let (cursor, begins) = found.map_err(|error| unread(&context.storage, &error))?;
@@ -95,24 +95,24 @@ pub(crate) async fn open(
         followed,
         cursor,
         begins,
-        until: request.until,
+        until: request.until.map(StreamOffset),
         caught_up_at: None,
         reading: None,
         unsent: VecDeque::new(),
         is_at_gap: false,
         reports_gaps: true,
     };
-    Ok(Opened { from, feed })
+    Ok(Opened { from: from.0, feed })
 }
 
 /// The first readable offset of a stream, considering both the stream's own trims and trims of the
 /// whole log.
-pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<StreamOffset, Failure> {
     find_first(context, stream).await?.map_err(|error| unread(&context.storage, &error))
 }
 
 /// Like [`first_offset`], but returns a lower bound if a necessary read from the bucket fails.
-pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stream>) -> Result<StreamOffset, Failure> {
     let bound = stream.first_offset();
     match find_first(context, stream).await? {
         Err(RecordReadError::Bucket(_)) => Ok(bound),
@@ -120,10 +120,13 @@ pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stre
     }
 }
 
-async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result<u64, RecordReadError>, Failure> {
+async fn find_first(
+    context: &NodeContext,
+    stream: Arc<Stream>,
+) -> Result<Result<StreamOffset, RecordReadError>, Failure> {
     let reader = context.storage.records.clone();
-    let log_first = context.log.view.borrow().first_offset;
-    if log_first == 0 {
+    let log_first = LogOffset(context.log.view.borrow().first_offset);
+    if log_first == LogOffset::ZERO {
         return Ok(Ok(stream.first_offset()));
     }
     let find = move || StreamCursor::first_offset(&mut Entries::new(&reader, log_first), &stream);
@@ -157,8 +160,8 @@ pub(crate) fn unread(storage: &Storage, error: &RecordReadError) -> Failure {
 
 impl StreamFeed {
     /// The stream's next offset and whether the stream is closed; `None` if the stream was dropped.
-    pub fn end(&self) -> Option<(u64, bool)> {
-        self.followed.stream.borrow().as_ref().map(|stream| (stream.info.next_offset, stream.info.is_closed))
+    pub fn end(&self) -> Option<(StreamOffset, bool)> {
+        self.followed.stream.borrow().as_ref().map(|stream| (stream.next_offset(), stream.info.is_closed))
     }
 
     /// The stream's current state; `None` if the stream was dropped. [`StreamFeed::changed`] waits
@@ -180,18 +183,18 @@ impl StreamFeed {
 
     /// Queues `frames` for the subscriber. Also queues a gap item for each range of offsets between
     /// `from` and `to` that the frames do not cover.
-    fn queue(&mut self, frames: Vec<Frame>, mut from: u64, to: u64) {
+    fn queue(&mut self, frames: Vec<Frame>, mut from: StreamOffset, to: StreamOffset) {
         for run in frames.chunk_by(|one, next| !self.reports_gaps || one.next_offset() == next.header().base_offset) {
-            let begins = run[0].header().base_offset;
+            let begins = StreamOffset(run[0].header().base_offset);
             if self.reports_gaps && from < begins {
-                self.unsent.push_back(FeedItem::Trimmed { from, to: begins });
+                self.unsent.push_back(FeedItem::Trimmed { from: from.0, to: begins.0 });
             }
             self.unsent.push_back(FeedItem::Frames(run.to_vec()));
-            from = run.last().map_or(from, Frame::next_offset);
+            from = run.last().map_or(from, |last| StreamOffset(last.next_offset()));
         }
 
         if self.reports_gaps && from < to {
-            self.unsent.push_back(FeedItem::Trimmed { from, to });
+            self.unsent.push_back(FeedItem::Trimmed { from: from.0, to: to.0 });
         }
     }
 
@@ -202,14 +205,14 @@ impl StreamFeed {
     }
 
     /// Fails if a tombstone at or after the offset `next` was removed since the last call.
-    fn check_tombstones(&mut self, next: u64) -> Result<(), Failure> {
+    fn check_tombstones(&mut self, next: StreamOffset) -> Result<(), Failure> {
         if !self.may_have_gaps() {
             return Ok(());
         }
         let Some(as_of) = self.archive.take_change(&self.context) else { return Ok(()) };
 
         match self.followed.stream.borrow().as_ref().and_then(|stream| stream.removals()) {
-            Some(removals) if removals.tombstones_as_of > as_of && removals.in_stream.tombstones_end > next => {
+            Some(removals) if removals.tombstones_as_of > as_of && removals.in_stream.tombstones_end > next.0 => {
                 Err(removals.in_stream.missed_tombstone())
             }
             _ => Ok(()),
@@ -223,7 +226,7 @@ impl StreamFeed {
             let mut cursor = self.cursor.clone();
             let DiskReads { recent, old } = &self.context.storage.disk_reads;
             let permits = if cursor.is_near_end(&reader) { recent } else { old };
-            let first_offset = self.view.borrow().first_offset;
+            let first_offset = LogOffset(self.view.borrow().first_offset);
             Reading::start(permits, move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
                 FinishedRead { cursor, step }
@@ -234,7 +237,7 @@ impl StreamFeed {
     /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
-        let first_offset = self.view.borrow().first_offset;
+        let first_offset = LogOffset(self.view.borrow().first_offset);
         if self.reading.is_none() && self.cursor.is_near_end(&self.context.storage.records) {
             let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context.storage, &error));
@@ -267,7 +270,7 @@ impl Feed for StreamFeed {
                 return FeedItem::End(failure);
             }
 
-            let end = stream.info.next_offset;
+            let end = stream.next_offset();
             if next < end {
                 let read = tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await;
                 if let Err(failure) = self.check_tombstones(next) {
@@ -280,23 +283,23 @@ impl Feed for StreamFeed {
                         self.queue(frames, next, to);
                         continue;
                     }
-                    Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from, to },
+                    Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from: from.0, to: to.0 },
                     Ok(Err(failure)) => FeedItem::End(failure),
                     // The read is slow, so the client gets a progress message meanwhile. The next
                     // call resumes waiting for the same read.
-                    Err(_) => FeedItem::Progress { next_offset: next },
+                    Err(_) => FeedItem::Progress { next_offset: next.0 },
                 };
             }
 
             if stream.info.is_closed && next == end {
                 let message = format!("the stream is closed, and offset {end} is its end");
-                return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end));
+                return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end.0));
             }
             if next == end && self.caught_up_at != Some(next) {
                 self.caught_up_at = Some(next);
-                return FeedItem::CaughtUp { next_offset: next };
+                return FeedItem::CaughtUp { next_offset: next.0 };
             }
-            if let Some(item) = wait_for_change(&mut self.followed.stream, next).await {
+            if let Some(item) = wait_for_change(&mut self.followed.stream, next.0).await {
                 return item;
             }
         }

@@ -5,6 +5,7 @@ use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
+use graven_replica::{LogOffset, LogPosition, StreamOffset};
 
 use super::feed::{follow, gone, unread};
 use crate::context::NodeContext;
@@ -16,17 +17,17 @@ use crate::disk_calls::with_permit;
 pub(crate) async fn fork_point(
     context: &NodeContext,
     id: u64,
-    offset: u64,
+    offset: StreamOffset,
     (further, counts_records): (u32, bool),
 ) -> Result<StreamSource, Failure> {
     let followed = follow(context, id).await?;
     let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
     let reader = context.storage.records.clone();
-    let first_offset = context.log.view.borrow().first_offset;
+    let first_offset = LogOffset(context.log.view.borrow().first_offset);
 
     let find = move || -> Result<Option<StreamSource>, RecordReadError> {
-        let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
-        let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
+        let open = |at: StreamOffset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(at.0));
+        let mut source = StreamSource { id, offset: offset.0, bytes: 0, place: 0 };
         if further > 0 {
             let (mut cursor, _) = open(offset)?;
             let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
@@ -44,13 +45,13 @@ pub(crate) async fn fork_point(
             }
         }
 
-        if let Some(last) = source.next_offset().checked_sub(1) {
+        if let Some(last) = StreamOffset(source.next_offset()).checked_sub(1) {
             // If all records that the fork would inherit are trimmed, the fork needs no link to the
             // log position of its parent's last append.
-            let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
+            let place = if last < stream.first_offset() { None } else { open(last)?.0.next_place() };
             // The parent may itself be an old fork without appends of its own. The new fork's link
             // must then not point to a later log position than the parent's link.
-            source.place = place.min(stream.newest());
+            source.place = place.unwrap_or(LogPosition::NONE).min(stream.newest()).0;
         }
         Ok(Some(source))
     };
@@ -64,12 +65,12 @@ pub(crate) async fn fork_point(
 
 /// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
 /// append's records from `offset` on, and the size in bytes of the record at `offset`.
-fn rest_of_append(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
-    let mut number = frame.header().base_offset;
+fn rest_of_append(frame: &Frame, offset: StreamOffset) -> Option<(u64, u32)> {
+    let mut number = StreamOffset(frame.header().base_offset);
     for group in frame.groups().map_while(Result::ok) {
         let end = number + u64::from(group.header().count);
         if offset < end {
-            let record = group.records().nth(usize::try_from(offset.checked_sub(number)?).ok()?)?;
+            let record = group.records().nth(usize::try_from(offset.0.checked_sub(number.0)?).ok()?)?;
             return Some((end - offset, u32::try_from(record.payload_len()).ok()?));
         }
         number = end;

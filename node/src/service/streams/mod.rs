@@ -20,7 +20,7 @@ use graven_protocol::stream_retention::{
 };
 use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
 use graven_replica::streams::table::{NewStream, StreamCommand};
-use graven_replica::{Answer, Replica};
+use graven_replica::{Answer, Replica, StreamOffset};
 
 use self::feed::first_offset_or_less;
 use super::audit::describe_retention;
@@ -106,18 +106,19 @@ impl Execute for TrimStream {
 
     fn change(&self) -> Option<Change> {
         let suffix = format!(" before {}", self.before);
-        Some(Change::new("trim", Target::Stream { id: self.id, before: Some(self.before), suffix }))
+        Some(Change::new("trim", Target::Stream { id: self.id, before: Some(StreamOffset(self.before)), suffix }))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let TrimStream { id, before } = self;
+        let before = StreamOffset(before);
         check_stream_id(&context.log, caller, id, Access::Write).await?;
         submit(&context.log, caller, StreamCommand::Trim { id, before }).await?;
         let first =
             look(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
         // The trim is committed, so report success even if the lookup of the new first offset
         // failed.
-        Ok(first.ok().flatten().unwrap_or(0).max(before))
+        Ok(first.ok().flatten().unwrap_or(StreamOffset::ZERO).max(before).0)
     }
 }
 
@@ -131,7 +132,7 @@ impl Execute for DescribeStream {
         let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = feed::first_offset(context, Arc::clone(&stream)).await?;
-        Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
+        Ok(Some(StreamDetails::new(stream.info.clone(), first.0, stream.retention())))
     }
 }
 
@@ -145,7 +146,7 @@ impl Execute for DescribeLocalStream {
         // Readers send this request while there is no leader. They must reach new records even
         // while the bucket is down.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
-        Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
+        Ok(Some(StreamDetails::new(stream.info.clone(), first.0, stream.retention())))
     }
 }
 

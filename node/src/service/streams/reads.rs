@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use graven_net::server::Failure;
-use graven_replica::View;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
+use graven_replica::{LogOffset, View};
 use graven_wal::Age;
 use tokio::sync::watch;
 
@@ -34,33 +34,33 @@ impl StreamReads {
     ///
     /// # Errors
     /// This node's log has diverged, so nothing may be read from it.
-    pub fn first_offset(&self) -> Result<u64, Failure> {
+    pub fn first_offset(&self) -> Result<LogOffset, Failure> {
         let view = self.view.borrow();
         check_not_diverged(&view)?;
-        Ok(view.first_offset)
+        Ok(LogOffset(view.first_offset))
     }
 
     /// Whether the log from `log_offset` on can be read without waiting for the disk.
-    pub fn is_in_memory(&self, log_offset: u64) -> bool {
+    pub fn is_in_memory(&self, log_offset: LogOffset) -> bool {
         log_offset >= self.context.storage.records.front()
-            && self.context.storage.reader.age_at(log_offset) == Age::Current
+            && self.context.storage.reader.age_at(log_offset.0) == Age::Current
     }
 
     /// Returns a reader of log entries that runs on the calling thread; see
     /// [`StreamReads::is_in_memory`].
     pub fn entries(&self) -> Entries<'_> {
-        Entries::new(&self.context.storage.records, self.view.borrow().first_offset)
+        Entries::new(&self.context.storage.records, LogOffset(self.view.borrow().first_offset))
     }
 
     /// Runs the closure `read` on the blocking pool. `log_offset` is the lowest log offset that the
     /// closure may read.
     pub fn spawn<T: Send + 'static>(
         &self,
-        log_offset: u64,
+        log_offset: LogOffset,
         read: impl FnOnce(&StreamReads) -> T + Send + 'static,
     ) -> Reading<T> {
         let DiskReads { recent, old } = &self.context.storage.disk_reads;
-        let permits = if self.context.storage.reader.age_at(log_offset) == Age::Old { old } else { recent };
+        let permits = if self.context.storage.reader.age_at(log_offset.0) == Age::Old { old } else { recent };
         let reads = self.clone();
         Reading::start(permits, move || read(&reads))
     }

@@ -19,7 +19,7 @@ use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::streams::table::{StreamCommand, stream_of};
 use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{TableView, View};
+use graven_replica::{LogOffset, StreamOffset, TableView, View};
 use tracing::debug;
 
 use super::feed::unread;
@@ -65,6 +65,7 @@ async fn keep_trimmed(
         let Some(storage) = storage.upgrade() else { return };
 
         let View { role, first_offset, .. } = *log.view.borrow();
+        let first_offset = LogOffset(first_offset);
         let seen = *audited_first.get_or_insert(first_offset);
         // Only the leader trims. A node with an embedded state machine is skipped too, because its
         // log has no streams.
@@ -103,7 +104,8 @@ async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut 
         return Ok(());
     }
 
-    let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
+    let firsts: HashMap<u64, StreamOffset> =
+        due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
     let plan = move || Waiter::Hurried.run(|| due.plan(&reader));
     let (trims, error) = with_permit(&storage.disk_reads.old, plan).await?;
     let deletes = trims.first_offsets().any(|(id, first)| firsts.get(&id) < Some(&first));
@@ -117,25 +119,26 @@ async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut 
 /// Trims the log up to the first record that is needed. Returns whether there was anything to trim.
 async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState) -> Result<bool, Failure> {
     let view = *log.view.borrow();
+    let first_offset = LogOffset(view.first_offset);
     let mut front = stored(streams).clone();
-    if front.offset < view.first_offset {
-        front = Front { offset: view.first_offset, append: None };
+    if front.offset < first_offset {
+        front = Front { offset: first_offset, append: None };
     }
 
-    let searched = advance(log, storage, &mut front, view.next_offset).await;
+    let searched = advance(log, storage, &mut front, LogOffset(view.next_offset)).await;
     let found = front.offset;
     *stored(streams) = front;
     searched?;
-    if found <= view.first_offset {
+    if found <= first_offset {
         return Ok(false);
     }
 
     let before = report(log, |tables| tables.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
-    if before > view.first_offset {
+    if before > first_offset {
         ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
     }
-    Ok(before > view.first_offset)
+    Ok(before > first_offset)
 }
 
 fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
@@ -144,7 +147,7 @@ fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
 
 /// Moves `front` forward to the oldest record that is still needed, but not beyond the offset
 /// `end`.
-async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end: u64) -> Result<(), Failure> {
+async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end: LogOffset) -> Result<(), Failure> {
     if let Some(append) = front.append.clone() {
         front.append = report(log, move |tables| first_needed(tables, vec![append])).await?;
     }
@@ -158,7 +161,7 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
             FeedItem::Frames(frames) => frames,
             FeedItem::End(failure) => return Err(failure),
             FeedItem::Trimmed { to, .. } => {
-                front.offset = to;
+                front.offset = LogOffset(to);
                 continue;
             }
             FeedItem::Done => break,
@@ -174,18 +177,19 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
 
 /// Lists the appends in `frames` that have records at log offset `from` or later. Also returns the
 /// offset after the last record in `frames`.
-fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure> {
+fn appends_in(frames: &[Frame], from: LogOffset) -> Result<(Vec<Append>, LogOffset), Failure> {
     let mut appends = Vec::new();
     let mut next = from;
     for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
-        next = frame.header().base_offset;
+        next = LogOffset(frame.header().base_offset);
         for group in frame.groups() {
             let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
             let count = u64::from(group.header().count);
             // An append's fence field also carries the stream id. But an old append may have a real
             // fencing token that looks like a stream id, so also require a valid `StreamHead`.
             let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
-            let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
+            let first = head.map(|(head, _)| StreamOffset(head.number));
+            let offsets = first.map(|first| first..first.saturating_add(count));
             let stream = stream_of(group.header().fence).zip(offsets);
             if next + count > from {
                 appends.push(Append { offset: next, timestamp_ms: frame.header().timestamp_ms, stream });
@@ -223,7 +227,7 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
         let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
         (streams.has_dead_records() && offset >= tables.archive().front).then_some(LogFront {
             stream,
-            offset,
+            offset: offset.0,
             age_ms,
             log_bytes,
             stream_bytes,

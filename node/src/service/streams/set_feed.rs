@@ -12,9 +12,9 @@ use graven_net::tls::Access;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
-use graven_replica::Replica;
 use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::streams::table::Stream;
+use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 
 use super::compacted::ArchiveWatch;
@@ -47,9 +47,8 @@ pub struct SetFeed {
     misses: Misses,
     reads: StreamReads,
     changes: ChangeReader,
-    /// A log offset. `cursor` knows about every append to the subscribed streams before this
-    /// offset.
-    horizon: u64,
+    /// `cursor` knows about every append to the subscribed streams before this offset.
+    horizon: LogOffset,
     /// The read position in all subscribed streams. This field is empty while the background read
     /// in `reading` has taken the cursor.
     cursor: SetCursor,
@@ -58,8 +57,8 @@ pub struct SetFeed {
     /// trimmed before it could read them.
     frames: Vec<Frame>,
     /// The log offset before which the subscriber has all records.
-    delivered: u64,
-    until: u64,
+    delivered: LogOffset,
+    until: LogOffset,
     /// The longest time without an item.
     progress_every: Duration,
     /// Whether the subscriber was told `CaughtUp` since its last record.
@@ -113,7 +112,7 @@ impl Members {
                 offsets.get(number as usize).copied().unwrap_or(0)
             }
         };
-        Ok(Some(Joined { stream: Arc::clone(stream), floor, misses }))
+        Ok(Some(Joined { stream: Arc::clone(stream), floor: StreamOffset(floor), misses }))
     }
 
     fn topic<'a>(&self, replica: &'a Replica) -> Result<&'a Arc<Stream>, Failure> {
@@ -209,7 +208,7 @@ pub(crate) fn open<'a>(
             reading: None,
             frames: Vec::new(),
             delivered: from,
-            until: request.until.unwrap_or(u64::MAX),
+            until: request.until.map_or(LogOffset::MAX, LogOffset),
             progress_every: PROGRESS_EVERY,
             has_sent_caught_up: false,
             trimmed: None,
@@ -218,17 +217,17 @@ pub(crate) fn open<'a>(
         };
         feed.cursor.update(streams, horizon);
         feed.charge()?;
-        Ok(Opened { from, feed })
+        Ok(Opened { from: from.0, feed })
     })
 }
 
 /// Finds the log offset at which the last N records of the subscribed streams begin. The search
 /// runs in steps, so that a long search shares the disk with other reads and can be cancelled.
-pub(crate) async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
+pub(crate) async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<LogOffset, Failure> {
     loop {
         let step = move |reads: &StreamReads| (Waiter::Opening.run(|| search.step(&mut reads.entries())), search);
         let found;
-        (found, search) = reads.spawn(0, step).result().await?;
+        (found, search) = reads.spawn(LogOffset::ZERO, step).result().await?;
         if let Some(offset) = found.map_err(|error| reads.failure(&error))? {
             return Ok(offset);
         }
@@ -255,12 +254,12 @@ impl SetFeed {
 
     /// Whether the set may have had a record at `log_offset` that is gone by now. That is always so
     /// for a prefix, which does not remember its dropped streams.
-    pub(crate) async fn may_have_had(&self, log_offset: u64) -> Result<bool, Failure> {
+    pub(crate) async fn may_have_had(&self, log_offset: LogOffset) -> Result<bool, Failure> {
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             return Ok(true);
         }
 
-        let horizon = self.context.log.view.borrow().next_offset;
+        let horizon = LogOffset(self.context.log.view.borrow().next_offset);
         let partitions = self.members.list(&self.context, Misses::Nothing).await?;
         let streams: Vec<_> = partitions.into_iter().map(|joined| joined.stream).collect();
         let search = move |reads: &StreamReads| {
@@ -342,7 +341,7 @@ impl SetFeed {
             }
             self.cursor.remove(|id| changed.contains_key(&id));
             let next = self.cursor.next_offset();
-            for state in changed.into_values().filter(|state| state.newest > next) {
+            for state in changed.into_values().filter(|state| state.newest.offset() >= Some(next)) {
                 self.cursor.add_loss(Loss { stream: state.name.to_string(), to: state.next_offset });
             }
         }
@@ -392,7 +391,7 @@ impl SetFeed {
     fn ready(&mut self) -> Option<FeedItem> {
         if let Some(Loss { stream, to }) = self.cursor.take_loss() {
             self.trimmed = Some(stream);
-            return Some(FeedItem::Trimmed { from: 0, to });
+            return Some(FeedItem::Trimmed { from: 0, to: to.0 });
         }
 
         let before = self.delivered;
@@ -410,7 +409,7 @@ impl SetFeed {
         // last records may belong to streams outside this subscription.
         let is_new = !self.has_sent_caught_up || before < next_offset;
         self.has_sent_caught_up = true;
-        Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
+        Some(if is_new { FeedItem::Progress { next_offset: next_offset.0 } } else { FeedItem::Done })
     }
 
     /// Fails if a tombstone that the subscriber has not got was removed since the last call.
@@ -425,7 +424,7 @@ impl SetFeed {
             let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of) else {
                 continue;
             };
-            if removals.in_log.tombstones_end > self.delivered && removals.in_stream.tombstones_end > floor {
+            if removals.in_log.tombstones_end > self.delivered.0 && removals.in_stream.tombstones_end > floor.0 {
                 return Err(removals.in_log.missed_tombstone());
             }
         }
@@ -436,7 +435,7 @@ impl SetFeed {
         let deadline = Instant::now() + self.progress_every;
         loop {
             let Ok(read) = timeout_at(deadline, self.end_read()).await else {
-                return Ok(FeedItem::Progress { next_offset: self.delivered });
+                return Ok(FeedItem::Progress { next_offset: self.delivered.0 });
             };
             read?;
             self.check_tombstones().await?;
@@ -445,7 +444,7 @@ impl SetFeed {
                 return Ok(item);
             }
             if Instant::now() >= deadline {
-                return Ok(FeedItem::Progress { next_offset: self.delivered });
+                return Ok(FeedItem::Progress { next_offset: self.delivered.0 });
             }
 
             self.reads.view.mark_unchanged();
@@ -461,8 +460,8 @@ impl SetFeed {
                 continue;
             } else if !self.has_sent_caught_up {
                 self.has_sent_caught_up = true;
-                return Ok(FeedItem::CaughtUp { next_offset: from });
-            } else if self.until == u64::MAX {
+                return Ok(FeedItem::CaughtUp { next_offset: from.0 });
+            } else if self.until == LogOffset::MAX {
                 // The next progress item moves the subscriber past the records of other streams.
                 let _ = timeout_at(deadline, self.changes.changed()).await;
             } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {

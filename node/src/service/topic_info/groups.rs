@@ -17,10 +17,10 @@ use graven_net::wall_clock::now_ms;
 use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
 use graven_protocol::topics::split_partition;
 use graven_protocol::work::dead_letter_stream;
-use graven_replica::TableView;
 use graven_replica::groups::members::{Consumers, consumers};
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{State, WorkQueue};
+use graven_replica::{StreamOffset, TableView};
 
 use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
 use crate::ask::{read_index, report};
@@ -212,7 +212,7 @@ fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -
         }
     }
 
-    let kept = |stream: &Stream| stream.info.next_offset.saturating_sub(stream.first_offset());
+    let kept = |stream: &Stream| stream.next_offset().since(stream.first_offset());
     let mut topics = HashMap::new();
     let mut ranked = Vec::new();
     for ((id, name), tally) in &tallies {
@@ -236,7 +236,7 @@ fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -
 }
 
 fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
-    stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64
+    stream.next_offset().since(queue.next) + queue.unfinished.len() as u64
 }
 
 impl Tally<'_> {
@@ -263,7 +263,7 @@ impl Tally<'_> {
             info.failed += queue.failed;
             info.full |= table.is_full(queue);
 
-            let offset = Some(queue.offset());
+            let offset = Some(queue.offset().0);
             let still_ms = Some(now_ms.saturating_sub(queue.moved_ms));
             let lag = lag_of(stream, queue);
             cursors.insert(partition, GroupPartition { offset, lag, still_ms, ..GroupPartition::default() });
@@ -323,16 +323,16 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
         let mut partitions = Vec::new();
         for (partition, stream) in (0..).zip(streams.iter()) {
             let id = stream.info.id;
-            let next_offset = stream.info.next_offset;
+            let next_offset = stream.next_offset();
             let mut position = cursors.remove(&partition).unwrap_or_default();
             if position.offset.is_none() && stream.first_offset() < next_offset {
                 if firsts.len() < seeks_max && !firsts.contains_key(&id) {
                     firsts.insert(id, first_readable(context, stream).await);
                 }
-                position.lag = next_offset.saturating_sub(firsts.get(&id).copied().unwrap_or(stream.first_offset()));
+                position.lag = next_offset.since(firsts.get(&id).copied().unwrap_or(stream.first_offset()));
             }
             info.lag += position.lag;
-            partitions.push(GroupPartition { partition, next_offset, ..position });
+            partitions.push(GroupPartition { partition, next_offset: next_offset.0, ..position });
         }
 
         // The cursors that have been idle the longest are the most likely to point at the oldest
@@ -341,7 +341,7 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
         lagging.sort_by_key(|position| Reverse(position.still_ms.unwrap_or(u64::MAX)));
         for position in lagging.into_iter().take(reads) {
             let stream = &streams[position.partition as usize];
-            let oldest = (stream.info.id, position.offset.unwrap_or(position.next_offset - position.lag));
+            let oldest = (stream.info.id, StreamOffset(position.offset.unwrap_or(position.next_offset - position.lag)));
             let timestamp = match timestamps.get(&oldest) {
                 Some(known) => *known,
                 None => timestamp_at(context, Arc::clone(stream), oldest.1).await,

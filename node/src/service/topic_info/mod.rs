@@ -11,8 +11,8 @@ use graven_net::tls::{Access, Scope};
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
-use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
+use graven_replica::{StreamOffset, TableView};
 
 use super::execute::Execute;
 use super::rights::streams_of;
@@ -56,7 +56,7 @@ fn partitions_named(tables: &TableView, scope: Option<&Scope>, name: &str) -> Re
 
 /// The first readable offset of a partition. If the log cannot be read there, returns a lower bound
 /// from the partition's own trims, so that one damaged partition does not fail the whole request.
-async fn first_readable(context: &NodeContext, stream: &Arc<Stream>) -> u64 {
+async fn first_readable(context: &NodeContext, stream: &Arc<Stream>) -> StreamOffset {
     first_offset(context, Arc::clone(stream)).await.unwrap_or_else(|_| stream.first_offset())
 }
 
@@ -86,7 +86,7 @@ impl Execute for DescribePartitions {
             let first_offset = first_readable(context, &stream).await;
             partitions.push(PartitionInfo {
                 partition,
-                first_offset,
+                first_offset: first_offset.0,
                 next_offset: stream.info.next_offset,
                 bytes: stream.info.bytes,
                 kept_bytes: stream.kept_bytes_from(first_offset),
@@ -119,7 +119,7 @@ fn list(
             retention: first.retention(),
             partitions: partitions.len() as u32,
             appended: sum(|stream| stream.info.next_offset),
-            kept_records: sum(|stream| stream.info.next_offset.saturating_sub(stream.first_offset())),
+            kept_records: sum(|stream| stream.next_offset().since(stream.first_offset())),
             kept_bytes: sum(Stream::kept_bytes),
         }
     });

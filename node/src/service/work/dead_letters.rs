@@ -24,7 +24,7 @@ use graven_protocol::work::{WorkRecord, dead_letter_stream};
 use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::work::queue::{Delivery, State};
 use graven_replica::work::table::{CursorChange, CursorKey};
-use graven_replica::{Answer, Replica};
+use graven_replica::{Answer, Replica, StreamOffset};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -93,7 +93,7 @@ async fn keep_moving(
 
 /// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
 /// if there was nothing to move.
-pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<u64>, Failure> {
+pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<StreamOffset>, Failure> {
     move_letters(&context.log, &context.storage, &context.work, &context.archive, key).await
 }
 
@@ -103,10 +103,10 @@ async fn move_letters(
     work: &WorkState,
     archive: &ArchiveState,
     key: &CursorKey,
-) -> Result<Option<u64>, Failure> {
+) -> Result<Option<StreamOffset>, Failure> {
     let owned = key.clone();
     let find = move |replica: &Replica| {
-        let dead = |(offset, delivery): (&u64, &Delivery)| match delivery.state {
+        let dead = |(offset, delivery): (&StreamOffset, &Delivery)| match delivery.state {
             State::Failed { number, records } => {
                 Some(FailedRecords { number, offset: *offset, records, delivery: delivery.clone() })
             }
@@ -149,7 +149,7 @@ async fn move_letters(
 struct FailedRecords {
     /// The dead letter's serial number.
     number: u64,
-    offset: u64,
+    offset: StreamOffset,
     records: u64,
     delivery: Delivery,
 }

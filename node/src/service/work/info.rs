@@ -8,9 +8,9 @@ use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
-use graven_replica::TableView;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{Delivery, State, WorkQueue};
+use graven_replica::{StreamOffset, TableView};
 
 use super::reads::read;
 use super::{allows, named, stream_of};
@@ -87,9 +87,7 @@ pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) ->
         let mut all: Vec<_> = all
             .filter(|(stream, name, _)| scope.as_ref().is_none_or(|scope| allows(scope, &stream.info.name, name)))
             .collect();
-        all.sort_by_cached_key(|(stream, _, queue)| {
-            std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
-        });
+        all.sort_by_cached_key(|(stream, _, queue)| std::cmp::Reverse(stream.next_offset().since(queue.offset())));
         all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(tables, stream, name, queue)).collect()
     };
     with_ages(context, report(&context.log, find).await?).await
@@ -104,8 +102,8 @@ pub(super) fn describe(
     let info = CursorInfo {
         name: name.to_owned(),
         stream: stream.info.name.clone(),
-        offset: queue.offset(),
-        lag: stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64,
+        offset: queue.offset().0,
+        lag: stream.next_offset().since(queue.next) + queue.unfinished.len() as u64,
         still_ms: now_ms().saturating_sub(queue.moved_ms),
         workers: holders(queue).collect::<HashSet<_>>().len() as u64,
         failed: queue.failed,
@@ -125,7 +123,7 @@ pub(super) fn holders(queue: &WorkQueue) -> impl Iterator<Item = &str> {
         .map(|delivery| &*delivery.holder)
 }
 
-pub(crate) fn unfinished((offset, delivery): (&u64, &Delivery)) -> Unfinished {
+pub(crate) fn unfinished((offset, delivery): (&StreamOffset, &Delivery)) -> Unfinished {
     let state = match delivery.state {
         State::Held if delivery.until_ms > now_ms() => "held",
         State::Held | State::Waiting => "waiting",
@@ -133,7 +131,7 @@ pub(crate) fn unfinished((offset, delivery): (&u64, &Delivery)) -> Unfinished {
     };
 
     Unfinished {
-        offset: *offset,
+        offset: offset.0,
         state: state.to_owned(),
         attempt: delivery.failures + 1,
         holder: delivery.holder.clone(),
@@ -144,7 +142,7 @@ pub(crate) fn unfinished((offset, delivery): (&u64, &Delivery)) -> Unfinished {
 }
 
 /// When a record was appended; `None` if the record is trimmed or unreadable.
-pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: u64) -> Option<u64> {
+pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: StreamOffset) -> Option<u64> {
     Some(
         read(&context.log, &context.storage, &context.work, stream, None, vec![(offset, 0)], 0)
             .await
@@ -161,10 +159,11 @@ pub(super) async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec
     let mut infos = Vec::new();
     let mut timestamps = HashMap::new();
     for (stream, mut info) in found {
-        if info.offset < stream.info.next_offset {
-            let timestamp = match timestamps.entry((stream.info.id, info.offset)) {
+        let offset = StreamOffset(info.offset);
+        if offset < stream.next_offset() {
+            let timestamp = match timestamps.entry((stream.info.id, offset)) {
                 Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(new) => *new.insert(timestamp_at(context, stream, info.offset).await),
+                Entry::Vacant(new) => *new.insert(timestamp_at(context, stream, offset).await),
             };
             // If the record is trimmed or unreadable, its timestamp is unknown. Use the time since
             // the cursor last moved instead.

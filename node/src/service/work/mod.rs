@@ -20,11 +20,11 @@ use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
     CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Taken, Terms, WorkRecord,
 };
-use graven_replica::Replica;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{TRIMMED, WorkQueue};
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
+use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
@@ -95,15 +95,15 @@ pub(super) async fn change(
 
 /// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
 /// appends.
-async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<u64, Failure> {
+async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<StreamOffset, Failure> {
     if let StreamStart::Offset(offset) = start {
-        return Ok(offset);
+        return Ok(StreamOffset(offset));
     }
 
     look_linearizable(&context.log, |_| ()).await?;
     let stream = named(&context.log, name).await?;
     let reader = context.storage.records.clone();
-    let first = context.log.view.borrow().first_offset;
+    let first = LogOffset(context.log.view.borrow().first_offset);
     let found =
         with_permit(&context.storage.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start))
             .await?;
@@ -121,17 +121,19 @@ impl Execute for MoveCursor {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
             // A conditional advance, as by `graven read --cursor`, must not discard unfinished
             // work, even for an admin.
-            MoveCursor::Advance { offset, expected, .. } => {
-                CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
-            }
+            MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance {
+                offset: StreamOffset(offset),
+                expected: expected.map(StreamOffset),
+                by_admin: caller.role == Role::Admin && expected.is_none(),
+            },
         };
 
         let applied = change(&context.log, caller, &stream, &cursor.name, wanted).await?;
-        if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
+        if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset.0) {
             let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
-            return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
+            return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset.0).into());
         }
-        Ok((applied.offset, applied.is_new))
+        Ok((applied.offset.0, applied.is_new))
     }
 }
 
@@ -150,11 +152,18 @@ impl Execute for ManageCursor {
         let wanted = match management {
             Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
             Management::Drop => CursorChange::Drop,
-            Management::Retry(offsets) => CursorChange::Retry(offsets),
-            Management::Skip(offsets) => return skip(context, caller, &stream, &cursor.name, offsets).await,
+            Management::Retry(offsets) => CursorChange::Retry(stream_offsets(offsets)),
+            Management::Skip(offsets) => {
+                return Ok(skip(context, caller, &stream, &cursor.name, stream_offsets(offsets)).await?.0);
+            }
         };
-        Ok(change(&context.log, caller, &stream, &cursor.name, wanted).await?.offset)
+        Ok(change(&context.log, caller, &stream, &cursor.name, wanted).await?.offset.0)
     }
+}
+
+/// Converts the offsets of a request. The result reuses their allocation.
+fn stream_offsets(offsets: Vec<u64>) -> Vec<StreamOffset> {
+    offsets.into_iter().map(StreamOffset).collect()
 }
 
 /// Makes a work queue give up on the records at `offsets` and moves them to `STREAM/failed`.
@@ -164,11 +173,11 @@ async fn skip(
     caller: &Caller,
     stream: &Stream,
     name: &str,
-    mut offsets: Vec<u64>,
-) -> Result<u64, Refused> {
+    mut offsets: Vec<StreamOffset>,
+) -> Result<StreamOffset, Refused> {
     offsets.sort_unstable();
     let key = (stream.info.id, name.to_owned());
-    let end = stream.info.next_offset;
+    let end = stream.next_offset();
     let next = {
         let key = key.clone();
         look_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
@@ -177,8 +186,9 @@ async fn skip(
 
     // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
     // can be skipped only if they are consecutive and start at the cursor's next offset.
-    let reach = next
-        .map_or(u64::MAX, |next| offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end));
+    let reach = next.map_or(StreamOffset::MAX, |next| {
+        offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end)
+    });
     if let Some(early) = offsets.last().filter(|last| **last >= reach) {
         let message = format!("nothing was skipped: the cursor has not reached record {early}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
@@ -199,7 +209,7 @@ impl Execute for FinishWork {
         let stream = stream_of(&context.log, caller, &cursor).await?;
 
         let is_failure = matches!(report, Report::Fail(_));
-        let report = CursorChange::Report { hold, offsets, report };
+        let report = CursorChange::Report { hold, offsets: stream_offsets(offsets), report };
         let finished = change(&context.log, caller, &stream, &cursor.name, report).await?.finished;
         if is_failure {
             // Best effort: on failure, the leader's background task moves the record later.
@@ -230,7 +240,7 @@ pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, unt
     let mut followed = follow(context, stream.info.id).await?;
     while Instant::now() < until {
         let key = key.clone();
-        let end = followed.stream.borrow_and_update().as_ref().map_or(0, |stream| stream.info.next_offset);
+        let end = followed.stream.borrow_and_update().as_deref().map_or(StreamOffset::ZERO, Stream::next_offset);
         // A deleted cursor ends the wait too, so that the worker's next request gets the error.
         let pause_without_work = move |replica: &Replica| {
             let queue = replica.stream_cursors().get(&key).filter(|queue| !queue.has_work(end, now_ms()))?;
@@ -281,7 +291,7 @@ fn deliver<'a>(
         // Delay the redelivery only if the work queue has other records to deliver. Otherwise
         // workers would be told that the queue is empty.
         let key = (stream.info.id, name.to_owned());
-        let end = stream.info.next_offset;
+        let end = stream.next_offset();
         let has_more = move |replica: &Replica| {
             replica.stream_cursors().get(&key).is_some_and(|queue| queue.has_work(end, now_ms()))
         };
@@ -326,7 +336,7 @@ async fn load(
     stream: &Stream,
     name: &str,
     hold: u64,
-    taken: Vec<(u64, u32)>,
+    taken: Vec<(StreamOffset, u32)>,
 ) -> Result<Vec<WorkRecord>, Failure> {
     let latest = current(&context.log, stream.info.id).await?;
     let Records { mut found, trimmed, mut left } =
@@ -342,7 +352,7 @@ async fn load(
             "a record above {TAKE_BYTES_MAX} bytes is too large for a work queue, and becomes a dead letter"
         );
         left.append(&mut skipped);
-        skipped = found.drain(..).map(|record| record.offset).collect();
+        skipped = found.drain(..).map(|record| StreamOffset(record.offset)).collect();
         error = "too large for a work queue";
     }
 
@@ -351,7 +361,7 @@ async fn load(
         change(&context.log, caller, stream, name, release).await?;
     }
     if !skipped.is_empty() {
-        let skip = CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 };
+        let skip = CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: StreamOffset::ZERO };
         change(&context.log, caller, stream, name, skip).await?;
     }
     Ok(found)

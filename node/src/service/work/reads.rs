@@ -8,6 +8,7 @@ use graven_net::server::Failure;
 use graven_protocol::work::WorkRecord;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::table::Stream;
+use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::work_positions::Position;
 use crate::context::{ReplicatedLog, Storage, WorkState};
@@ -18,9 +19,9 @@ use crate::service::streams::feed::unread;
 #[derive(Default)]
 pub(super) struct Records {
     pub(super) found: Vec<WorkRecord>,
-    pub(super) trimmed: Vec<u64>,
+    pub(super) trimmed: Vec<StreamOffset>,
     /// Offsets left out because the result had reached its size limit.
-    pub(super) left: Vec<u64>,
+    pub(super) left: Vec<StreamOffset>,
 }
 
 /// Upper bound of a record's size in a reply.
@@ -37,11 +38,11 @@ pub(super) async fn read(
     work: &WorkState,
     stream: Arc<Stream>,
     queue: Option<&str>,
-    wanted: Vec<(u64, u32)>,
+    wanted: Vec<(StreamOffset, u32)>,
     max_bytes: usize,
 ) -> Result<Records, Failure> {
     let reader = storage.records.clone();
-    let log_first = log.view.borrow().first_offset;
+    let log_first = LogOffset(log.view.borrow().first_offset);
     let position = queue.map(|name| work.positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
 
     // Most requests for work find their records in the log entry that the previous request has
@@ -65,15 +66,16 @@ pub(super) async fn read(
             };
 
             let timestamp = frame.as_ref().map_or(0, |frame| frame.header().timestamp_ms);
-            let mut offset = frame.as_ref().map_or(0, |frame| frame.header().base_offset);
+            let mut offset = StreamOffset(frame.as_ref().map_or(0, |frame| frame.header().base_offset));
             for group in frame.iter().flat_map(Frame::groups).map_while(Result::ok) {
-                let offsets = offset..offset + u64::from(group.header().count);
+                let count = u64::from(group.header().count);
+                let offsets = offset..offset + count;
                 offset = offsets.end;
-                let mut rest = offsets.clone().zip(group.records());
+                let mut rest = (0..count).map(|number| offsets.start + number).zip(group.records());
                 while let Some((at, attempt)) = wanted.next_if(|(at, _)| offsets.contains(at) && bytes <= max_bytes) {
                     let Some((_, record)) = rest.find(|(offset, _)| *offset == at) else { break };
                     let record = WorkRecord {
-                        offset: at,
+                        offset: at.0,
                         timestamp,
                         attempt,
                         meta: record.meta().into(),

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure};
 use graven_protocol::topic_work::{TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::work::{TakeWork, Taken, Terms};
+use graven_replica::StreamOffset;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
@@ -104,7 +105,9 @@ impl Worker<'_> {
         let mut trimmed = None;
         loop {
             let TakenFrom { leased, is_drained, is_full } = match &self.source {
-                Source::Stream(stream) => self.lease_from_stream(stream, trimmed.map_or(0, |(_, first)| first)).await?,
+                Source::Stream(stream) => {
+                    self.lease_from_stream(stream, trimmed.map_or(StreamOffset::ZERO, |(_, first)| first)).await?
+                }
                 Source::Topic(topic) => {
                     let take = TopicChange::Take { terms: self.terms.clone(), trimmed };
                     topic.submit(take, self.order).await?.typed()?
@@ -128,8 +131,8 @@ impl Worker<'_> {
     }
 
     /// Leases records of a single stream, whose records before the offset `first` are trimmed.
-    async fn lease_from_stream(&self, stream: &Arc<Stream>, first: u64) -> Result<TakenFrom, Refused> {
-        let take = CursorChange::Take { terms: self.terms.clone(), first, end: 0 };
+    async fn lease_from_stream(&self, stream: &Arc<Stream>, first: StreamOffset) -> Result<TakenFrom, Refused> {
+        let take = CursorChange::Take { terms: self.terms.clone(), first, end: StreamOffset::ZERO };
         let command = CursorCommand::new(stream.info.id, self.cursor.to_owned(), take);
         let answer = match self.order {
             Order::Any => submit(&self.context.log, self.caller, command).await?,
@@ -138,7 +141,7 @@ impl Worker<'_> {
 
         let applied: Applied = answer.typed()?;
         if applied.taken.is_empty() {
-            let is_drained = stream.info.is_closed && applied.offset == stream.info.next_offset;
+            let is_drained = stream.info.is_closed && applied.offset == stream.next_offset();
             return Ok(TakenFrom { leased: None, is_drained, is_full: false });
         }
         Ok(TakenFrom { leased: Some((0, Arc::clone(stream), applied)), is_drained: false, is_full: false })

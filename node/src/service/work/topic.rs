@@ -15,7 +15,7 @@ use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::WorkQueue;
 use graven_replica::work::table::CursorKey;
 use graven_replica::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
-use graven_replica::{Answer, Rejection, Replica};
+use graven_replica::{Answer, Rejection, Replica, StreamOffset};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -158,12 +158,12 @@ impl Execute for CreateTopicCursor {
             }
             joined => joined?,
         };
-        Ok((by_partition, is_new))
+        Ok((for_reply(by_partition), is_new))
     }
 }
 
 impl TopicCursor<'_> {
-    async fn resolve(&self, start: StreamStart) -> Result<Vec<u64>, Failure> {
+    async fn resolve(&self, start: StreamStart) -> Result<Vec<StreamOffset>, Failure> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
         let partitions: Vec<Arc<Stream>> = look_linearizable(&self.context.log, list).await?;
@@ -187,8 +187,13 @@ impl Execute for ManageTopicCursor {
             TopicManagement::Drop => TopicChange::Drop,
             TopicManagement::Retry => TopicChange::Retry,
         };
-        Ok(cursor.change(change).await?.by_partition)
+        Ok(for_reply(cursor.change(change).await?.by_partition))
     }
+}
+
+/// Converts a cursor's offset in each partition for a reply. The result reuses their allocation.
+fn for_reply(by_partition: Vec<Option<StreamOffset>>) -> Vec<Option<u64>> {
+    by_partition.into_iter().map(|offset| offset.map(|offset| offset.0)).collect()
 }
 
 impl Admitted {
@@ -215,7 +220,7 @@ impl Admitted {
             let context = &self.node.context;
             let TopicCursor { key: (id, name), partitions_max, .. } =
                 TopicCursor::open(context, &self.caller, cursor).await?;
-            let offsets = offsets.to_vec();
+            let offsets: Vec<_> = offsets.iter().copied().map(StreamOffset).collect();
             let find = move |replica: &Replica| {
                 let partitions = partitions_of(replica.streams(), id);
                 let queues = replica.stream_cursors().in_each(&partitions, &name);

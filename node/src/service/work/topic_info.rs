@@ -105,8 +105,9 @@ async fn with_lag(
     for ((stream, cursor), _) in found.iter_mut().zip(&info.partitions).filter(|(_, row)| row.offset.is_none()) {
         // Ignore a read error here, so that one unreadable partition does not fail the whole
         // request.
-        cursor.offset = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
-        cursor.lag = stream.info.next_offset.saturating_sub(cursor.offset);
+        let first = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
+        cursor.offset = first.0;
+        cursor.lag = stream.next_offset().since(first);
     }
 
     for (row, cursor) in info.partitions.iter_mut().zip(with_ages(context, found).await?) {

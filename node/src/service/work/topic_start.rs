@@ -8,6 +8,7 @@ use graven_protocol::streams::StreamStart;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::set::{Joined, LastRecords, Misses};
 use graven_replica::streams::table::Stream;
+use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
@@ -21,21 +22,22 @@ pub(super) fn resolve<'a>(
     context: &'a Arc<NodeContext>,
     partitions: &'a [Arc<Stream>],
     start: StreamStart,
-) -> BoxFuture<'a, Result<Vec<u64>, Failure>> {
+) -> BoxFuture<'a, Result<Vec<StreamOffset>, Failure>> {
     Box::pin(async move {
-        let log_end = context.log.view.borrow().next_offset;
+        let log_end = LogOffset(context.log.view.borrow().next_offset);
         match start {
-            StreamStart::Offset(offset) if offset > log_end => {
+            StreamStart::Offset(offset) if LogOffset(offset) > log_end => {
                 let message = format!("for a topic, a number is an offset of the log, which ends at {log_end}");
-                Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", log_end))
+                Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", log_end.0))
             }
             StreamStart::End | StreamStart::Last(0) => Ok(ends(partitions)),
             StreamStart::Last(count) if partitions.iter().any(|stream| stream.may_have_gaps()) => {
                 // Differences of offsets would count the gaps that compaction has left.
-                let join = |stream| Joined { stream: Arc::clone(stream), floor: 0, misses: Misses::Nothing };
+                let join =
+                    |stream| Joined { stream: Arc::clone(stream), floor: StreamOffset::ZERO, misses: Misses::Nothing };
                 let search = LastRecords::new(partitions.iter().map(join).collect(), count, log_end);
                 let from = find_last(&StreamReads::new(context), search).await?;
-                resolve(context, partitions, StreamStart::Offset(from)).await
+                resolve(context, partitions, StreamStart::Offset(from.0)).await
             }
             StreamStart::Last(count) => last(context, partitions, count).await,
             start => {
@@ -49,28 +51,32 @@ pub(super) fn resolve<'a>(
     })
 }
 
-fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
-    partitions.iter().map(|stream| stream.info.next_offset).collect()
+fn ends(partitions: &[Arc<Stream>]) -> Vec<StreamOffset> {
+    partitions.iter().map(|stream| stream.next_offset()).collect()
 }
 
-/// Uses binary search to find the log offset at which the last `count` records of the partitions
-/// begin.
-async fn last(context: &Arc<NodeContext>, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
-    let mut low = 0;
-    let mut high = context.log.view.borrow().next_offset;
+/// Returns each partition's offset at which the topic's last `count` records begin. It finds them
+/// by a binary search over log offsets.
+async fn last(
+    context: &Arc<NodeContext>,
+    partitions: &[Arc<Stream>],
+    count: u64,
+) -> Result<Vec<StreamOffset>, Failure> {
+    let mut low = LogOffset::ZERO;
+    let mut high = LogOffset(context.log.view.borrow().next_offset);
     let mut at_low = resolve(context, partitions, StreamStart::Beginning).await?;
     let mut at_high = ends(partitions);
 
     while high - low > 1 {
-        let middle = low.midpoint(high);
+        let middle = low + (high - low) / 2;
         let mut at_middle = at_low.clone();
         for ((stream, offset), upper) in partitions.iter().zip(&mut at_middle).zip(&at_high) {
             if *offset < *upper {
-                *offset = search(context, stream, StreamStart::Offset(middle)).await?;
+                *offset = search(context, stream, StreamStart::Offset(middle.0)).await?;
             }
         }
 
-        let records: u64 = partitions.iter().zip(&at_middle).map(|(stream, at)| stream.info.next_offset - at).sum();
+        let records: u64 = partitions.iter().zip(&at_middle).map(|(stream, at)| stream.next_offset() - *at).sum();
         if records >= count {
             low = middle;
             at_low = at_middle;
@@ -82,16 +88,16 @@ async fn last(context: &Arc<NodeContext>, partitions: &[Arc<Stream>], count: u64
     Ok(at_low)
 }
 
-async fn search(context: &NodeContext, stream: &Arc<Stream>, start: StreamStart) -> Result<u64, Failure> {
-    if stream.first_offset() == stream.info.next_offset {
-        return Ok(stream.info.next_offset);
+async fn search(context: &NodeContext, stream: &Arc<Stream>, start: StreamStart) -> Result<StreamOffset, Failure> {
+    if stream.first_offset() == stream.next_offset() {
+        return Ok(stream.next_offset());
     }
 
     let stream = Arc::clone(stream);
     let reader = context.storage.records.clone();
-    let first = context.log.view.borrow().first_offset;
+    let first = LogOffset(context.log.view.borrow().first_offset);
     let search = move || match start {
-        StreamStart::Offset(offset) => StreamCursor::offset_at(&reader, &stream, first, offset),
+        StreamStart::Offset(offset) => StreamCursor::offset_at(&reader, &stream, first, LogOffset(offset)),
         start => Ok(StreamCursor::open(&reader, &stream, first, start)?.1),
     };
     with_permit(&context.storage.disk_reads.old, search).await?.map_err(|error| unread(&context.storage, &error))

@@ -7,7 +7,7 @@ use graven_net::server::LeaderView;
 use graven_raft::NodeId;
 use graven_replica::membership::Members;
 use graven_replica::snapshots::table::SnapshotCatalogue;
-use graven_replica::{Replica, View};
+use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::watch;
 
 use super::Protocol;
@@ -96,7 +96,7 @@ impl Publisher {
 
         let changed = replica.take_changed_streams();
         let streams = replica.streams();
-        self.stream_changes.publish(changed.as_ref(), streams, replica.view().next_offset);
+        self.stream_changes.publish(changed.as_ref(), streams, LogOffset(replica.view().next_offset));
         self.stream_followers.publish(changed, |id| streams.get(id).cloned());
     }
 

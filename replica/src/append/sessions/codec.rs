@@ -3,6 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use graven_raft::Index;
+
 use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SHARED_SESSIONS_MAX, Session, Sessions};
 use crate::codec::{Fields, put_varint};
 
@@ -17,7 +19,8 @@ impl Placed {
     /// result of a session.
     fn before_first(session: u64, last_sequence: u64, results: u64) -> Placed {
         let sequence = last_sequence.wrapping_sub(results);
-        Placed { sequence, index: session, first: 0, count: 0, term: 0, timestamp_ms: 0 }
+        // The id serves as an index here, because ids without a tag or a nonce are indexes.
+        Placed { sequence, index: Index(session), first: 0, count: 0, term: 0, timestamp_ms: 0 }
     }
 
     /// Encodes this append result as its difference from the previous result, `last`. All values
@@ -32,7 +35,7 @@ impl Placed {
         let set = flags.iter().filter(|(is_set, ..)| *is_set);
         let head = set.clone().fold(0, |head, (_, flag, _)| head | flag);
 
-        put_varint(out, u128::from(self.index.wrapping_sub(last.index)) << 3 | u128::from(head));
+        put_varint(out, u128::from(self.index.0.wrapping_sub(last.index.0)) << 3 | u128::from(head));
         put_varint(out, self.first.wrapping_sub(last.first.wrapping_add(u64::from(last.count))));
         put_varint(out, self.timestamp_ms.wrapping_sub(last.timestamp_ms));
         for (_, _, number) in set {
@@ -43,7 +46,7 @@ impl Placed {
     /// Decodes the output of [`Placed::encode_after`].
     fn decode_after(last: &Placed, from: &mut Fields<'_>) -> Option<Placed> {
         let head = from.varint()?;
-        let index = last.index.wrapping_add(u64::try_from(head >> 3).ok()?);
+        let index = Index(last.index.0.wrapping_add(u64::try_from(head >> 3).ok()?));
         let first = last.first.wrapping_add(u64::from(last.count)).wrapping_add(from.varint_u64()?);
         let timestamp_ms = last.timestamp_ms.wrapping_add(from.varint_u64()?);
 
@@ -64,13 +67,13 @@ impl Sessions {
 
         let ids: BTreeSet<u64> = self.table.keys().copied().collect();
         for (id, session) in ids.into_iter().filter_map(|id| Some((id, self.table.get(&id)?))) {
-            for number in [id, session.last_sequence, session.active_at] {
+            for number in [id, session.last_sequence, session.active_at.0] {
                 out.extend(number.to_le_bytes());
             }
             out.extend((session.results.len() as u32).to_le_bytes());
             for placed in &session.results {
                 let Placed { sequence, index, first, count, term, timestamp_ms } = *placed;
-                for number in [sequence, index, first, u64::from(count), term, timestamp_ms] {
+                for number in [sequence, index.0, first, u64::from(count), term, timestamp_ms] {
                     out.extend(number.to_le_bytes());
                 }
             }
@@ -87,11 +90,12 @@ impl Sessions {
 
         for _ in 0..count {
             let id = from.u64()?;
-            let mut session = Session { last_sequence: from.u64()?, active_at: from.u64()?, results: VecDeque::new() };
+            let mut session =
+                Session { last_sequence: from.u64()?, active_at: Index(from.u64()?), results: VecDeque::new() };
             for _ in 0..from.u32().filter(|results| *results as usize <= RESULTS_PER_SESSION)? {
                 session.results.push_back(Placed {
                     sequence: from.u64()?,
-                    index: from.u64()?,
+                    index: Index(from.u64()?),
                     first: from.u64()?,
                     count: u32::try_from(from.u64()?).ok()?,
                     term: from.u64()?,
@@ -118,8 +122,8 @@ impl Sessions {
         let ids: BTreeSet<u64> = self.table.keys().copied().collect();
         for (id, session) in ids.into_iter().filter_map(|id| Some((id, self.table.get(&id)?))) {
             let results = session.results.len() as u64;
-            for number in [id.wrapping_sub(before), session.last_sequence, session.active_at.wrapping_sub(id), results]
-            {
+            let active_after_id = session.active_at.0.wrapping_sub(id);
+            for number in [id.wrapping_sub(before), session.last_sequence, active_after_id, results] {
                 put_varint(out, number);
             }
             before = id;
@@ -146,7 +150,7 @@ impl Sessions {
             before = Some(id);
 
             let last_sequence = from.varint_u64()?;
-            let active_at = id.wrapping_add(from.varint_u64()?);
+            let active_at = Index(id.wrapping_add(from.varint_u64()?));
             let max_results = RESULTS_PER_SESSION.min(RESULTS_MAX - sessions.results);
             let count = from.varint_u64().filter(|results| *results <= max_results as u64)?;
             let mut results = VecDeque::new();

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use graven_protocol::SESSION_TAG_SHIFT;
+use graven_raft::Index;
 
 use super::{SESSIONS_MAX, SHARED_SESSIONS_MAX};
 use crate::append::low_watermark::LowWatermark;
@@ -34,12 +35,12 @@ impl Eviction {
 pub(super) struct IdleSessions(BTreeMap<u64, LowWatermark>);
 
 impl IdleSessions {
-    pub(super) fn insert(&mut self, active_at: u64, id: u64) {
+    pub(super) fn insert(&mut self, active_at: Index, id: u64) {
         self.0.entry(id >> SESSION_TAG_SHIFT).or_default().note(active_at, id);
     }
 
     /// Removes the session that `rule` evicts, and returns its id. Ties go to the lowest id.
-    pub(super) fn pop(&mut self, rule: Eviction, active_at: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+    pub(super) fn pop(&mut self, rule: Eviction, active_at: impl Fn(u64) -> Option<Index>) -> Option<u64> {
         let candidates = self.0.values_mut().filter_map(|sessions| {
             let id = sessions.first(&active_at)?;
             let weight = if rule == Eviction::ByCaller { sessions.len() } else { 0 };
@@ -68,7 +69,7 @@ mod tests {
 
     fn open(sessions: &mut Sessions, indexes: Range<u64>, tag: u32) {
         for index in indexes {
-            sessions.open_as(index, session_id(index, tag), Eviction::ByCaller);
+            sessions.open_as(Index(index), session_id(index, tag), Eviction::ByCaller);
         }
     }
 
@@ -97,7 +98,7 @@ mod tests {
         let decoded = Sessions::decode_deltas(&mut Fields::new(&encoded(&original))).expect("whole");
         let mut truncated = original.clone();
         open(&mut truncated, 10_000..12_000, 9);
-        truncated.truncate(10_000);
+        truncated.truncate(Index(10_000));
 
         let later = [original, decoded, truncated].map(|mut sessions| {
             open(&mut sessions, 10_000..14_000, 6);

@@ -8,6 +8,7 @@
 use graven_protocol::SESSION_TAG_SHIFT;
 use graven_protocol::levels::RANDOM_IDS_LEVEL;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
+use graven_raft::Index;
 
 use super::{Eviction, Sessions};
 use crate::codec::Fields;
@@ -31,13 +32,13 @@ pub(crate) struct Opening {
 impl Opening {
     /// Chooses the entry at `index` for the client with `tag`. `seed` must differ between histories
     /// of the log. A random id is not among the open `sessions`.
-    pub(crate) fn new(sessions: &Sessions, feature_level: u32, tag: u32, index: u64, seed: u64) -> Opening {
+    pub(crate) fn new(sessions: &Sessions, feature_level: u32, tag: u32, index: Index, seed: u64) -> Opening {
         let rule = if feature_level >= SHARED_SESSIONS_LEVEL { rule_of(tag) } else { Eviction::Global };
         if feature_level < RANDOM_IDS_LEVEL {
             return Opening { tag, rule, nonce: None };
         }
 
-        let mut random = mix(seed) ^ index;
+        let mut random = mix(seed) ^ index.0;
         loop {
             random = mix(random);
             let opening = Opening { tag, rule, nonce: Some((random & NONCE_MAX).max(1)) };
@@ -48,8 +49,8 @@ impl Opening {
     }
 
     /// The id of the session, if this entry has the index `index`.
-    pub(crate) fn id(self, index: u64) -> u64 {
-        session_id(self.nonce.unwrap_or(index), self.tag)
+    pub(crate) fn id(self, index: Index) -> u64 {
+        session_id(self.nonce.unwrap_or(index.0), self.tag)
     }
 
     pub(crate) fn encode(self) -> Vec<u8> {
@@ -110,11 +111,11 @@ mod tests {
 
     #[test]
     fn each_level_writes_the_entry_that_its_nodes_can_read() {
-        let at_level = |level, tag| Opening::new(&Sessions::default(), level, tag, 9, 1);
+        let at_level = |level, tag| Opening::new(&Sessions::default(), level, tag, Index(9), 1);
         assert!(at_level(6, 0).encode().is_empty());
         assert_eq!(at_level(12, 7).encode(), [3, 0, 0, 0, 7, 0, 0, 0]);
         assert_eq!(at_level(13, 7).encode(), [4, 0, 0, 0, 7, 0, 0, 0]);
-        assert_eq!(at_level(13, 7).id(9), 7 << 44 | 9);
+        assert_eq!(at_level(13, 7).id(Index(9)), 7 << 44 | 9);
 
         for opening in [at_level(6, 0), at_level(12, 7), at_level(13, 7), at_level(14, 0), at_level(14, 7)] {
             assert_eq!(Opening::decode(&opening.encode()), Some(opening));
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn a_random_id_cannot_change_its_tag() {
         let body = |nonce: u64| [[5, 0, 0, 0, 7, 0, 0, 0], nonce.to_le_bytes()].concat();
-        assert_eq!(Opening::decode(&body(300)).map(|opening| opening.id(9)), Some(7 << 44 | 300));
+        assert_eq!(Opening::decode(&body(300)).map(|opening| opening.id(Index(9))), Some(7 << 44 | 300));
         assert_eq!(Opening::decode(&body(1 << 44)), None);
         assert_eq!(Opening::decode(&body(0)), None);
     }
@@ -132,9 +133,9 @@ mod tests {
     #[test]
     fn a_random_id_differs_from_those_of_open_sessions() {
         let mut sessions = Sessions::default();
-        let first = Opening::new(&sessions, 14, 7, 9, 1);
-        sessions.open_as(9, first.id(9), first.rule);
+        let first = Opening::new(&sessions, 14, 7, Index(9), 1);
+        sessions.open_as(Index(9), first.id(Index(9)), first.rule);
 
-        assert_ne!(Opening::new(&sessions, 14, 7, 9, 1).id(9), first.id(9));
+        assert_ne!(Opening::new(&sessions, 14, 7, Index(9), 1).id(Index(9)), first.id(Index(9)));
     }
 }

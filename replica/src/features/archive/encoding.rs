@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use graven_protocol::wire;
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::findings::Findings;
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
 use super::uploads::{BucketCommand, Claims};
+use crate::offsets::LogOffset;
 
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
@@ -27,8 +29,8 @@ const PACKED_SECTION: u8 = 0;
 #[derive(Serialize, Deserialize)]
 struct OldFile {
     id: FileId,
-    first_offset: u64,
-    next_offset: u64,
+    first_offset: LogOffset,
+    next_offset: LogOffset,
     last_ms: u64,
     bytes: u64,
     checksums: Vec<u32>,
@@ -37,16 +39,16 @@ struct OldFile {
 #[derive(Serialize, Deserialize)]
 struct OldList {
     serial: u64,
-    front: u64,
-    as_of: u64,
+    front: LogOffset,
+    as_of: Index,
     files: Vec<OldFile>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct OldStep {
     serial: u64,
-    replaces: Range<u64>,
-    as_of: u64,
+    replaces: Range<LogOffset>,
+    as_of: Index,
     file: Option<OldFile>,
 }
 
@@ -59,8 +61,8 @@ struct NewFile {
 #[derive(Serialize, Deserialize)]
 struct NewList {
     serial: u64,
-    front: u64,
-    as_of: u64,
+    front: LogOffset,
+    as_of: Index,
     whole_offsets: u64,
     files: Vec<NewFile>,
 }
@@ -68,17 +70,17 @@ struct NewList {
 #[derive(Serialize, Deserialize)]
 struct NewStep {
     serial: u64,
-    replaces: Range<u64>,
-    as_of: u64,
+    replaces: Range<LogOffset>,
+    as_of: Index,
     file: Option<NewFile>,
     packed: Option<NewPackedStep>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct NewPackedStep {
-    replaces: Range<u64>,
+    replaces: Range<LogOffset>,
     file: Option<NewFile>,
-    omits_before: u64,
+    omits_before: LogOffset,
 }
 
 #[derive(Serialize, Deserialize)]

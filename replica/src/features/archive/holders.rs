@@ -11,7 +11,7 @@ use std::sync::Arc;
 use graven_frame::Kind;
 use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
 use graven_protocol::levels::{ARCHIVE_LEVEL, STREAM_FILES_LEVEL};
-use graven_raft::quorum;
+use graven_raft::{Index, quorum};
 
 use super::table::{Archive, ArchiveCommand, Step};
 use super::timing::Timing;
@@ -22,6 +22,7 @@ use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::removals::Removals;
 use crate::features::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::id_map::IdMap;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::replicate::follower_report::FollowerReports;
 use crate::space::account::Pressure;
 
@@ -48,26 +49,26 @@ pub struct ArchiveTask {
 #[derive(Debug)]
 pub(crate) struct PlanInput {
     /// The index of the log entry whose state the other fields describe.
-    pub(crate) as_of: u64,
+    pub(crate) as_of: Index,
     pub(crate) streams: Vec<Arc<Stream>>,
     pub(crate) last_id: u64,
-    pub(crate) first_offset: u64,
+    pub(crate) first_offset: LogOffset,
     /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
     /// archiving, `end` for archiving on request.
-    pub(crate) until: u64,
-    pub(crate) end: u64,
+    pub(crate) until: LogOffset,
+    pub(crate) end: LogOffset,
     /// All records from this log offset on must be kept, because a named snapshot needs them.
-    pub(crate) keeps_from: u64,
+    pub(crate) keeps_from: LogOffset,
     /// The timestamp of the entry `as_of`.
     pub(crate) timestamp_ms: u64,
     /// Whether the feature level allows archive files in the packed format.
     pub(crate) packs: bool,
     /// Whether any record was trimmed from its stream, was dropped, or has expired.
     pub(crate) has_dead_records: bool,
-    pub(crate) expired_before: u64,
+    pub(crate) expired_before: LogOffset,
     pub(crate) pressure: Pressure,
     /// For each compacted stream that has cursors, the offset of its slowest cursor.
-    pub(crate) slowest: IdMap<u64>,
+    pub(crate) slowest: IdMap<StreamOffset>,
 }
 
 /// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its
@@ -78,7 +79,7 @@ pub struct ArchiveReport {
     pub(crate) held: Vec<u64>,
     /// The log offset up to which this node has the archive, so that it no longer needs the log
     /// before that offset.
-    pub(crate) front: u64,
+    pub(crate) front: LogOffset,
     /// The size of the archive's files on this node's disk.
     pub(crate) local_bytes: u64,
     /// What `step` removes from each compacted stream, by its id.
@@ -93,7 +94,7 @@ pub struct ArchiveReport {
 impl ArchiveTask {
     /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
     /// step that archives the log up to that offset. The returned closure lists the streams.
-    pub(crate) fn deferred(ctx: &Context, tables: &Tables, until: Option<u64>) -> Deferred<ArchiveTask> {
+    pub(crate) fn deferred(ctx: &Context, tables: &Tables, until: Option<LogOffset>) -> Deferred<ArchiveTask> {
         let mut task = ArchiveTask::without_streams(ctx, tables, until);
         let tables = task.plan_input.is_some().then(|| tables.share());
         Box::new(move || {
@@ -106,7 +107,7 @@ impl ArchiveTask {
         })
     }
 
-    fn without_streams(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
+    fn without_streams(ctx: &Context, tables: &Tables, until: Option<LogOffset>) -> ArchiveTask {
         let streams = &tables.streams;
         let readable = ctx.log.readable();
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
@@ -130,7 +131,7 @@ impl ArchiveTask {
             keeps_from: keeps_from(tables),
             timestamp_ms: readable.timestamp_ms,
             packs,
-            has_dead_records: expired_before > 0,
+            has_dead_records: expired_before > LogOffset::ZERO,
             expired_before,
             pressure,
             slowest: IdMap::default(),
@@ -156,16 +157,16 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
 
 /// The offset up to which archiving can free space. The log is kept from the first staged entry of
 /// any unfinished transaction.
-pub(crate) fn front_max(tables: &Tables) -> u64 {
-    tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX)
+pub(crate) fn front_max(tables: &Tables) -> LogOffset {
+    tables.transactional_ids.latest().held_offset().unwrap_or(LogOffset::MAX)
 }
 
-/// The log offset from which named snapshots need every record; `u64::MAX` if none does.
-fn keeps_from(tables: &Tables) -> u64 {
-    needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
+/// The log offset from which named snapshots need every record; `LogOffset::MAX` if none does.
+fn keeps_from(tables: &Tables) -> LogOffset {
+    needed_by_snapshot(tables).map_or(LogOffset::MAX, |(_, offset)| offset)
 }
 
-fn slowest_cursors(tables: &Tables) -> IdMap<u64> {
+fn slowest_cursors(tables: &Tables) -> IdMap<StreamOffset> {
     let compacted = tables.streams.all().filter(|stream| stream.is_compacted()).map(|stream| stream.info.id);
     let slowest = |id| tables.stream_cursors.latest().of_stream(id, "").map(|(_, cursor)| cursor.offset()).min();
     compacted.filter_map(|id| Some((id, slowest(id)?))).collect()

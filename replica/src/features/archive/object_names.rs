@@ -1,5 +1,6 @@
 //! The names of objects. A name determines its object's content.
 
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use crate::features::archive::table::FileId;
@@ -10,7 +11,7 @@ use crate::features::archive::table::FileId;
 pub enum Name {
     Base(BaseName),
     Archive(FileId),
-    Checkpoint { index: u64, digest: u64 },
+    Checkpoint { index: Index, digest: u64 },
     Log(LogName),
     Snapshot { id: u64, timestamp_ms: u64, part: u64 },
 }
@@ -19,15 +20,15 @@ pub enum Name {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LogName {
-    pub first: u64,
-    pub last: u64,
+    pub first: Index,
+    pub last: Index,
     /// The chain value of the entry `last`.
     pub chain: u64,
 }
 
 impl LogName {
     /// Stands for missing objects with these entries, whose names are unknown.
-    pub(crate) fn gap(first: u64, last: u64) -> LogName {
+    pub(crate) fn gap(first: Index, last: Index) -> LogName {
         LogName { first, last, chain: 0 }
     }
 
@@ -44,11 +45,11 @@ impl LogName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BaseName {
     /// The index of the earliest entry to which the base can restore.
-    pub index: u64,
+    pub index: Index,
     /// The timestamp of the entry `index`.
     pub timestamp_ms: u64,
     /// The index of the base's checkpoint, after which it needs the log; 0 if it has none.
-    pub checkpoint: u64,
+    pub checkpoint: Index,
     /// XXH3-64 of the object.
     pub digest: u64,
 }
@@ -60,8 +61,8 @@ pub fn folder(cluster: u128) -> String {
 }
 
 /// A pattern for the keys of the log objects that begin with the entry `first`, for messages.
-pub(crate) fn log_keys(cluster: u128, first: u64) -> String {
-    format!("{}/log/{first:016x}-*", folder(cluster))
+pub(crate) fn log_keys(cluster: u128, first: Index) -> String {
+    format!("{}/log/{:016x}-*", folder(cluster), first.0)
 }
 
 impl Name {
@@ -70,11 +71,13 @@ impl Name {
     pub fn key(&self, cluster: u128) -> String {
         let name = match *self {
             Name::Archive(FileId { serial, crc }) => format!("archive/{serial:016x}-{crc:08x}"),
-            Name::Base(BaseName { index, timestamp_ms, checkpoint, digest }) => {
+            Name::Base(BaseName { index: Index(index), timestamp_ms, checkpoint: Index(checkpoint), digest }) => {
                 format!("base/{index:016x}-{timestamp_ms:016x}-{checkpoint:016x}-{digest:016x}")
             }
-            Name::Checkpoint { index, digest } => format!("checkpoint/{index:016x}-{digest:016x}"),
-            Name::Log(LogName { first, last, chain }) => format!("log/{first:016x}-{last:016x}-{chain:016x}"),
+            Name::Checkpoint { index: Index(index), digest } => format!("checkpoint/{index:016x}-{digest:016x}"),
+            Name::Log(LogName { first: Index(first), last: Index(last), chain }) => {
+                format!("log/{first:016x}-{last:016x}-{chain:016x}")
+            }
             Name::Snapshot { id, timestamp_ms, part } => format!("snapshot/{id:016x}-{timestamp_ms:016x}-{part:08x}"),
         };
         format!("{}/{name}", folder(cluster))
@@ -100,11 +103,11 @@ impl Name {
         let name = match (kind, &numbers[..]) {
             ("archive", &[serial, crc]) => Name::Archive(FileId { serial, crc: crc.try_into().ok()? }),
             ("base", &[index, timestamp_ms, checkpoint, digest]) => {
-                Name::Base(BaseName { index, timestamp_ms, checkpoint, digest })
+                Name::Base(BaseName { index: Index(index), timestamp_ms, checkpoint: Index(checkpoint), digest })
             }
-            ("checkpoint", &[index, digest]) => Name::Checkpoint { index, digest },
+            ("checkpoint", &[index, digest]) => Name::Checkpoint { index: Index(index), digest },
             ("log", &[first, last, chain]) if 0 < first && first <= last && last < u64::MAX => {
-                Name::Log(LogName { first, last, chain })
+                Name::Log(LogName { first: Index(first), last: Index(last), chain })
             }
             ("snapshot", &[id, timestamp_ms, part]) => Name::Snapshot { id, timestamp_ms, part },
             _ => return None,

@@ -6,6 +6,7 @@ use super::holders::{self, ArchiveReport, ArchiveTask};
 use super::table::FileList;
 use crate::background::Deferred;
 use crate::effect::Now;
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
 impl Replica {
@@ -19,14 +20,14 @@ impl Replica {
     /// leader may plan to archive the log up to that offset. Building the task then takes time
     /// linear in the number of streams.
     #[must_use]
-    pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
+    pub fn archive_task(&self, until: Option<LogOffset>) -> ArchiveTask {
         self.deferred_archive_task(until)()
     }
 
     /// Like [`Replica::archive_task`], but leaves the work that grows with the streams to the
     /// caller.
     #[must_use]
-    pub fn deferred_archive_task(&self, until: Option<u64>) -> Deferred<ArchiveTask> {
+    pub fn deferred_archive_task(&self, until: Option<LogOffset>) -> Deferred<ArchiveTask> {
         ArchiveTask::deferred(&self.ctx, &self.tables, until)
     }
 

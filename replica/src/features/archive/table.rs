@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
@@ -17,6 +18,7 @@ use crate::codec::Fields;
 use crate::features::expiry::is_expiry;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
+use crate::offsets::LogOffset;
 use crate::tables::table::Table;
 use crate::trims::table::Trims;
 pub use graven_protocol::levels::ARCHIVE_LEVEL;
@@ -57,9 +59,9 @@ pub struct FileId {
 pub struct ArchiveFile {
     pub id: FileId,
     /// Log offset of the first record.
-    pub first_offset: u64,
+    pub first_offset: LogOffset,
     /// The log offset after the last record.
-    pub next_offset: u64,
+    pub next_offset: LogOffset,
     /// Timestamp of the last record.
     pub last_ms: u64,
     pub bytes: u64,
@@ -169,10 +171,10 @@ pub struct FileList {
     /// archived.
     pub serial: u64,
     /// The offset up to which the log is archived.
-    pub front: u64,
+    pub front: LogOffset,
     /// The index of the log entry whose state decided which records are live. Records that were
     /// trimmed or dropped up to that entry may be missing from the files.
-    pub as_of: u64,
+    pub as_of: Index,
     /// The number of offsets just before `front` for which the archive has every record, including
     /// trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -193,13 +195,13 @@ impl FileList {
     /// Whether the files are valid, sorted, and end at or before `front`.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.whole_offsets <= self.front && self.would_accept(self.files.iter(), self.front)
+        self.front.checked_sub(self.whole_offsets).is_some() && self.would_accept(self.files.iter(), self.front)
     }
 
     /// Whether this list would be valid with these `files` and this `front`.
-    fn would_accept<'a>(&self, files: impl Iterator<Item = &'a ArchiveFile>, front: u64) -> bool {
+    fn would_accept<'a>(&self, files: impl Iterator<Item = &'a ArchiveFile>, front: LogOffset) -> bool {
         let mut weight = 0;
-        let mut previous_end = (FileClass::Main, 0);
+        let mut previous_end = (FileClass::Main, LogOffset::ZERO);
         for file in files {
             let has_home = file.packed.is_none_or(|packed| usize::from(packed.prefix) <= self.homes.len());
             let is_in_order = previous_end <= (file.class(), file.first_offset) && file.next_offset <= front;
@@ -255,7 +257,7 @@ impl FileList {
     /// The log offset from which the archive has every record, including trimmed and dropped ones.
     /// A named snapshot may be taken at or after this offset.
     #[must_use]
-    pub fn whole_from(&self) -> u64 {
+    pub fn whole_from(&self) -> LogOffset {
         self.front.saturating_sub(self.whole_offsets)
     }
 
@@ -278,14 +280,14 @@ impl FileList {
         files.extend(self.files_after(step).cloned());
 
         let front = self.front.max(step.replaces.end);
-        let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
+        let whole_offsets = front.since(self.whole_from().max(step.omits_before()));
         let as_of = self.as_of.max(step.as_of);
         FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
     }
 
     /// The files of [`FileList::after`], without a copy of the list.
     fn files_after<'a>(&'a self, step: &'a Step) -> impl Iterator<Item = &'a ArchiveFile> {
-        let spliced = |class, replaces: &Range<u64>, new: Option<&'a ArchiveFile>| {
+        let spliced = |class, replaces: &Range<LogOffset>, new: Option<&'a ArchiveFile>| {
             let files = self.files_of(class);
             let position = |offset| files.partition_point(|file| file.first_offset < offset);
             files[..position(replaces.start)].iter().chain(new).chain(&files[position(replaces.end)..])
@@ -294,13 +296,13 @@ impl FileList {
         let main = spliced(FileClass::Main, &step.replaces, step.file.as_ref());
         main.chain(match &step.packed {
             Some(packed) => spliced(FileClass::Compacted, &packed.replaces, packed.file.as_ref()),
-            None => spliced(FileClass::Compacted, &(0..0), None),
+            None => spliced(FileClass::Compacted, &(LogOffset::ZERO..LogOffset::ZERO), None),
         })
     }
 
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
     pub(crate) fn is_split_by(&self, step: &Step) -> bool {
-        let splits = |class, range: &Range<u64>| {
+        let splits = |class, range: &Range<LogOffset>| {
             self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };
         splits(FileClass::Main, &step.replaces)
@@ -329,9 +331,9 @@ pub struct Step {
     pub serial: u64,
     /// The step replaces the main class's files in this range of log offsets. Afterwards the log is
     /// archived at least up to the end of the range.
-    pub replaces: Range<u64>,
+    pub replaces: Range<LogOffset>,
     /// The index of the log entry whose state decided which records the step keeps.
-    pub as_of: u64,
+    pub as_of: Index,
     /// The new file of the main class; `None` if no record in the range is live.
     pub file: Option<ArchiveFile>,
     /// The additional fields for packed files; `None` if older nodes must understand the step.
@@ -342,12 +344,12 @@ pub struct Step {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackedStep {
     /// The step replaces the compacted class's files in this range of log offsets.
-    pub replaces: Range<u64>,
+    pub replaces: Range<LogOffset>,
     /// The new file of the compacted class.
     pub file: Option<ArchiveFile>,
     /// The log offset after the last record that the step leaves out of its files; 0 if no record
     /// is left out.
-    pub omits_before: u64,
+    pub omits_before: LogOffset,
 }
 
 impl Step {
@@ -357,7 +359,7 @@ impl Step {
     }
 
     /// A log offset from which this step's files have every record, live or dead.
-    pub(super) fn omits_before(&self) -> u64 {
+    pub(super) fn omits_before(&self) -> LogOffset {
         self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
     }
 }
@@ -405,8 +407,8 @@ pub(crate) enum Change {
     Command(ArchiveCommand),
     /// A trim of the log, made by the entry `index`.
     Trim {
-        before: u64,
-        index: u64,
+        before: LogOffset,
+        index: Index,
     },
 }
 
@@ -481,8 +483,8 @@ impl Archive {
 
     /// The value that [`FileList::whole_from`] will have once the pending archive step is
     /// completed.
-    pub(crate) fn next_whole_from(&self) -> u64 {
-        self.offered().map_or(0, Step::omits_before).max(self.list.whole_from())
+    pub(crate) fn next_whole_from(&self) -> LogOffset {
+        self.offered().map_or(LogOffset::ZERO, Step::omits_before).max(self.list.whole_from())
     }
 
     /// Stores `step` as the pending archive step, unless it would result in an invalid file list.
@@ -523,7 +525,7 @@ impl Archive {
         }
     }
 
-    fn trim(&mut self, before: u64, index: u64) {
+    fn trim(&mut self, before: LogOffset, index: Index) {
         let is_trimmed = |class| self.list.files_of(class).first().is_some_and(|file| file.next_offset <= before);
         if is_trimmed(FileClass::Main) || is_trimmed(FileClass::Compacted) {
             let list = Arc::make_mut(&mut self.list);
@@ -548,7 +550,7 @@ impl Table for Archive {
 
     fn command(frame: &Frame) -> Option<Change> {
         match Trims::command(frame) {
-            Some(before) => Some(Change::Trim { before, index: frame.header().index }),
+            Some(before) => Some(Change::Trim { before, index: Index(frame.header().index) }),
             None => Change::of_archive(frame),
         }
     }
@@ -615,14 +617,19 @@ mod tests {
     fn step(serial: u64, replaces: Range<u64>, records: Option<Range<u64>>) -> Change {
         let file = records.map(|records| ArchiveFile {
             id: FileId { serial, crc: 7 },
-            first_offset: records.start,
-            next_offset: records.end,
+            first_offset: LogOffset(records.start),
+            next_offset: LogOffset(records.end),
             last_ms: 5,
             bytes: 600,
             checksums: vec![1, 2],
             packed: None,
         });
-        Change::Command(ArchiveCommand::Offer(Step { serial, replaces, as_of: serial, file, packed: None }))
+        let replaces = LogOffset(replaces.start)..LogOffset(replaces.end);
+        Change::Command(ArchiveCommand::Offer(Step { serial, replaces, as_of: Index(serial), file, packed: None }))
+    }
+
+    fn trim(before: u64, index: u64) -> Change {
+        Change::Trim { before: LogOffset(before), index: Index(index) }
     }
 
     fn complete(serial: u64) -> Change {
@@ -636,7 +643,7 @@ mod tests {
     }
 
     fn shape(archive: &Archive) -> (u64, Vec<u64>) {
-        (archive.list.front, archive.list.files.iter().map(|file| file.id.serial).collect())
+        (archive.list.front.0, archive.list.files.iter().map(|file| file.id.serial).collect())
     }
 
     #[test]
@@ -652,10 +659,10 @@ mod tests {
     #[test]
     fn a_rewrite_replaces_the_files_in_its_range_and_a_trim_removes_whole_ones() {
         let mut changes = vec![step(1, 0..10, Some(2..4)), complete(1), step(2, 10..20, Some(10..20)), complete(2)];
-        changes.extend([step(3, 2..4, Some(3..4)), complete(3), Change::Trim { before: 3, index: 70 }]);
-        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![3, 2]), 3));
-        changes.push(Change::Trim { before: 19, index: 80 });
-        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![2]), 80));
+        changes.extend([step(3, 2..4, Some(3..4)), complete(3), trim(3, 70)]);
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![3, 2]), Index(3)));
+        changes.push(trim(19, 80));
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![2]), Index(80)));
         changes.extend([step(4, 12..14, Some(12..14)), complete(4)]);
         assert_eq!(shape(&after(&changes)), (20, vec![2]), "the files would overlap");
     }
@@ -674,7 +681,7 @@ mod tests {
 
     #[test]
     fn the_table_has_the_documented_bytes_and_comes_back_from_them() {
-        assert_eq!(after(&[Change::Trim { before: 3, index: 7 }]).encode(), None);
+        assert_eq!(after(&[trim(3, 7)]).encode(), None);
         let archive = after(&[step(1, 0..10, Some(2..4)), complete(1), step(2, 10..20, Some(10..20))]);
         let bytes = archive.encode().expect("not empty");
         let list = [2, 10, 1, 1, 1, 7, 2, 4, 5, 251, 88, 2, 2, 1, 2];

@@ -1,5 +1,7 @@
 //! The schedule of archiving and compaction, which the host gives to the archiver with each task.
 
+use crate::offsets::LogOffset;
+
 /// The schedule by which a leader archives and compacts records. The default disables both.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
@@ -41,7 +43,7 @@ impl Default for Timing {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Demand {
     /// The log must be archived up to this offset.
-    pub until: u64,
+    pub until: LogOffset,
     /// The time of the request. A request with a later time triggers another compaction pass.
     pub since_ms: u64,
 }

@@ -1,6 +1,7 @@
 //! The bucket's replicated state: which archive files are in the bucket, which bases are this
 //! cluster's, and the findings. All are stored in the [archive's table](crate::archive::table).
 
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::findings::Findings;
@@ -27,7 +28,7 @@ pub enum BucketCommand {
 pub(crate) struct Claims {
     newest: Vec<BaseName>,
     /// The highest index of a base that was removed from `newest`.
-    forgotten: u64,
+    forgotten: Index,
 }
 
 impl Claims {

@@ -10,6 +10,7 @@
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_protocol::levels::FINDINGS_LEVEL;
+use graven_raft::Index;
 
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
@@ -19,6 +20,7 @@ use crate::features::archive::table::{Archive, ArchiveCommand};
 use crate::features::archive::uploads::BucketCommand;
 use crate::features::list::Tables;
 use crate::log_view::Mark;
+use crate::offsets::LogOffset;
 
 /// The input of the [`BucketUploader`](crate::workers::bucket::uploader::BucketUploader)'s rounds:
 /// a leader's committed state.
@@ -28,14 +30,14 @@ pub struct BucketTask {
     /// The last entry that is committed and durable here. Its term is the leader's.
     pub(crate) at: Mark,
     /// The last committed entry. A follower that stops may upload it before it is durable here.
-    pub(crate) commit: u64,
+    pub(crate) commit: Index,
     pub(crate) archive: Archive,
     /// The first log offset that is not trimmed.
-    pub(crate) first_offset: u64,
+    pub(crate) first_offset: LogOffset,
     /// The newest local checkpoint from which a backup manifest (base) may begin.
-    pub(crate) checkpoint: Option<u64>,
+    pub(crate) checkpoint: Option<Index>,
     /// The log offset after `checkpoint`; 0 if there is no checkpoint.
-    pub(crate) checkpoint_offset: u64,
+    pub(crate) checkpoint_offset: LogOffset,
     /// The named snapshots that are current or offered.
     pub(crate) snapshots: Vec<SnapshotMeta>,
     /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
@@ -54,11 +56,11 @@ impl BucketTask {
         Some(BucketTask {
             cluster: ctx.config.cluster,
             at,
-            commit: ctx.core.commit().0,
+            commit: ctx.core.commit(),
             archive: tables.archive.visible().clone(),
             first_offset: tables.trims.visible().first_offset,
             checkpoint: checkpoint.map(|checkpoint| checkpoint.index),
-            checkpoint_offset: checkpoint.map_or(0, |checkpoint| checkpoint.next_offset),
+            checkpoint_offset: checkpoint.map_or(LogOffset::ZERO, |checkpoint| checkpoint.next_offset),
             snapshots: named_snapshots(tables),
             replicates_findings: ctx.feature_level() >= FINDINGS_LEVEL,
         })
@@ -72,7 +74,7 @@ impl BucketTask {
 }
 
 /// The newest of `checkpoints` from which a restore could replay the log up to `committed`.
-fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: u64) -> Option<&'a Kept> {
+fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: Index) -> Option<&'a Kept> {
     // A restore has no log before its checkpoint. So all earlier records must be trimmed or
     // archived, and no unfinished transaction may need an earlier entry.
     let max_offset = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
@@ -91,7 +93,7 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
 pub struct RepairTask {
     pub(crate) cluster: u128,
     /// The last entry that is committed and durable here.
-    pub(crate) committed: u64,
+    pub(crate) committed: Index,
     pub(crate) archive: Archive,
     /// `None` unless this node leads.
     pub(crate) leading: Option<BucketTask>,

@@ -10,6 +10,7 @@ use super::table::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_o
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::names::check_name;
+use crate::offsets::LogOffset;
 use crate::shares::{Capacity, Submitter};
 
 const CAPACITY: Capacity = Capacity { limit: CURSORS_MAX, of: "cursors of the log" };
@@ -50,13 +51,13 @@ impl Queue for CursorQueue {
 impl CursorQueue {
     /// Validates the queued cursor changes and builds a log entry from the valid ones. `latest` is
     /// the cursor table and `next_offset` the next record offset; both include uncommitted entries.
-    fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> Draft {
+    fn next_entry(&mut self, latest: &Cursors, next_offset: LogOffset) -> Draft {
         let mut draft = Draft::default();
         let mut moves = Vec::new();
         let mut count = latest.len();
         let mut owners = Vec::new();
         // New offsets of the changed cursors; `None` for deleted ones.
-        let mut touched: BTreeMap<String, Option<u64>> = BTreeMap::new();
+        let mut touched: BTreeMap<String, Option<LogOffset>> = BTreeMap::new();
 
         while moves.len() < MOVES_MAX
             && let Some((request, (by, wanted))) = self.waiting.pop()
@@ -66,7 +67,7 @@ impl CursorQueue {
             let answer = after.map_or(Answer::CursorDropped { offset: before }, |offset| Answer::CursorAt { offset });
 
             if wanted.offset().is_some_and(|offset| offset > next_offset) {
-                draft.unlogged.push((request, Err(Rejection::Beyond { next_offset })));
+                draft.unlogged.push((request, Err(Rejection::Beyond { next_offset: next_offset.0 })));
             } else if after == before {
                 draft.unlogged.push((request, Ok(answer)));
             } else if before.is_none() && count >= CURSORS_MAX {
@@ -102,7 +103,7 @@ mod tests {
     use crate::tables::table::Table as _;
 
     fn advance(name: &str, offset: u64) -> Move {
-        Move::Advance(name.into(), offset)
+        Move::Advance(name.into(), LogOffset(offset))
     }
 
     fn gone(name: &str) -> Move {
@@ -120,19 +121,19 @@ mod tests {
         for (request, wanted) in (1..).zip(wanted) {
             wanted.enqueue(&mut queue, RequestId(request), "".into()).expect("a valid name");
         }
-        queue.next_entry(&Cursors::decode(&mut Fields::new(&section)).expect("a valid section"), 100)
+        queue.next_entry(&Cursors::decode(&mut Fields::new(&section)).expect("a valid section"), LogOffset(100))
     }
 
     #[test]
     fn moves_that_share_an_entry_are_judged_in_their_order() {
-        let set = |name: &str, offset| Move::Set(name.into(), offset);
+        let set = |name: &str, offset| Move::Set(name.into(), LogOffset(offset));
         let wanted =
             [advance("a", 9), advance("a", 12), advance("a", 11), gone("b"), gone("b"), set("a", 1), set("c", 101)];
         let draft = draft([("a".to_owned(), 10), ("b".to_owned(), 5)].into(), wanted);
         assert_eq!(draft.body, Some(encode_moves(&[advance("a", 12), gone("b"), set("a", 1)])));
-        let at = |offset| Answer::CursorAt { offset };
-        let waiting =
-            [(RequestId(2), at(12)), (RequestId(4), Answer::CursorDropped { offset: Some(5) }), (RequestId(6), at(1))];
+        let at = |offset| Answer::CursorAt { offset: LogOffset(offset) };
+        let dropped = Answer::CursorDropped { offset: Some(LogOffset(5)) };
+        let waiting = [(RequestId(2), at(12)), (RequestId(4), dropped), (RequestId(6), at(1))];
         assert_eq!(draft.replies, waiting);
         let unlogged = [
             (RequestId(1), Ok(at(10))),

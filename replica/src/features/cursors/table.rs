@@ -29,6 +29,7 @@ use crate::features::names::is_name;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::features::work::table::changes_stream_cursors;
+use crate::offsets::LogOffset;
 use crate::shares::Owner;
 use crate::tables::table::Table;
 
@@ -45,9 +46,9 @@ pub(crate) const MOVES_MAX: usize = 1024;
 pub enum Move {
     /// Move the cursor forward to the given offset. A cursor that is already past that offset stays
     /// where it is.
-    Advance(String, u64),
+    Advance(String, LogOffset),
     /// Move the cursor to an offset in either direction.
-    Set(String, u64),
+    Set(String, LogOffset),
     /// Delete the cursor. Has no effect if it does not exist.
     Drop(String),
 }
@@ -61,7 +62,7 @@ impl Move {
         }
     }
 
-    pub(crate) fn offset(&self) -> Option<u64> {
+    pub(crate) fn offset(&self) -> Option<LogOffset> {
         match self {
             Move::Advance(_, offset) | Move::Set(_, offset) => Some(*offset),
             Move::Drop(_) => None,
@@ -70,7 +71,7 @@ impl Move {
 
     /// The cursor's offset after this change, given its offset `before`. In both, `None` means that
     /// the cursor does not exist.
-    pub(crate) fn of(&self, before: Option<u64>) -> Option<u64> {
+    pub(crate) fn of(&self, before: Option<LogOffset>) -> Option<LogOffset> {
         match self {
             Move::Advance(_, offset) => before.max(Some(*offset)),
             Move::Set(_, offset) => Some(*offset),
@@ -85,18 +86,18 @@ impl Move {
             Move::Drop(_) => 3,
         };
         out.extend([tag, self.name().len() as u8]);
-        out.extend(self.offset().unwrap_or(0).to_le_bytes());
+        out.extend(self.offset().unwrap_or(LogOffset::ZERO).0.to_le_bytes());
         out.extend(self.name().as_bytes());
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Move> {
         let [tag, len] = from.bytes(2)?.try_into().ok()?;
-        let offset = from.u64()?;
+        let offset = LogOffset(from.u64()?);
         let name = name_of(from.bytes(len.into())?)?;
         match tag {
             1 => Some(Move::Advance(name, offset)),
             2 => Some(Move::Set(name, offset)),
-            3 if offset == 0 => Some(Move::Drop(name)),
+            3 if offset == LogOffset::ZERO => Some(Move::Drop(name)),
             _ => None,
         }
     }
@@ -114,7 +115,7 @@ pub(crate) fn encode_moves(moves: &[Move]) -> Vec<u8> {
     out
 }
 
-fn decode_moves(body: &[u8], next_offset: u64) -> Option<Moves> {
+fn decode_moves(body: &[u8], next_offset: LogOffset) -> Option<Moves> {
     let mut from = Fields::new(body);
     let version = from.u32()?;
     let count = from.u32()? as usize;
@@ -145,7 +146,7 @@ fn decode_owners(from: &mut Fields<'_>, count: usize) -> Option<Vec<Owner>> {
 pub(crate) struct Moves {
     /// The log's next record offset when this entry was written. No cursor may move beyond that
     /// offset.
-    next_offset: u64,
+    next_offset: LogOffset,
     pub(crate) moves: Vec<Move>,
     /// For each cursor change, the client whose quota is charged if the change creates a cursor.
     /// Empty if no client is charged.
@@ -157,7 +158,7 @@ pub(crate) struct Cursors(BTreeMap<String, Cursor>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Cursor {
-    offset: u64,
+    offset: LogOffset,
     owner: Owner,
 }
 
@@ -166,7 +167,7 @@ impl Cursors {
         self.0.len()
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<u64> {
+    pub(crate) fn get(&self, name: &str) -> Option<LogOffset> {
         self.0.get(name).map(|cursor| cursor.offset)
     }
 
@@ -176,7 +177,7 @@ impl Cursors {
 
     /// The cursors whose names sort after `name`, in ascending order; all cursors if `name` is
     /// empty.
-    pub(crate) fn after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    pub(crate) fn after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, LogOffset)> {
         let range = (Bound::Excluded(name), Bound::Unbounded);
         self.0.range::<str, _>(range).map(|(name, cursor)| (name.as_str(), cursor.offset))
     }
@@ -200,7 +201,7 @@ impl Table for Cursors {
         ]
         .iter()
         .any(|is| is(&body));
-        if is_other { Some(Moves::default()) } else { decode_moves(&body, frame.header().base_offset) }
+        if is_other { Some(Moves::default()) } else { decode_moves(&body, LogOffset(frame.header().base_offset)) }
     }
 
     fn apply(&mut self, Moves { next_offset, moves, owners }: &Moves) {
@@ -226,7 +227,7 @@ impl Table for Cursors {
         let mut out = (self.0.len() as u32).to_le_bytes().to_vec();
         for (name, Cursor { offset, .. }) in &self.0 {
             out.push(name.len() as u8);
-            out.extend(offset.to_le_bytes());
+            out.extend(offset.0.to_le_bytes());
             out.extend(name.as_bytes());
         }
         encode_owners(&self.0.values().map(|cursor| cursor.owner).collect::<Vec<_>>(), &mut out);
@@ -238,7 +239,7 @@ impl Table for Cursors {
         let count = from.u32()? as usize;
         for _ in 0..Some(count).filter(|count| (1..=CURSORS_MAX).contains(count))? {
             let [len]: [u8; 1] = from.bytes(1)?.try_into().ok()?;
-            let offset = from.u64()?;
+            let offset = LogOffset(from.u64()?);
             let name = name_of(from.bytes(len.into())?)?;
             if cursors.last_key_value().is_some_and(|(last, _)| *last >= name) {
                 return None;
@@ -256,6 +257,7 @@ impl Table for Cursors {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
+    use graven_raft::Index;
 
     use super::*;
     use crate::tables::table::{LogTable, Replicated};
@@ -269,11 +271,11 @@ mod tests {
     }
 
     fn advance(name: &str, offset: u64) -> Move {
-        Move::Advance(name.into(), offset)
+        Move::Advance(name.into(), LogOffset(offset))
     }
 
     fn set(name: &str, offset: u64) -> Move {
-        Move::Set(name.into(), offset)
+        Move::Set(name.into(), LogOffset(offset))
     }
 
     fn gone(name: &str) -> Move {
@@ -282,7 +284,7 @@ mod tests {
 
     fn table(cursors: &[(&str, u64)]) -> Cursors {
         let cursor = |offset| Cursor { offset, owner: Owner::default() };
-        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), cursor(*offset))).collect())
+        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), cursor(LogOffset(*offset)))).collect())
     }
 
     /// A cursor table with `entries` applied at indexes 1, 2 and so on, in a log that ends at
@@ -301,7 +303,7 @@ mod tests {
         let body = encode_moves(&moves);
         assert_eq!(
             Cursors::command(&frame(3, 9, body.clone())),
-            Some(Moves { next_offset: 9, moves, owners: Vec::new() })
+            Some(Moves { next_offset: LogOffset(9), moves, owners: Vec::new() })
         );
         for end in 0..body.len() {
             assert!(Cursors::command(&frame(3, 9, body[..end].to_vec())).is_none(), "cut at {end}");
@@ -322,23 +324,23 @@ mod tests {
     fn an_advance_never_goes_back_and_a_set_does() {
         let mut cursors =
             cursors(&[&[advance("a", 10), advance("b", 5)], &[advance("a", 3)], &[set("a", 4), gone("b"), gone("c")]]);
-        cursors.pass(1);
+        cursors.pass(Index(1));
         assert_eq!(*cursors.visible(), table(&[("a", 10), ("b", 5)]));
-        cursors.pass(2);
+        cursors.pass(Index(2));
         assert_eq!(*cursors.visible(), table(&[("a", 10), ("b", 5)]));
-        cursors.pass(3);
+        cursors.pass(Index(3));
         assert_eq!(*cursors.visible(), table(&[("a", 4)]));
     }
 
     #[test]
     fn a_truncation_takes_back_what_it_took_out_of_the_log() {
         let mut cursors = cursors(&[&[advance("a", 10)], &[advance("a", 20)], &[gone("a")]]);
-        cursors.pass(1);
+        cursors.pass(Index(1));
         assert_eq!(*cursors.latest(), table(&[]));
-        cursors.truncate(3, &mut crate::background::Background::default());
+        cursors.truncate(Index(3), &mut crate::background::Background::default());
         assert_eq!(*cursors.latest(), table(&[("a", 20)]));
-        cursors.truncate(2, &mut crate::background::Background::default());
-        cursors.pass(9);
+        cursors.truncate(Index(2), &mut crate::background::Background::default());
+        cursors.pass(Index(9));
         assert_eq!((cursors.visible(), cursors.latest()), (&table(&[("a", 10)]), &table(&[("a", 10)])));
     }
 
@@ -347,8 +349,8 @@ mod tests {
         let many: Vec<Move> = (0..CURSORS_MAX).map(|at| advance(&format!("n{at}"), 1)).collect();
         let beyond = [advance("n0", 101), set("n1", 101), advance("n2", 100), advance("one-more", 1)];
         let mut cursors = cursors(&[&many, &beyond]);
-        cursors.pass(2);
-        let at = |name: &str| cursors.visible().get(name);
+        cursors.pass(Index(2));
+        let at = |name: &str| cursors.visible().get(name).map(|offset| offset.0);
         assert_eq!((at("n0"), at("n1"), at("n2"), at("one-more")), (Some(1), Some(1), Some(100), None));
         assert_eq!(cursors.visible().0.len(), CURSORS_MAX);
     }
@@ -357,7 +359,7 @@ mod tests {
     fn a_checkpoint_has_what_readers_see() {
         let mut cursors = cursors(&[&[advance("a", 10), set("b", 0)], &[advance("a", 20)]]);
         assert_eq!(cursors.visible().encode(), None);
-        cursors.pass(1);
+        cursors.pass(Index(1));
         let bytes = cursors.visible().encode().expect("cursors");
         let back = Cursors::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!(&back, cursors.visible());

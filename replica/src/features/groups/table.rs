@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::stored::decode_last_generation;
 use crate::features::idle_time::parts::{OutagePart, Position};
 use crate::features::names::CursorKey;
+use crate::offsets::StreamOffset;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 
@@ -28,7 +29,7 @@ pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
 /// A group without members is deleted with its cursors after this long without a commit.
 const IDLE_MS_MAX: u64 = 7 * 86_400_000;
 /// The value of [`Committed::cursor`] after a non-Kafka consumer has taken over the group's cursor.
-pub(crate) const CLAIMED: u64 = u64::MAX;
+pub(crate) const CLAIMED: StreamOffset = StreamOffset::MAX;
 /// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one group or
 /// one committed offset.
 const FIXED_BYTES: usize = 40;
@@ -56,9 +57,9 @@ pub struct Committed {
     /// offsets.
     pub offset: i64,
     /// The position to which the commit moved the cursor: the committed offset, if that is within
-    /// the stream. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
-    /// taken over the cursor.
-    pub cursor: u64,
+    /// the stream. The leader sets this field. It is [`StreamOffset::MAX`] after a non-Kafka
+    /// consumer has taken over the cursor.
+    pub cursor: StreamOffset,
     /// The metadata string that the client committed with the offset.
     pub text: String,
 }
@@ -129,9 +130,10 @@ impl Committed {
     /// The position to which this commit moves a cursor from `current`, in a stream that ends at
     /// `end`. An offset beyond the end stems from an earlier topic or from before a restore. It
     /// does not show that any record was read, so it must not let `until-read` trim records.
-    pub(crate) fn next_cursor(&self, current: Option<u64>, end: u64, level: u32) -> u64 {
-        let offset = u64::try_from(self.offset).unwrap_or(0);
-        if offset > end && level >= STALE_COMMITS_LEVEL { current.unwrap_or(0) } else { offset.min(end) }
+    pub(crate) fn next_cursor(&self, current: Option<StreamOffset>, end: StreamOffset, level: u32) -> StreamOffset {
+        let offset = StreamOffset(u64::try_from(self.offset).unwrap_or(0));
+        let is_stale = offset > end && level >= STALE_COMMITS_LEVEL;
+        if is_stale { current.unwrap_or(StreamOffset::ZERO) } else { offset.min(end) }
     }
 
     /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than

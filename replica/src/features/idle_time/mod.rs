@@ -106,10 +106,12 @@ pub(crate) trait CursorOutages {
 mod tests {
     use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
     use graven_protocol::streams::StreamAttributes;
+    use graven_raft::Index;
     use graven_wal::sim::SimDisk;
 
     use crate::effect::{Now, RequestId};
     use crate::features::streams::table::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
+    use crate::offsets::LogOffset;
     use crate::tables::table::LogTable as _;
     use crate::testing::{START, TestNode};
 
@@ -138,7 +140,7 @@ mod tests {
         // The cluster was down from 3,000 ms to 90,000 ms.
         streams.note(&entry(2, 90_000, encode_excluded(87_000))).expect("good");
         assert_eq!((streams.ended(92_999), streams.ended(93_000)), (vec![], vec![1]));
-        streams.undo_from(2);
+        streams.undo_from(Index(2));
         assert_eq!(streams.ended(6_000), [1]);
         // Even an outage longer than the elapsed time must not move the stream's time of last use
         // into the future.
@@ -197,7 +199,7 @@ mod tests {
         disk.full(None);
         // A trim may use the disk's reserved space. By writing the trim entry, the node learns that
         // the disk has free space again.
-        node.replica.trim(node.now, RequestId(2), 1);
+        node.replica.trim(node.now, RequestId(2), LogOffset(1));
         node.pass(2_000);
         assert!(node.append());
         node.pass(2_000);

@@ -3,6 +3,7 @@
 use graven_frame::{Group, GroupHeader, HeaderSpec, RecordRef};
 use graven_protocol::group_header::Fence;
 use graven_protocol::work::is_dead_letter_stream;
+use graven_raft::Index;
 
 use super::Tables;
 use crate::context::Context;
@@ -14,6 +15,7 @@ use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::{StreamAppend, Streams, stream_of};
 use crate::features::streams::tombstones::deletes_keys;
 use crate::hooks::{AppendRules, Target};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::space::Demand;
 
 /// The tables that appends are validated against. They include the effects of uncommitted entries.
@@ -45,12 +47,12 @@ impl AppendRules for AppendChecks<'_> {
         header: &GroupHeader,
         first: &RecordRef<'_>,
         meta: &'a [u8],
-        log_offset: u64,
+        log_offset: LogOffset,
     ) -> Target<Route<'a>> {
         let append = StreamAppend::decode(header, first, meta);
         let Some(stream) = stream_of(header.fence).and_then(|id| self.streams.latest(id)) else {
             let route = Route { append, batch: None, is_hidden: false };
-            return Target { offset: log_offset, is_misnamed: false, route };
+            return Target { offset: log_offset.0, is_misnamed: false, route };
         };
 
         let is_misnamed = append.is_none_or(|append| append.head.name != stream.info.name);
@@ -61,7 +63,7 @@ impl AppendRules for AppendChecks<'_> {
     }
 
     #[inline]
-    fn stored_at(&self, route: &Route<'_>) -> Result<Option<u64>, Rejection> {
+    fn stored_at(&self, route: &Route<'_>) -> Result<Option<StreamOffset>, Rejection> {
         let Some(batch) = &route.batch else { return Ok(None) };
         Ok(self.producers.validate(batch)?)
     }
@@ -103,11 +105,12 @@ impl AppendRules for AppendChecks<'_> {
     #[inline]
     fn accept(&mut self, target: &Target<Route<'_>>, entry: &HeaderSpec) {
         if let Some(append) = &target.route.append {
-            let log_offset = entry.base_offset + u64::from(entry.count);
-            self.streams.append(entry.index, append, log_offset, entry.timestamp_ms);
+            let log_offset = LogOffset(entry.base_offset) + u64::from(entry.count);
+            self.streams.append(Index(entry.index), append, log_offset, entry.timestamp_ms);
         }
         if let Some(batch) = target.route.batch {
-            self.producers.accept(batch, target.offset);
+            // Only an append to a stream has a batch.
+            self.producers.accept(batch, StreamOffset(target.offset));
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::features::locks::leases::LeasedKeys;
 use crate::features::snapshots::files::ArchiveGaps;
 use crate::features::work::group_commands::StagedOffsets;
 use crate::features::work::table::outage_ms;
+use crate::offsets::LogOffset;
 
 impl CursorOutages for Tables {
     #[inline]
@@ -28,7 +29,7 @@ impl LeasedKeys for Tables {
 }
 
 impl ArchiveGaps for Tables {
-    fn whole_from(&self) -> u64 {
+    fn whole_from(&self) -> LogOffset {
         self.archive.latest().next_whole_from()
     }
 }

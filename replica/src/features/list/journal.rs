@@ -1,6 +1,6 @@
 //! The [journal](crate::journal)'s messages about the features' changes.
 
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 
 use super::Tables;
 use crate::features::cursors::table::Move;
@@ -15,7 +15,7 @@ use crate::journal::Journal;
 impl Journal {
     /// Writes messages about the changes of access tokens and the deletions in the pending commands
     /// up to entry `index`.
-    pub(super) fn note_commands(&mut self, tables: &Tables, index: u64, now: Tick) {
+    pub(super) fn note_commands(&mut self, tables: &Tables, index: Index, now: Tick) {
         for command in tables.tokens.pending_up_to(index) {
             match command {
                 TokenCommand::Add(name, token) => {

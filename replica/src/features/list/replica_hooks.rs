@@ -1,7 +1,7 @@
 //! Hands the replica's events to the features that act on them.
 
 use graven_frame::Kind;
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 
 use super::OwnEntry;
 use crate::context::ControlEntry;
@@ -15,6 +15,7 @@ use crate::features::work::table::StreamCursors;
 use crate::histories::ColdCopy;
 use crate::hooks::ReplicaHooks;
 use crate::log_view::Mark;
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
 impl ReplicaHooks for Replica {
@@ -67,7 +68,7 @@ impl ReplicaHooks for Replica {
     }
 
     #[inline]
-    fn before_visible(&mut self, now: Tick, index: u64) {
+    fn before_visible(&mut self, now: Tick, index: Index) {
         self.journal.note_commands(&self.tables, index, now);
     }
 
@@ -82,7 +83,7 @@ impl ReplicaHooks for Replica {
     }
 
     #[inline]
-    fn needed_by_state_machine(&self) -> u64 {
+    fn needed_by_state_machine(&self) -> LogOffset {
         self.features.snapshot_files.needed_by_state_machine(&self.ctx)
     }
 
@@ -139,7 +140,7 @@ impl ReplicaHooks for Replica {
         self.propose(now, entry).is_ok()
     }
 
-    fn undo_appends(&mut self, index: u64) {
+    fn undo_appends(&mut self, index: Index) {
         self.tables.streams.undo_from(index);
     }
 

@@ -1,5 +1,7 @@
 //! What the features keep on one node, outside the replicated tables.
 
+use graven_raft::Index;
+
 use crate::config::ReplicaConfig;
 use crate::disk::found::Restored;
 use crate::features::idle_time::IdleTime;
@@ -41,7 +43,7 @@ impl FeatureState {
     /// Looks at the entries up to `readable`. Call this method before `LogView::advance_readable`,
     /// while their frames are still in memory.
     #[inline]
-    pub(crate) fn pass(&mut self, log: &LogView, readable: u64) {
+    pub(crate) fn pass(&mut self, log: &LogView, readable: Index) {
         RetentionMarks::passes(self.retention.as_mut(), log, readable);
     }
 }

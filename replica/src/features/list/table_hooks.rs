@@ -3,6 +3,7 @@
 use graven_frame::{Frame, FrameError, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
 use graven_protocol::levels::KAFKA_LEVEL;
 use graven_protocol::streams::StreamHeadRef;
+use graven_raft::Index;
 
 use super::Tables;
 use crate::append::placed::Placed;
@@ -16,6 +17,7 @@ use crate::features::streams::entry::{changes_streams, excluded_ms};
 use crate::features::streams::table::stream_of;
 use crate::features::transactions::entry::{Stamp, table_commands};
 use crate::hooks::{KeptFiles, TableHooks};
+use crate::offsets::{LogOffset, StreamOffset};
 
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
@@ -37,9 +39,9 @@ impl TableHooks for Tables {
     }
 
     #[inline]
-    fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64> {
+    fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<StreamOffset> {
         stream_of(group.fence)?;
-        StreamHeadRef::decode(&first.borrowed_meta()).map(|head| head.number)
+        StreamHeadRef::decode(&first.borrowed_meta()).map(|head| StreamOffset(head.number))
     }
 
     fn is_feature_command(body: &[u8]) -> bool {
@@ -55,7 +57,7 @@ impl TableHooks for Tables {
             .then_some(KAFKA_LEVEL)
     }
 
-    fn begin_command(&mut self, index: u64) {
+    fn begin_command(&mut self, index: Index) {
         self.streams.reopen(index);
     }
 
@@ -88,16 +90,16 @@ impl TableHooks for Tables {
         self.transactional_ids.latest().staged_bytes() + scheduled
     }
 
-    fn archived_before(&self) -> u64 {
+    fn archived_before(&self) -> LogOffset {
         self.archive.visible().list().front
     }
 
-    fn latest_archived_before(&self) -> u64 {
+    fn latest_archived_before(&self) -> LogOffset {
         self.archive.latest().list().front
     }
 
     #[inline]
-    fn first_staged(&self) -> Option<u64> {
+    fn first_staged(&self) -> Option<Index> {
         self.transactional_ids.visible().first_needed()
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
 use graven_protocol::{ErrorCode, Failure};
+use graven_raft::Index;
 
 use super::table::{ClaimState, LOCKS_BYTES_MAX, Lease, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
 use crate::append::pending_replies::Ready;
@@ -108,7 +109,7 @@ impl Queue for LockQueue {
         Draft { body, deferred, unlogged, ..Draft::default() }
     }
 
-    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
+    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<Index>) {
         let LockDraft { commands, requests, known, .. } = std::mem::take(&mut self.drafted);
         if let Some(index) = index {
             self.answer(leader, index, &commands, requests);
@@ -186,7 +187,7 @@ impl LockQueue {
     fn answer(
         &mut self,
         leader: &mut Leader<'_>,
-        index: u64,
+        index: Index,
         commands: &[LockCommand],
         requests: Vec<Option<RequestId>>,
     ) {

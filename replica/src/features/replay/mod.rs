@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use graven_frame::{Frame, FrameError};
 use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+use graven_raft::Index;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
 
@@ -29,7 +30,7 @@ pub use undone::Undone;
 #[derive(Debug, Default)]
 pub struct ReplayedState {
     at: LogBase,
-    members: Option<(u64, Members)>,
+    members: Option<(Index, Members)>,
     sessions: Sessions,
     tables: Tables,
     /// Encoded log entries to append after a restore, so that revoked access tokens stay revoked
@@ -66,7 +67,7 @@ impl ReplayedState {
             return Err(FrameError::Malformed { what: "it does not follow the entry before it", at: 0 });
         }
 
-        let index = header.index;
+        let index = Index(header.index);
         frame.check_groups()?;
         apply_to_sessions(&mut self.sessions, frame)?;
         self.sessions.commit(index);
@@ -89,7 +90,7 @@ impl ReplayedState {
     /// Offset of the oldest record that is not trimmed.
     #[must_use]
     pub fn first_offset(&self) -> u64 {
-        self.tables.trims.visible().first_offset
+        self.tables.trims.visible().first_offset.0
     }
 
     /// The members according to the newest membership entry; `None` if none was applied yet.
@@ -114,14 +115,14 @@ impl ReplayedState {
     /// at `offset`, and `list` names the archive files that the copy has.
     #[must_use]
     pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
-        self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
+        self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front.0))
     }
 
     /// Whether a copy of the log that begins after entry `index` may be incomplete, because it
     /// lacks batches that were staged by a transaction that is still being committed.
     #[must_use]
     pub fn lacks_batches_up_to(&self, index: u64) -> bool {
-        self.tables.transactional_ids.visible().copies_from(index)
+        self.tables.transactional_ids.visible().copies_from(Index(index))
     }
 
     /// Sets the archive files that a cluster gets when it is restored from this state; see
@@ -225,7 +226,7 @@ impl ReplayedState {
     #[must_use]
     pub fn checkpoint(&self, cluster: u128) -> Option<Checkpoint> {
         let (index, members) = self.members.as_ref()?;
-        let sessions = self.sessions.as_of(self.at.index);
+        let sessions = self.sessions.as_of(Index(self.at.index));
         let state = encode_state(*index, members, &sessions, &self.tables, 0)?;
         Some(Checkpoint { cluster, base: self.at, state })
     }

@@ -7,6 +7,7 @@ use crate::features::locks::table::Locks;
 use crate::features::producers::KafkaProducer;
 use crate::features::streams::table::Streams;
 use crate::features::tokens::table::Tokens;
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::LogTable;
 
@@ -45,13 +46,13 @@ impl Replica {
 
     /// The committed offset of the cursor `name`; `None` if there is no such cursor.
     #[must_use]
-    pub fn cursor(&self, name: &str) -> Option<u64> {
+    pub fn cursor(&self, name: &str) -> Option<LogOffset> {
         self.tables.cursors.visible().get(name)
     }
 
     /// The committed cursors whose names sort after `name`, in ascending order; all cursors if
     /// `name` is empty.
-    pub fn cursors_after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    pub fn cursors_after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, LogOffset)> {
         self.tables.cursors.visible().after(name)
     }
 

@@ -3,6 +3,7 @@
 //! The host checks regularly that each of them exists, and its scrubber verifies them. The log
 //! lists its own segments, and the [archiver](crate::archive::Archiver) its own files.
 
+use graven_raft::Index;
 use graven_snapshot::body;
 
 use crate::disk::queue::After;
@@ -14,7 +15,7 @@ use crate::replica::Replica;
 #[non_exhaustive]
 pub enum NeededFile {
     /// The checkpoint that ends with this entry.
-    Checkpoint(u64),
+    Checkpoint(Index),
     /// The named snapshot with this id.
     Snapshot(u64),
     /// The record of how far the log was deleted. Without it, a trimmed log does not start.
@@ -26,7 +27,7 @@ impl NeededFile {
     #[must_use]
     pub fn name(self) -> String {
         match self {
-            NeededFile::Checkpoint(index) => graven_snapshot::name_of(index),
+            NeededFile::Checkpoint(index) => graven_snapshot::name_of(index.0),
             NeededFile::Snapshot(id) => body::file_of(id),
             NeededFile::Released => graven_snapshot::RELEASED_FILE.to_owned(),
         }
@@ -39,7 +40,7 @@ impl Replica {
     pub fn needed_files(&self) -> Vec<NeededFile> {
         let checkpoints = self.checkpoints.kept.iter().map(|kept| NeededFile::Checkpoint(kept.index));
         let snapshots = self.held().iter().map(|id| NeededFile::Snapshot(*id));
-        let released = (self.checkpoints.released > 0).then_some(NeededFile::Released);
+        let released = (self.checkpoints.released > Index::ZERO).then_some(NeededFile::Released);
         checkpoints.chain(snapshots).chain(released).collect()
     }
 

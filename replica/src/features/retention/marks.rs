@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use graven_frame::{Frame, Kind};
 use graven_protocol::levels::{ARCHIVE_LEVEL, NAMES_LEVEL};
 use graven_protocol::space::SPACE_LEVEL;
-use graven_raft::Tick;
+use graven_raft::{Index, Tick};
 use graven_wal::{FreeSpace, Waypoint};
 
 use super::stop::{RetentionStop, reach};
@@ -38,6 +38,7 @@ use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
 use crate::features::expiry::encode_expiry;
 use crate::features::list::Tables;
 use crate::log_view::{LogView, Mark};
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;
 use crate::trims::table::encode_trim;
@@ -80,7 +81,7 @@ pub(crate) struct RetentionMarks {
     paused_until: Option<Tick>,
     /// The offset up to which the size and age limits would have trimmed the log at the last check,
     /// had no snapshot or stream needed the records, and had all bytes counted.
-    wanted: u64,
+    wanted: LogOffset,
     /// The result of the last survey.
     excess: Option<Excess>,
     /// What kept overdue records from being deleted at the last check.
@@ -90,7 +91,7 @@ pub(crate) struct RetentionMarks {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AgeTrim {
     /// The records before this offset are trimmed.
-    before: u64,
+    before: LogOffset,
     /// Whether more records are too old than one trim may remove.
     is_capped: bool,
 }
@@ -105,7 +106,7 @@ impl RetentionMarks {
 
         let Mark { index, next_offset, timestamp_ms, .. } = start;
         let bytes = places.last().map_or(0, |last| last.bytes);
-        let end = Waypoint { index, next_offset, bytes, timestamp_ms };
+        let end = Waypoint { index: index.0, next_offset: next_offset.0, bytes, timestamp_ms };
         let mut marks = RetentionMarks {
             retention,
             places: VecDeque::new(),
@@ -113,7 +114,7 @@ impl RetentionMarks {
             has_news: true,
             looked: None,
             paused_until: None,
-            wanted: 0,
+            wanted: LogOffset::ZERO,
             excess: None,
             stop: None,
         };
@@ -127,9 +128,11 @@ impl RetentionMarks {
 
     /// Accounts for the size and time of the newly committed entries up to `readable`. Must be
     /// called before `LogView::advance_readable`, while the entries' frames are still in memory.
-    pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: u64) {
+    pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: Index) {
         let Some(marks) = marks else { return };
-        for index in log.readable().index + 1..=readable.min(log.last().index) {
+        let first = log.readable().index.next();
+        let last = readable.min(log.last().index);
+        for index in (first.0..=last.0).map(Index) {
             if let Some(frame) = log.frame(index) {
                 marks.pass(frame);
             }
@@ -151,7 +154,7 @@ impl RetentionMarks {
         }
 
         let Mark { index, next_offset, timestamp_ms, .. } = mark;
-        self.end = Waypoint { index, next_offset, bytes: self.end.bytes + bytes, timestamp_ms };
+        self.end = Waypoint { index: index.0, next_offset: next_offset.0, bytes: self.end.bytes + bytes, timestamp_ms };
         if self.end.bytes - self.places.back().map_or(0, |last| last.bytes) >= self.step_bytes() {
             self.remember(self.end);
         }
@@ -186,19 +189,19 @@ impl RetentionMarks {
         self.age_ms().map(|age| age / PARTS)
     }
 
-    fn forget_before(&mut self, first_offset: u64) {
-        while self.places.front().is_some_and(|place| place.next_offset <= first_offset) {
+    fn forget_before(&mut self, first_offset: LogOffset) {
+        while self.places.front().is_some_and(|place| LogOffset(place.next_offset) <= first_offset) {
             self.places.pop_front();
         }
     }
 
     /// Offset of the last waypoint that satisfies `may_go`. The predicate must hold for a prefix of
     /// the waypoints, because this is a binary search.
-    fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<u64> {
+    fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<LogOffset> {
         let at = self.places.partition_point(|place| may_go(place));
         let place = at.checked_sub(1).and_then(|at| self.places.get(at)).copied();
         let place = if may_go(&self.end) { Some(self.end) } else { place };
-        place.map(|place| place.next_offset)
+        place.map(|place| LogOffset(place.next_offset))
     }
 
     /// The highest offset up to which the log can be trimmed while keeping the configured size, if
@@ -208,9 +211,10 @@ impl RetentionMarks {
     /// The entries up to the index `released` are deleted, and do not count. The archive's front
     /// does not show this for entries without records, such as changes of keys, because they share
     /// one offset.
-    fn too_much(&self, archive: &FileList, released: u64) -> Option<u64> {
+    fn too_much(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
         let keep = self.retention.bytes?;
-        let is_in_log = |place: &&Waypoint| place.next_offset >= archive.front && place.index >= released;
+        let is_in_log =
+            |place: &&Waypoint| LogOffset(place.next_offset) >= archive.front && Index(place.index) >= released;
         let log_start = self.places.iter().find(is_in_log).unwrap_or(&self.end);
 
         let mut kept = self.end.bytes - log_start.bytes;
@@ -230,7 +234,7 @@ impl RetentionMarks {
 
     /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
     /// because after a restart no waypoints cover the archived part of the log.
-    fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
+    fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<LogOffset> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
             Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
@@ -241,9 +245,9 @@ impl RetentionMarks {
 
     /// The extent of one trim by age, in a log that begins at `first`. A trim removes at most the
     /// configured share of the records.
-    fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<AgeTrim> {
+    fn too_old_within_share(&self, archive: &FileList, first: LogOffset, time_ms: u64) -> Option<AgeTrim> {
         let before = self.too_old(archive, time_ms)?;
-        let records = u128::from(self.end.next_offset.saturating_sub(first));
+        let records = u128::from(LogOffset(self.end.next_offset).since(first));
         let share = records * u128::from(self.retention.share_thousandths) / 1000;
         // Allow at least one record. Otherwise the share of a short log would round down to zero.
         let max_offset = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
@@ -262,7 +266,7 @@ impl RetentionMarks {
         ctx: &Context,
         reports: &FollowerReports,
         tables: &Tables,
-        released: u64,
+        released: Index,
         now: Now,
     ) -> Option<ControlEntry> {
         let due = self.deadline(ctx).is_some_and(|due| due <= now.tick) || self.has_news;
@@ -287,22 +291,22 @@ impl RetentionMarks {
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
         let by_age = aged.map_or(first, |trim| trim.before.max(first));
-        let mut by_size = self.too_much(archive, released).unwrap_or(0);
+        let mut by_size = self.too_much(archive, released).unwrap_or(LogOffset::ZERO);
         self.wanted = self.wanted.max(by_age).max(by_size);
         let mut overdue = by_size;
         if needs_survey(ctx, tables) {
             let excess = self.surveyed(ctx);
-            by_size = by_size.min(excess.map_or(0, |excess| excess.before));
-            overdue = overdue.min(excess.map_or(0, |excess| excess.wanted));
+            by_size = by_size.min(excess.map_or(LogOffset::ZERO, |excess| excess.before));
+            overdue = overdue.min(excess.map_or(LogOffset::ZERO, |excess| excess.wanted));
         }
 
         let slack_ms = self.age_ms().unwrap_or(0) / OVERDUE_PARTS;
         let too_old = time_ms.and_then(|time_ms| self.too_old(archive, time_ms.saturating_sub(slack_ms)));
-        let overdue = overdue.max(too_old.unwrap_or(0));
+        let overdue = overdue.max(too_old.unwrap_or(LogOffset::ZERO));
         self.stop = if overdue > first { reach(tables, overdue).stop } else { None };
 
         let before = reach(tables, by_size.max(by_age)).before;
-        let trim_before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
+        let trim_before = before.min(tables.streams.first_kept().unwrap_or(LogOffset::MAX));
         let body = if trim_before > trimmed {
             encode_trim(trim_before)
         } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
@@ -325,8 +329,8 @@ impl RetentionMarks {
 
     /// The approximate size of the log from `offset` on, if retention wants to trim the record at
     /// `offset`; otherwise 0.
-    pub(crate) fn held_back_from(&self, offset: u64) -> u64 {
-        let place = self.places.get(self.places.partition_point(|place| place.next_offset <= offset));
+    pub(crate) fn held_back_from(&self, offset: LogOffset) -> u64 {
+        let place = self.places.get(self.places.partition_point(|place| LogOffset(place.next_offset) <= offset));
         place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)
     }
 
@@ -416,13 +420,19 @@ mod tests {
     use crate::append::sessions::Placed;
     use crate::features::archive::table::FileId;
 
-    const NO_ARCHIVE: FileList =
-        FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new(), homes: Vec::new() };
+    const NO_ARCHIVE: FileList = FileList {
+        serial: 0,
+        front: LogOffset::ZERO,
+        as_of: Index::ZERO,
+        whole_offsets: 0,
+        files: Vec::new(),
+        homes: Vec::new(),
+    };
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = 60 * YEAR_MS;
 
     fn mark(index: u64, timestamp_ms: u64) -> Mark {
-        Mark { index, term: 1, chain: Chain::START, next_offset: index * 10, timestamp_ms }
+        Mark { index: Index(index), term: 1, chain: Chain::START, next_offset: LogOffset(index * 10), timestamp_ms }
     }
 
     fn marks(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
@@ -434,12 +444,12 @@ mod tests {
     fn at_least_the_bytes_asked_for_stay_and_at_most_one_part_more() {
         for (keep, entry) in [(1 << 20, 1_000), (64 << 20, 50_000), (1 << 20, 3_000_000)] {
             let mut marks = marks(Some(keep), None);
-            let mut before = 0;
+            let mut before = LogOffset::ZERO;
             for index in 1..=20_000 {
                 marks.extend(mark(index, 0), entry);
                 let total = index * entry;
-                before = marks.too_much(&NO_ARCHIVE, 0).unwrap_or(before).max(before);
-                let stay = total - before / 10 * entry;
+                before = marks.too_much(&NO_ARCHIVE, Index::ZERO).unwrap_or(before).max(before);
+                let stay = total - before.0 / 10 * entry;
                 assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
                 assert!(stay < keep + marks.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
                 assert!(marks.places.len() <= PLACES_MAX);
@@ -458,52 +468,55 @@ mod tests {
         let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
         let mut marks = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
         assert!(marks.places.len() <= PLACES_MAX);
-        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((4_999 - 16) * 10));
+        assert_eq!(marks.too_much(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((4_999 - 16) * 10)));
         marks.extend(mark(5_000, 5_000), 1 << 16);
-        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((5_000 - 16) * 10));
+        assert_eq!(marks.too_much(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((5_000 - 16) * 10)));
     }
 
     /// Four files of 100 bytes, with the offsets up to 40.
     fn archive(front: u64) -> FileList {
         let file = |nth: u64| ArchiveFile {
             id: FileId { serial: nth, crc: 0 },
-            first_offset: nth * 10 - 5,
-            next_offset: nth * 10,
+            first_offset: LogOffset(nth * 10 - 5),
+            next_offset: LogOffset(nth * 10),
             last_ms: nth * 1_000,
             bytes: 100,
             checksums: vec![0],
             packed: None,
         };
-        FileList { front, files: (1..=4).map(file).collect(), ..FileList::default() }
+        FileList { front: LogOffset(front), files: (1..=4).map(file).collect(), ..FileList::default() }
     }
 
     #[test]
     fn archived_records_grow_old_after_a_restart_too() {
         let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
         let marks = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
-        assert_eq!([2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
-        assert_eq!(marks.too_much(&archive(90), 0), Some(20));
+        let too_old = [2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms));
+        assert_eq!(too_old, [None, Some(LogOffset(10)), Some(LogOffset(30))]);
+        assert_eq!(marks.too_much(&archive(90), Index::ZERO), Some(LogOffset(20)));
     }
 
     #[test]
     fn bytes_that_the_archive_has_freed_do_not_count() {
         let mut marks = marks(Some((1 << 20) + 150), None);
         (1..=100).for_each(|index| marks.extend(mark(index, 0), 64 << 10));
-        assert_eq!(marks.too_much(&archive(100), 0), Some(830), "the log after the front exceeds the limit");
-        assert_eq!(marks.too_much(&archive(840), 0), Some(20), "the log and two files reach the limit");
-        assert_eq!(marks.too_much(&archive(850), 0), None);
+        let too_much = |front| marks.too_much(&archive(front), Index::ZERO);
+        assert_eq!(too_much(100), Some(LogOffset(830)), "the log after the front exceeds the limit");
+        assert_eq!(too_much(840), Some(LogOffset(20)), "the log and two files reach the limit");
+        assert_eq!(too_much(850), None);
     }
 
     #[test]
     fn deleted_entries_without_records_do_not_count() {
         let mut marks = marks(Some((1 << 20) + 150), None);
         for index in 1..=100 {
-            marks.extend(Mark { next_offset: 40, ..mark(index, 0) }, 64 << 10);
+            marks.extend(Mark { next_offset: LogOffset(40), ..mark(index, 0) }, 64 << 10);
         }
 
-        assert_eq!(marks.too_much(&archive(40), 83), Some(40), "the remaining log exceeds the limit");
-        assert_eq!(marks.too_much(&archive(40), 84), Some(20), "the log and two files reach the limit");
-        assert_eq!(marks.too_much(&archive(40), 85), None);
+        let too_much = |released| marks.too_much(&archive(40), Index(released));
+        assert_eq!(too_much(83), Some(LogOffset(40)), "the remaining log exceeds the limit");
+        assert_eq!(too_much(84), Some(LogOffset(20)), "the log and two files reach the limit");
+        assert_eq!(too_much(85), None);
     }
 
     #[test]
@@ -524,7 +537,8 @@ mod tests {
             (656_000, Some(40)),
             (656_001, Some(50)),
         ] {
-            assert_eq!(marks.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
+            let too_old = marks.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > LogOffset::ZERO);
+            assert_eq!(too_old, expected.map(LogOffset), "at {now_ms}");
         }
     }
 
@@ -533,23 +547,24 @@ mod tests {
         let mut marks = marks(None, Some(1_000));
         (1..=100).for_each(|index| marks.extend(mark(index, index), 100));
         for (first, before, is_capped) in [(0, 250, true), (250, 437, true), (998, 999, true), (999, 1_000, false)] {
-            assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, first, NOW_MS), Some(AgeTrim { before, is_capped }));
+            let trim = marks.too_old_within_share(&NO_ARCHIVE, LogOffset(first), NOW_MS);
+            assert_eq!(trim, Some(AgeTrim { before: LogOffset(before), is_capped }));
         }
-        assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, 980, 500), None, "the time before the age");
+        assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, LogOffset(980), 500), None, "the time before the age");
     }
 
     #[test]
     fn an_idempotency_key_holds_its_time_of_service() {
         let mut keys = IdempotencyKeys::default();
         let key = crate::append::idempotency_keys::KEY_BIT | 7;
-        let placed = Placed { sequence: 5, index: 1, first: 0, count: 1, term: 1, timestamp_ms: 100 };
+        let placed = Placed { sequence: 5, index: Index(1), first: 0, count: 1, term: 1, timestamp_ms: 100 };
         keys.append(key, placed);
         // Simulate an outage of an hour, which the next leader excludes from idle times.
         let hour = 3_600_000;
         assert_eq!(keys.validate(key, 5, 100 + hour), KeyVerdict::New);
-        keys.exclude(2, hour, 100 + hour);
+        keys.exclude(Index(2), hour, 100 + hour);
         assert!(matches!(keys.validate(key, 5, 100 + hour), KeyVerdict::Duplicate(found) if found.first == 0));
-        keys.truncate(2);
+        keys.truncate(Index(2));
         assert_eq!(keys.validate(key, 5, 100), KeyVerdict::Duplicate(placed), "the entry was not committed");
     }
 }

@@ -13,13 +13,14 @@ use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::reserve::largest_expired;
 use crate::features::streams::trim::{DueStreams, has_expired};
 use crate::features::work::slowest::Slowest;
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::trims::table::encode_trim;
 
 impl Replica {
     /// Requests to trim all records before offset `before`. The answer contains the log's new first
     /// offset, and is sent when the trim is committed.
-    pub fn trim(&mut self, now: Now, request: RequestId, before: u64) {
+    pub fn trim(&mut self, now: Now, request: RequestId, before: LogOffset) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
         }

@@ -2,10 +2,12 @@
 //!
 //! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
 
+use crate::effect::values::SnapshotMeta;
 use crate::features::list::Tables;
 use crate::features::snapshots::files::needed_by_snapshot;
 use crate::features::streams::table::Stream;
 use crate::features::work::slowest::topic_of;
+use crate::offsets::LogOffset;
 
 /// Something that keeps the log's retention from deleting records that exceed its limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +18,7 @@ pub struct RetentionStop {
     /// The name of the topic or of the snapshot.
     pub name: String,
     /// The log offset up to which retention would delete otherwise.
-    pub wanted: u64,
+    pub wanted: LogOffset,
 }
 
 /// What can stop the log's retention.
@@ -44,13 +46,13 @@ impl StopCause {
 #[derive(Debug)]
 pub(crate) struct Reach {
     /// Retention may delete the records that it governs before this offset.
-    pub(crate) before: u64,
+    pub(crate) before: LogOffset,
     /// `None` if nothing is in the way, or only something that the leader moves by itself.
     pub(crate) stop: Option<RetentionStop>,
 }
 
 /// How far retention gets if it wants to delete the records before the offset `wanted`.
-pub(crate) fn reach(tables: &Tables, wanted: u64) -> Reach {
+pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> Reach {
     let snapshot = needed_by_snapshot(tables).filter(|(_, offset)| *offset < wanted);
     let limit = snapshot.as_ref().map_or(wanted, |(_, offset)| *offset);
 
@@ -68,7 +70,7 @@ pub(crate) fn reach(tables: &Tables, wanted: u64) -> Reach {
 }
 
 /// The log offset at which retention would stop again, once the cause of `stop` is gone.
-pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<u64> {
+pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffset> {
     let is_cause = |cause: StopCause, name: &str| stop.cause == cause && stop.name == name;
     let mut offsets = Vec::new();
 
@@ -81,7 +83,7 @@ pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<u64> {
 
     for (name, named) in tables.snapshots.latest().iter() {
         if !is_cause(StopCause::Snapshot, name) {
-            offsets.extend(named.current.iter().chain(&named.offered).map(|snapshot| snapshot.offset));
+            offsets.extend(named.current.iter().chain(&named.offered).map(SnapshotMeta::log_offset));
         }
     }
     offsets.into_iter().min()

@@ -14,6 +14,7 @@ use crate::commands::queue::Leader;
 use crate::effect::{Now, Rejection};
 use crate::features::streams::schedule::{Key, Schedule, target_of};
 use crate::features::streams::table::{Stream, StreamCommand, StreamRefusal, Streams, encode_commands};
+use crate::offsets::LogOffset;
 use crate::shares::{Capacity, Submitter};
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
@@ -158,14 +159,14 @@ fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Re
 
 /// Returns an error if trimming the log up to the offset `before` would remove scheduled records
 /// that are not delivered yet.
-pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
+pub(crate) fn trim_refusal(streams: &Streams, before: LogOffset) -> Option<Rejection> {
     let hidden = streams.oldest_waiting()?;
-    let offset = hidden.mark().place.saturating_sub(1);
+    let offset = hidden.mark().place.offset_or_zero();
     let name = &streams.latest(target_of(&hidden.info.name)?)?.info.name;
     let message = format!(
         "scheduled records for the stream {name:?} wait at offset {offset}; trim up to there, or drop the stream"
     );
-    (before > offset).then(|| Failure::refused(ErrorCode::Conflict, message).with("offset", offset).into())
+    (before > offset).then(|| Failure::refused(ErrorCode::Conflict, message).with("offset", offset.0).into())
 }
 
 impl Streams {

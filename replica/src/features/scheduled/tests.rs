@@ -18,6 +18,7 @@ use crate::features::retention::marks::RetentionMarks;
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::transactions::{Step, Transaction};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Submitter;
 use crate::testing::{START, TestNode};
 use crate::workers::archive::reader::RecordReader;
@@ -101,7 +102,7 @@ impl Office {
 
     fn records(&self, name: &str) -> Vec<String> {
         let (stream, reader) = (self.node.replica.streams().named(name).expect("a stream"), self.reader());
-        let first = self.node.replica.view().first_offset;
+        let first = LogOffset(self.node.replica.view().first_offset);
         let (mut cursor, _) = StreamCursor::open(&reader, stream, first, StreamStart::Beginning).expect("readable");
         let Ok(StreamStep::Frames(frames)) = cursor.read(&reader, stream, first, usize::MAX) else { panic!("unread") };
         let records = frames.iter().flat_map(|frame| frame.records()).flatten();
@@ -194,12 +195,13 @@ fn distant_records_are_copied_so_that_they_keep_no_moved_ones_and_stay_in_order(
     let mut office = Office::new();
     let (due, names) = (Due::AtMs(office.node.now.wall_ms + DAY_MS), Vec::from_iter((0..12).map(|it| it.to_string())));
     names.iter().for_each(|name| office.schedule(due, &[name]));
-    office.node.replica.trim(office.node.now, RequestId(1), 1);
+    office.node.replica.trim(office.node.now, RequestId(1), LogOffset(1));
     assert_eq!(code(office.answer()), ErrorCode::Conflict);
     office.schedule(Due::InMs(0), &[&"x".repeat(20_000)]);
     office.run(0);
-    assert!(office.hidden().kept_bytes() < 1000 && office.hidden().first_offset() >= 13, "{:?}", office.hidden());
-    office.node.replica.trim(office.node.now, RequestId(1), 14);
+    let hidden = office.hidden();
+    assert!(hidden.kept_bytes() < 1000 && hidden.first_offset() >= StreamOffset(13), "{hidden:?}");
+    office.node.replica.trim(office.node.now, RequestId(1), LogOffset(14));
     office.answer().expect("the copies are after this offset");
     office.run(DAY_MS);
     assert_eq!(office.records("jobs"), names);
@@ -217,7 +219,8 @@ fn a_distant_record_does_not_hold_back_the_retention_of_the_log() {
     office.run(0);
     office.run(2_000);
     office.node.survey_size(&office.reader());
-    assert!(office.node.replica.view().first_offset > 10 && office.hidden().first_offset() == 1, "one copy");
+    assert!(office.node.replica.view().first_offset > 10);
+    assert_eq!(office.hidden().first_offset(), StreamOffset(1), "one copy");
     office.run(DAY_MS);
     assert_eq!(office.records("jobs"), ["distant"]);
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use graven_frame::Kind;
 use graven_protocol::levels::{NAMES_LEVEL, WITHDRAWAL_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
-use graven_raft::{NodeId, Tick, quorum};
+use graven_raft::{Index, NodeId, Tick, quorum};
 
 use super::table::SnapshotCommand;
 use crate::context::{Context, ControlEntry};
@@ -25,6 +25,7 @@ use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Rejection, RequestId};
 use crate::features::list::Tables;
 use crate::features::names::is_name;
+use crate::offsets::LogOffset;
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::table::LogTable;
 use crate::trims::table::encode_trim;
@@ -42,7 +43,7 @@ pub const UPLOADS_MAX: usize = 16;
 /// What snapshots need to know of the archive.
 pub(crate) trait ArchiveGaps {
     /// The offset from which the archive has no gaps, also after its pending step.
-    fn whole_from(&self) -> u64;
+    fn whole_from(&self) -> LogOffset;
 }
 
 #[derive(Debug, Default)]
@@ -65,7 +66,7 @@ pub(crate) struct SnapshotFiles {
     /// node may still receive log entries that refer to those files.
     unsure: bool,
     /// The first offset that this node's state machine still needs.
-    state_needs: u64,
+    state_needs: LogOffset,
 }
 
 impl SnapshotFiles {
@@ -91,7 +92,13 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// The rejection to send to the client.
-    pub(crate) fn may_offer(&self, ctx: &Context, tables: &Tables, name: &str, offset: u64) -> Result<(), Rejection> {
+    pub(crate) fn may_offer(
+        &self,
+        ctx: &Context,
+        tables: &Tables,
+        name: &str,
+        offset: LogOffset,
+    ) -> Result<(), Rejection> {
         if let Some(rejection) = ctx.not_serving() {
             return Err(rejection);
         }
@@ -104,7 +111,7 @@ impl SnapshotFiles {
 
         let next_offset = ctx.log.readable().next_offset;
         if offset > next_offset {
-            return Err(Rejection::Beyond { next_offset });
+            return Err(Rejection::Beyond { next_offset: next_offset.0 });
         }
         // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
         // streams. A client could not replay the log from such an offset.
@@ -116,8 +123,8 @@ impl SnapshotFiles {
 
         let latest = tables.snapshots.latest();
         let current = latest.get(name).and_then(|named| named.current);
-        if let Some(current) = current.filter(|current| offset < current.offset) {
-            return Err(Rejection::OlderSnapshot { current: current.offset });
+        if let Some(current) = current.filter(|current| offset < current.log_offset()) {
+            return Err(Rejection::OlderSnapshot { current: current.log_offset() });
         }
         if !latest.has_room() && latest.get(name).is_none() {
             return Err(Rejection::TooManySnapshots);
@@ -167,14 +174,14 @@ impl SnapshotFiles {
     /// Records which snapshots of the embedded state machine are durable. This node reports its
     /// newest snapshot to the leader, and keeps the log from its oldest snapshot on.
     pub(crate) fn states_kept(&mut self, reports: &mut FollowerReports, kept: StatesKept) {
-        reports.change(|own| own.snapshot = kept.newest);
+        reports.change(|own| own.snapshot = kept.newest.0);
         self.state_needs = kept.oldest;
     }
 
-    /// The first offset that the embedded state machine still needs; `u64::MAX` if this node has no
-    /// state machine.
-    pub(crate) fn needed_by_state_machine(&self, ctx: &Context) -> u64 {
-        if ctx.config.state_machine { self.state_needs } else { u64::MAX }
+    /// The first offset that the embedded state machine still needs; [`LogOffset::MAX`] if this
+    /// node has no state machine.
+    pub(crate) fn needed_by_state_machine(&self, ctx: &Context) -> LogOffset {
+        if ctx.config.state_machine { self.state_needs } else { LogOffset::MAX }
     }
 
     fn report_held(&self, reports: &mut FollowerReports) {
@@ -287,9 +294,9 @@ impl SnapshotFiles {
 
     /// Schedules the answer to the client that uploaded `snapshot`. The answer is sent when the log
     /// entry at `index`, which publishes the snapshot, is committed.
-    pub(crate) fn committed(&mut self, ctx: &mut Context, index: u64, snapshot: SnapshotMeta) {
+    pub(crate) fn committed(&mut self, ctx: &mut Context, index: Index, snapshot: SnapshotMeta) {
         if let Some((_, request)) = self.uploads.remove(&snapshot.id) {
-            ctx.replies.on_commit(index, request, Answer::SnapshotNamed { offset: snapshot.offset });
+            ctx.replies.on_commit(index, request, Answer::SnapshotNamed { offset: snapshot.log_offset() });
         }
     }
 
@@ -326,7 +333,7 @@ pub fn too_many_uploads() -> Rejection {
 
 /// Name and offset of the named snapshot with the lowest offset. The log must not be trimmed beyond
 /// that offset.
-pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, u64)> {
+pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, LogOffset)> {
     let (name, offset) = tables.snapshots.latest().lowest()?;
     Some((name.to_owned(), offset))
 }
@@ -340,9 +347,9 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
 
     let saved = |node: NodeId| {
         if node == ctx.id() {
-            return reports.own().snapshot;
+            return LogOffset(reports.own().snapshot);
         }
-        reports.heard().get(&node).map_or(0, |heard| heard.report.snapshot)
+        reports.heard().get(&node).map_or(LogOffset::ZERO, |heard| LogOffset(heard.report.snapshot))
     };
 
     let mut before = quorum::reached(ctx.core.membership(), saved)?;

@@ -12,6 +12,7 @@ use crate::disk::found::StatesKept;
 use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, Members};
+use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::LogTable;
 
@@ -21,7 +22,7 @@ impl Replica {
     ///
     /// # Errors
     /// The rejection to send to the client.
-    pub fn may_offer(&self, name: &str, offset: u64) -> Result<(), Rejection> {
+    pub fn may_offer(&self, name: &str, offset: LogOffset) -> Result<(), Rejection> {
         self.features.snapshot_files.may_offer(&self.ctx, &self.tables, name, offset)
     }
 
@@ -30,7 +31,7 @@ impl Replica {
     /// and the change is committed.
     pub fn offer(&mut self, now: Now, request: RequestId, name: String, snapshot: SnapshotMeta) {
         let command = SnapshotCommand::Offer(name.clone(), snapshot).encode();
-        let offered = self.may_offer(&name, snapshot.offset).and_then(|()| {
+        let offered = self.may_offer(&name, snapshot.log_offset()).and_then(|()| {
             let entry = ControlEntry::new(Kind::Snapshot, command);
             self.propose(now, entry).map_err(|error| self.ctx.not_proposed(&error))
         });

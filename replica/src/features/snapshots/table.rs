@@ -18,6 +18,7 @@ use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
 pub use crate::features::names::{NAME_BYTES_MAX, is_name};
+use crate::offsets::LogOffset;
 use crate::tables::table::{Replicated, Table};
 
 const ENTRY_VERSION: u32 = 1;
@@ -122,9 +123,9 @@ impl SnapshotCatalogue {
     /// Name and offset of the snapshot with the lowest offset. Records from that offset on must not
     /// be trimmed.
     #[must_use]
-    pub fn lowest(&self) -> Option<(&str, u64)> {
+    pub fn lowest(&self) -> Option<(&str, LogOffset)> {
         let offsets = self.iter().filter_map(|(name, named)| {
-            let offset = named.snapshots().map(|snapshot| snapshot.offset).min()?;
+            let offset = named.snapshots().map(|snapshot| snapshot.log_offset()).min()?;
             Some((name, offset))
         });
         offsets.min_by_key(|(_, offset)| *offset)
@@ -151,7 +152,8 @@ impl Table for SnapshotCatalogue {
         match command {
             SnapshotCommand::Offer(name, snapshot) => {
                 let has_room = self.has_room();
-                let old = self.0.get(name).and_then(|named| named.current).map_or(0, |current| current.offset);
+                let current = self.0.get(name).and_then(|named| named.current);
+                let old = current.map_or(0, |current| current.offset);
                 if snapshot.offset >= old && (has_room || self.0.contains_key(name)) {
                     self.0.entry(name.clone()).or_default().offered = Some(*snapshot);
                 }
@@ -247,6 +249,7 @@ impl Replicated<SnapshotCatalogue> {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
+    use graven_raft::Index;
 
     use super::*;
     use crate::tables::table::LogTable;
@@ -305,18 +308,19 @@ mod tests {
     fn a_name_means_the_committed_snapshot_until_a_newer_one_is() {
         let mut names =
             names(&[offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1), offer("a", 2, 30), offer("b", 3, 20)]);
-        names.pass(1);
+        names.pass(Index(1));
         assert_eq!(names.visible().get("a"), Some(&NamedSnapshot { current: None, offered: Some(snapshot(1, 10)) }));
-        names.pass(3);
+        names.pass(Index(3));
         let a = NamedSnapshot { current: Some(snapshot(1, 10)), offered: Some(snapshot(2, 30)) };
         assert_eq!(names.visible().get("a"), Some(&a));
-        assert_eq!((names.visible().lowest(), names.latest().get("b").is_some()), (Some(("a", 10)), true));
-        names.truncate(4, &mut crate::background::Background::default());
+        assert_eq!((names.visible().lowest(), names.latest().get("b").is_some()), (Some(("a", LogOffset(10))), true));
+        names.truncate(Index(4), &mut crate::background::Background::default());
         assert!(names.latest().get("b").is_none());
         names.note(&frame(4, SnapshotCommand::Commit("a".into(), 2).encode())).expect("well formed");
         assert!(names.is_committing(2));
-        names.pass(4);
-        assert_eq!((names.visible().lowest(), names.visible().ids()), (Some(("a", 30)), BTreeSet::from([2])));
+        names.pass(Index(4));
+        assert_eq!(names.visible().lowest(), Some(("a", LogOffset(30))));
+        assert_eq!(names.visible().ids(), BTreeSet::from([2]));
     }
 
     #[test]
@@ -348,7 +352,7 @@ mod tests {
         ]);
         words.extend((0..2 * NAMES_MAX as u64).map(|at| offer(&format!("n{at}"), 100 + at, 50)));
         let mut names = names(&words);
-        names.pass(u64::MAX);
+        names.pass(Index::MAX);
         assert_eq!(names.visible().get("a"), Some(&NamedSnapshot { current: Some(snapshot(1, 10)), offered: None }));
         assert_eq!(names.visible().iter().count(), NAMES_MAX);
     }
@@ -358,7 +362,7 @@ mod tests {
         let mut names =
             names(&[offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1), offer("a", 2, 30), offer("b", 3, 20)]);
         assert_eq!(names.visible().encode(), None);
-        names.pass(3);
+        names.pass(Index(3));
         let bytes = names.visible().encode().expect("a name");
         let back = SnapshotCatalogue::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!(&back, names.visible());

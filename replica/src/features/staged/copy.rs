@@ -7,6 +7,7 @@
 
 use graven_frame::Group;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
+use graven_raft::Index;
 
 use super::entry::{Change, Changes};
 use super::row::{Open, Row, State};
@@ -40,11 +41,11 @@ pub struct Progress {
     pub id: String,
     /// Index of the entry that opened the transaction; 0 if the transactional id has no open
     /// transaction.
-    pub begun: u64,
+    pub begun: Index,
     /// Log index of the transaction's last staged entry. That entry must be readable on this node
     /// before a [`Copier`] can start.
-    pub last: u64,
-    pub(crate) copied: u64,
+    pub last: Index,
+    pub(crate) copied: Index,
     pub(crate) bytes: u64,
 }
 
@@ -62,7 +63,7 @@ impl Progress {
     /// will refuse the request anyway.
     #[must_use]
     pub fn for_client(self) -> Progress {
-        if self.copied > 0 { Progress::of(&self.id, None) } else { self }
+        if self.copied > Index::ZERO { Progress::of(&self.id, None) } else { self }
     }
 }
 
@@ -71,7 +72,7 @@ impl Progress {
 pub struct Part {
     pub(crate) from: Progress,
     /// Log index of the last staged entry in this part, and the total size of the part's entries.
-    pub(crate) through: u64,
+    pub(crate) through: Index,
     pub(crate) bytes: u64,
     pub(crate) groups: Vec<Group>,
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use graven_frame::{Body, Frame, GROUP_HEADER_BYTES, Group, Kind, combine_crc};
 use graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX;
 use graven_protocol::wire;
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::ID_BYTES_MAX;
@@ -12,6 +13,7 @@ use super::row::Creator;
 use crate::codec::Fields;
 use crate::features::groups::table::Committed;
 use crate::features::producers::ProducerEpoch;
+use crate::offsets::StreamOffset;
 
 /// The version field at the start of a `Staged` entry's body.
 const BODY_VERSION: u32 = 1;
@@ -51,7 +53,7 @@ pub(crate) enum Change {
     /// Records that the staged entries up to the log index `through` have been copied to their
     /// streams. `bytes` is the size of the entries copied since the previous `Copied`.
     Copied {
-        through: u64,
+        through: Index,
         bytes: u64,
     },
     /// Completes the transaction, after all its staged entries have been copied to their streams.
@@ -88,20 +90,20 @@ pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
 pub(crate) struct Staged {
     pub(crate) id: String,
     /// Index of the transaction's previous staged entry; 0 if there is none.
-    pub(crate) previous: u64,
+    pub(crate) previous: Index,
     /// Each batch, with the stream offset that was reported to its producer.
-    pub(crate) batches: Vec<(u64, Group)>,
+    pub(crate) batches: Vec<(StreamOffset, Group)>,
 }
 
 impl Staged {
     /// The entry's body and its CRC. The records are not copied.
     pub(super) fn encode(&self) -> (Body, u32) {
         let mut head = BODY_VERSION.to_le_bytes().to_vec();
-        head.extend(self.previous.to_le_bytes());
+        head.extend(self.previous.0.to_le_bytes());
         head.extend((self.id.len() as u32).to_le_bytes());
         head.extend((self.batches.len() as u32).to_le_bytes());
         head.extend(self.id.as_bytes());
-        head.extend(self.batches.iter().flat_map(|(offset, _)| offset.to_le_bytes()));
+        head.extend(self.batches.iter().flat_map(|(offset, _)| offset.0.to_le_bytes()));
 
         let mut crc = crc32fast::hash(&head);
         let mut chunks = vec![Bytes::from(head)];
@@ -125,14 +127,14 @@ impl Staged {
         while let Some(offset) = offsets.u64() {
             let len = Fields::new(&take(at, 4)?).u32()? as usize;
             let end = at.checked_add(len).filter(|end| *end <= body.len())?;
-            batches.push((offset, Group::parse(body.share(at..end)).ok()?));
+            batches.push((StreamOffset(offset), Group::parse(body.share(at..end)).ok()?));
             at = end;
         }
         (at == body.len()).then_some(Staged { id, previous, batches })
     }
 
     /// [`Staged::previous`] of an entry, without reading its records.
-    pub(crate) fn previous_of(frame: &Frame) -> Option<u64> {
+    pub(crate) fn previous_of(frame: &Frame) -> Option<Index> {
         decode_head(frame.body()).filter(|_| frame.header().kind == Kind::Staged).map(|head| head.previous)
     }
 }
@@ -140,7 +142,7 @@ impl Staged {
 /// The header of a `Staged` entry's body.
 struct StagedHead {
     /// See [`Staged::previous`].
-    previous: u64,
+    previous: Index,
     id_len: usize,
     /// The number of batches.
     count: usize,
@@ -149,7 +151,7 @@ struct StagedHead {
 fn decode_head(body: &Body) -> Option<StagedHead> {
     let head = body.slice(0..STAGED_HEAD_BYTES.min(body.len()));
     let mut from = Fields::new(head.strip_prefix(&BODY_VERSION.to_le_bytes())?);
-    let previous = from.u64()?;
+    let previous = Index(from.u64()?);
     let id_len = from.u32()? as usize;
     let count = from.u32()? as usize;
     (id_len <= ID_BYTES_MAX && count <= body.len() / GROUP_HEADER_BYTES).then_some(StagedHead {

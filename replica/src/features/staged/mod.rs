@@ -33,10 +33,12 @@ pub(crate) mod validate;
 
 use graven_frame::{Group, MAX_BODY_BYTES};
 use graven_protocol::{ErrorCode, Failure};
+use graven_raft::Index;
 
 use crate::effect::Rejection;
 use crate::features::groups::table::Committed;
 pub use crate::features::producers::ProducerEpoch;
+use crate::offsets::StreamOffset;
 use crate::shares::Submitter;
 
 /// Maximum length of a transactional id.
@@ -84,7 +86,7 @@ pub enum Action {
     Abort(ProducerEpoch),
     /// Gives up copying the transaction that was opened at this log index, because its staged
     /// entries are lost; see [`copy::CopyError::Lost`].
-    Abandon(u64),
+    Abandon(Index),
 }
 
 /// The answer to [`Action::Stage`].
@@ -93,7 +95,7 @@ pub struct StagedBatches {
     /// A provisional offset for each batch: the next offset of the batch's stream, plus the number
     /// of records that the transaction has already staged for that stream. The final offset may be
     /// higher.
-    pub offsets: Vec<Result<u64, Rejection>>,
+    pub offsets: Vec<Result<StreamOffset, Rejection>>,
     /// The leader's time, in milliseconds since 1970.
     pub timestamp_ms: u64,
 }

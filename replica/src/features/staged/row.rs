@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{Claim, Refusal};
 use crate::features::groups::table::{Committed, ConsumerGroup};
 use crate::features::producers::{self, ProducerEpoch};
 use crate::features::work::table::CURSOR_BYTES;
+use crate::offsets::LogOffset;
 use crate::shares::Owner;
 
 /// The epoch at which a producer id is used up, as in Kafka. This epoch is never assigned; the
@@ -58,14 +60,14 @@ pub(crate) enum State {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Open {
     /// Index of the log entry that opened the transaction.
-    pub(super) begun: u64,
+    pub(super) begun: Index,
     /// The position of the transaction's first staged entry.
     pub(super) first: Option<EntryPosition>,
     /// Index of the last staged entry; 0 if there is none.
-    pub(super) last: u64,
+    pub(super) last: Index,
     /// Log index of the last staged entry whose records have been copied to their streams. Once
     /// this is above 0, the transaction is certain to commit.
-    pub(super) copied: u64,
+    pub(super) copied: Index,
     /// Size of the staged entries whose records are not copied to their streams yet.
     pub(super) bytes: u64,
     /// Number of staged records, by the id of their stream.
@@ -77,9 +79,9 @@ pub(crate) struct Open {
 /// The position of a staged entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct EntryPosition {
-    pub(super) index: u64,
+    pub(super) index: Index,
     /// The log's next record offset at that entry.
-    pub(super) offset: u64,
+    pub(super) offset: LogOffset,
 }
 
 impl Creator {
@@ -105,7 +107,7 @@ impl Row {
     }
 
     pub(super) fn is_copying(&self) -> bool {
-        self.open().is_some_and(|open| open.copied > 0)
+        self.open().is_some_and(|open| open.copied > Index::ZERO)
     }
 
     /// Fails unless the client of `claim` may use this transactional id now.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_protocol::wire;
+use graven_raft::Index;
 
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
@@ -18,6 +19,7 @@ use crate::features::producers::ProducerBatch;
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::work::table::outage_ms;
 use crate::membership::voids_sessions;
+use crate::offsets::LogOffset;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Submitter, Usage};
 use crate::tables::table::Table;
@@ -74,7 +76,7 @@ pub struct OpenTransactions {
     pub staged_bytes: u64,
     /// The offset from which the log is kept for unfinished transactions; `None` if nothing is
     /// staged.
-    pub held_offset: Option<u64>,
+    pub held_offset: Option<LogOffset>,
 }
 
 /// A transactional id, for Kafka's `ListTransactions`.
@@ -92,20 +94,20 @@ pub struct Listed {
 impl TransactionalIds {
     /// Log index of the oldest staged entry of any unfinished transaction.
     #[must_use]
-    pub fn first_needed(&self) -> Option<u64> {
+    pub fn first_needed(&self) -> Option<Index> {
         self.firsts.first().map(|first| first.index)
     }
 
     /// The offset from which the log must be kept for unfinished transactions: the log's next
     /// offset at the entry [`TransactionalIds::first_needed`].
-    pub(crate) fn held_offset(&self) -> Option<u64> {
+    pub(crate) fn held_offset(&self) -> Option<LogOffset> {
         self.firsts.first().map(|first| first.offset)
     }
 
     /// The transactional id whose unfinished transaction has the oldest staged entry, and the
     /// offset from which the log must be kept for that transaction.
     #[must_use]
-    pub fn holder(&self) -> Option<(&str, u64)> {
+    pub fn holder(&self) -> Option<(&str, LogOffset)> {
         let first = *self.firsts.first()?;
         self.unfinished().find(|(.., open)| open.first == Some(first)).map(|(id, ..)| (id, first.offset))
     }
@@ -129,9 +131,9 @@ impl TransactionalIds {
 
     /// Whether a transaction whose records are being copied to their streams may still need a
     /// staged entry at or before `index`.
-    pub(crate) fn copies_from(&self, index: u64) -> bool {
+    pub(crate) fn copies_from(&self, index: Index) -> bool {
         // The index of the next uncopied entry is unknown, so assume that it is `copied + 1`.
-        self.unfinished().any(|(.., open)| (1..index).contains(&open.copied) && open.copied < open.last)
+        self.unfinished().any(|(.., open)| (Index(1)..index).contains(&open.copied) && open.copied < open.last)
     }
 
     /// The ids of the streams for which an unfinished transaction has staged an offset commit of
@@ -185,10 +187,10 @@ impl TransactionalIds {
     /// transaction. For a stream that `streams` maps to `false`, a transaction counts only if it is
     /// being copied or has staged consumer offsets.
     #[must_use]
-    pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, u64)> {
+    pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, Index)> {
         let mut awaited = BTreeSet::new();
         for (.., open) in self.unfinished() {
-            let is_due = open.copied > 0 || !open.offsets.is_empty();
+            let is_due = open.copied > Index::ZERO || !open.offsets.is_empty();
             let waits = |stream: &&u64| streams.get(stream).is_some_and(|always| *always || is_due);
             awaited.extend(open.counts.keys().filter(waits).map(|stream| (*stream, open.begun)));
         }
@@ -198,7 +200,7 @@ impl TransactionalIds {
     /// Whether the transaction that `id` opened at the log index `begun` has finished. The entry
     /// `begun` must already be applied to this table.
     #[must_use]
-    pub fn has_finished(&self, id: &str, begun: u64) -> bool {
+    pub fn has_finished(&self, id: &str, begun: Index) -> bool {
         self.get(id).and_then(Row::open).is_none_or(|open| open.begun != begun)
     }
 
@@ -266,7 +268,7 @@ impl TransactionalIds {
         self.clock(time_ms).saturating_sub(row.since_ms).try_into().unwrap_or(0)
     }
 
-    fn change(&mut self, index: u64, now_ms: i64, id: &str, change: &Change) {
+    fn change(&mut self, index: Index, now_ms: i64, id: &str, change: &Change) {
         let (id, mut row) = match (self.remove(id), change) {
             (Some(found), _) => found,
             (None, Change::Init { creator, .. }) => (id.into(), Row { creator: creator.clone(), ..Row::default() }),
@@ -417,7 +419,7 @@ fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
 #[derive(Debug)]
 pub(crate) enum IdsEntry {
     /// Changes of transactional ids, with the index of their log entry.
-    Changes(u64, Changes),
+    Changes(Index, Changes),
     /// A `Staged` entry.
     Staged { id: String, at: EntryPosition, bytes: u64, batches: Vec<ProducerBatch> },
     /// The length of a cluster outage, in milliseconds.
@@ -463,12 +465,12 @@ impl Table for TransactionalIds {
             Kind::Staged => {
                 let Staged { id, batches, .. } = Staged::decode(body)?;
                 let batches = batches.iter().map(|(offset, group)| Some(ProducerBatch::of_group(group)?.at(*offset)));
-                let at = EntryPosition { index: header.index, offset: header.base_offset };
+                let at = EntryPosition { index: Index(header.index), offset: LogOffset(header.base_offset) };
                 let bytes = body.len() as u64;
                 Some(IdsEntry::Staged { id, at, bytes, batches: batches.collect::<Option<_>>()? })
             }
             _ => Changes::decode(&body.concat())
-                .map(|changes| IdsEntry::Changes(header.index, changes))
+                .map(|changes| IdsEntry::Changes(Index(header.index), changes))
                 .or_else(|| outage_ms(frame).map(IdsEntry::Outage))
                 .or_else(|| OutagePart::of(frame).map(|part| IdsEntry::Outage(part.first_ms().unwrap_or(0))))
                 .or_else(|| dropped_by(frame).map(|ids| IdsEntry::Dropped(ids.into_iter().collect()))),

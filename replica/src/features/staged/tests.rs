@@ -4,6 +4,7 @@ use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
+use graven_raft::Index;
 use graven_wal::sim::SimDisk;
 
 use super::copy::Part;
@@ -17,6 +18,7 @@ use crate::features::groups::table::{GroupChange, GroupCommand};
 use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::membership::Members;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Owner;
 use crate::tables::table::Table;
 use crate::testing::{SEGMENT_BYTES, START, TestNode};
@@ -109,7 +111,7 @@ impl Shop {
     fn stage(&mut self, stream: u64, sequence: u32, bytes: usize) -> Result<u64, Rejection> {
         let producer = Some(Producer::of_kafka(self.producer.id, self.producer.epoch, sequence));
         let group = batch(StreamHead { producer, ..StreamHead::default() }, stream, bytes);
-        self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0)
+        self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0).map(|offset| offset.0)
     }
 
     /// Stages one record with a key of 4 KiB and an empty or null value.
@@ -122,7 +124,7 @@ impl Shop {
         let mut builder = GroupBuilder::new();
         builder.push(&[head.encode(), fields.encode(0)].concat(), b"").expect("small");
         let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | stream), ..GroupHeaderSpec::default() });
-        self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0)
+        self.act(Action::Stage(vec![group]))?.typed::<StagedBatches>()?.offsets.remove(0).map(|offset| offset.0)
     }
 
     fn offsets(&self, offset: i64) -> Action {
@@ -177,7 +179,7 @@ impl Shop {
     /// Appends several segments, and trims the whole log.
     fn append_and_trim(&mut self) {
         (0..60).for_each(|_| assert!(self.append_to(2, StreamHead::default(), 4096).is_ok()));
-        self.node.replica.trim(self.node.now, REQUEST, self.node.replica.view().next_offset);
+        self.node.replica.trim(self.node.now, REQUEST, LogOffset(self.node.replica.view().next_offset));
         self.answer().expect("within the log");
     }
 }
@@ -234,7 +236,7 @@ fn the_last_epoch_is_followed_by_a_new_producer_id() {
     let mut shop = Shop::new();
     let last = ProducerEpoch { epoch: 32_766, ..shop.producer };
     let change = Change::Init { creator: Creator::default(), producer: last, previous: None, timeout_ms: 1 };
-    let entry = IdsEntry::Changes(0, Changes::of("t", change, START.wall_ms));
+    let entry = IdsEntry::Changes(Index::ZERO, Changes::of("t", change, START.wall_ms));
     shop.node.replica.tables.transactional_ids.change(|ids| ids.apply(&entry));
     let next = shop.init(Some(last)).expect("current");
     assert!(next.id != last.id && next.epoch == 0);
@@ -336,7 +338,7 @@ fn the_log_and_the_archive_stay_before_an_unfinished_transaction() {
     let mut shop = shop.restart(0);
     shop.append_and_trim();
     assert!((2..=first).contains(&shop.node.wal.reader().first_index()));
-    assert_eq!(crate::features::archive::holders::front_max(&shop.node.replica.tables), offset);
+    assert_eq!(crate::features::archive::holders::front_max(&shop.node.replica.tables), LogOffset(offset));
     assert_eq!((shop.commit(), shop.ends()), (Ok(()), [1, 180]));
     assert!(shop.node.wal.reader().first_index() > first);
 }
@@ -417,7 +419,7 @@ fn a_restore_aborts_undecided_transactions_and_fences_every_epoch() {
         if is_decided {
             shop.decide();
         }
-        assert_eq!([last - 1, last].map(|base| shop.ids().copies_from(base)), [false, is_decided]);
+        assert_eq!([last - 1, last].map(|base| shop.ids().copies_from(Index(base))), [false, is_decided]);
         shop.node.replica.tables.transactional_ids.change(|ids| ids.apply(&void));
         assert_eq!(shop.copy(None, shop.read(&mut Copier::default())).is_ok(), is_decided);
         assert_eq!((shop.ends(), shop.ids().first_needed()), ([2 * u64::from(is_decided), 0], None));
@@ -431,7 +433,8 @@ fn a_restore_aborts_undecided_transactions_and_fences_every_epoch() {
 #[test]
 fn a_full_table_evicts_the_oldest_idle_ids_of_the_client_with_the_most() {
     let mut ids = TransactionalIds::default();
-    let mut change = |id: &str, change, time_ms| ids.apply(&IdsEntry::Changes(1, Changes::of(id, change, time_ms)));
+    let mut change =
+        |id: &str, change, time_ms| ids.apply(&IdsEntry::Changes(Index(1), Changes::of(id, change, time_ms)));
     let init = |name| {
         let creator = Creator { owner: Owner::of(name), restricted: None };
         Change::Init { creator, producer: ProducerEpoch::default(), previous: None, timeout_ms: 1 }
@@ -464,14 +467,15 @@ fn entries_and_the_checkpoint_section_have_the_documented_bytes() {
     let changes = Changes { time_ms: 3, changes: vec![("t".to_owned(), init), ("t".to_owned(), Change::Begin)] };
     assert_eq!(changes.encode(), [11, 0, 0, 0, 3, 2, 1, b't', 0, 0, 0, 9, 2, 0, 50, 1, b't', 1]);
     let group = batch(StreamHead { producer: Some(Producer::of_kafka(9, 2, 0)), ..StreamHead::default() }, 1, 1);
-    let (body, crc) = entry::Staged { id: "t".to_owned(), previous: 0, batches: vec![(6, group.clone())] }.encode();
+    let batches = vec![(StreamOffset(6), group.clone())];
+    let (body, crc) = entry::Staged { id: "t".to_owned(), previous: Index::ZERO, batches }.encode();
     let head = [&[1, 0, 0, 0][..], &[0; 8], &[1, 0, 0, 0], &[1, 0, 0, 0], b"t", &6u64.to_le_bytes()].concat();
     assert_eq!((body.concat(), crc), ([&head[..], &group.body().concat()].concat().into(), body.crc()));
     (0..body.len()).for_each(|end| assert!(entry::Staged::decode(&body.share(0..end)).is_none(), "cut at {end}"));
 
     let (mut ids, bytes) = (TransactionalIds::default(), body.len() as u8);
     let spec = HeaderSpec { kind: Kind::Staged, term: 1, index: 5, base_offset: 8, count: 0, timestamp_ms: 0 };
-    ids.apply(&IdsEntry::Changes(4, changes));
+    ids.apply(&IdsEntry::Changes(Index(4), changes));
     ids.apply(&TransactionalIds::command(&Frame::seal(spec, Chain::START, body, crc)).expect("valid"));
     let (row, open) = ([0, 1, 1, b't', 0, 0, 9, 2, 0, 50, 6], [1, 4, 1, 5, 8, 5, 0, bytes, 1, 1, 1, 0]);
     assert_eq!(ids.encode(), Some([&row[..], &open, &[1, 1, 2, 0, 1, 0, 1, 6]].concat()));

@@ -23,6 +23,7 @@ use crate::features::producers::{self, ProducerBatch, ProducerEpoch, validate_se
 use crate::features::streams::table::{Stream, StreamAppend, StreamRefusal};
 use crate::features::streams::tombstones::deletes_keys;
 use crate::features::work::group_commands::{check_commit, is_group_name};
+use crate::offsets::StreamOffset;
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
@@ -143,8 +144,8 @@ impl Replica {
         };
 
         let term = self.ctx.core.term().0;
-        let index = last.index + 1;
-        let spec = HeaderSpec { kind, term, index, base_offset: last.next_offset, count: 0, timestamp_ms };
+        let index = last.index.next();
+        let spec = HeaderSpec { kind, term, index: index.0, base_offset: last.next_offset.0, count: 0, timestamp_ms };
         let frame = Frame::seal(spec, last.chain, body, crc);
         let bytes = frame.encoded_len();
         if let Err(error) = self.propose_frame(now, frame, None) {
@@ -218,7 +219,7 @@ struct Validator<'a> {
 /// The batches of one request that were accepted so far.
 #[derive(Default)]
 struct Accepted {
-    batches: Vec<(u64, Group)>,
+    batches: Vec<(StreamOffset, Group)>,
     /// By stream id: the transaction's sequence numbers and record count, including the accepted
     /// batches.
     streams: BTreeMap<u64, (producers::Row, u64)>,
@@ -332,7 +333,7 @@ impl Validator<'_> {
 
     /// Adds a batch to `accepted`, unless it is a duplicate. Returns the offset to report to its
     /// producer.
-    fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<u64, Rejection> {
+    fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<StreamOffset, Rejection> {
         let batch = ProducerBatch::of_group(&group).ok_or(Rejection::Malformed)?;
         let row = row_of(self.ids(), self.claim, batch.producer().ok_or(Rejection::Malformed)?)?;
         let stream = self.stream_of(&group)?;
@@ -371,7 +372,7 @@ impl Validator<'_> {
         }
 
         let (mut sequences, count) = known.unwrap_or_default();
-        let offset = stream.info.next_offset + count;
+        let offset = stream.next_offset() + count;
         sequences.add(&batch.at(offset));
         accepted.streams.insert(id, (sequences, count + u64::from(batch.count())));
         accepted.batches.push((offset, group));

@@ -39,6 +39,7 @@ use super::front::{Mark, put_retention, read_retention};
 use super::removals::Removals;
 use super::schedule::{Schedule, target_of};
 use crate::codec::Fields;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;
@@ -84,7 +85,7 @@ pub enum StreamCommand {
     /// Trim the stream `id` at a client's request: remove its records before the offset `before`.
     Trim {
         id: u64,
-        before: u64,
+        before: StreamOffset,
     },
     /// Trim the stream `id` up to `mark` to enforce its retention. Only the leader proposes this
     /// command ([`super::trim`]).
@@ -96,7 +97,7 @@ pub enum StreamCommand {
     /// this command.
     Read {
         id: u64,
-        offset: u64,
+        offset: StreamOffset,
     },
     /// Set the partitions and settings of the named stream. Only the leader proposes this command,
     /// after the commands that create the partitions.
@@ -179,7 +180,7 @@ impl StreamCommand {
             StreamCommand::Exclude(ms) => (5, ms),
             StreamCommand::Set { id, .. } => (7, id),
             StreamCommand::Trim { id, .. } => (8, id),
-            StreamCommand::Advance { id, mark } => (if mark.trimmed_end > 0 { 15 } else { 9 }, id),
+            StreamCommand::Advance { id, mark } => (if mark.trimmed_end > LogOffset::ZERO { 15 } else { 9 }, id),
             StreamCommand::Read { id, .. } => (10, id),
             StreamCommand::Schedule { id, .. } => (12, id),
         };
@@ -190,10 +191,10 @@ impl StreamCommand {
             StreamCommand::Close { producer, .. } => put_producer(producer.as_ref(), out),
             StreamCommand::Set { changes, .. } => put_changes(changes, out),
             StreamCommand::Trim { before: offset, .. } | StreamCommand::Read { offset, .. } => {
-                out.extend(offset.to_le_bytes())
+                out.extend(offset.0.to_le_bytes())
             }
             StreamCommand::Advance { mark, .. } => {
-                let trimmed_end = Some(mark.trimmed_end).filter(|end| *end > 0);
+                let trimmed_end = Some(mark.trimmed_end.0).filter(|end| *end > 0);
                 out.extend(mark.numbers().into_iter().chain(trimmed_end).flat_map(u64::to_le_bytes));
             }
             StreamCommand::Schedule { schedule, .. } => schedule.encode(out),
@@ -218,9 +219,9 @@ impl StreamCommand {
             4 => StreamCommand::Touch(from.u64()?),
             5 => StreamCommand::Exclude(from.u64()?),
             7 => StreamCommand::Set { id: from.u64()?, changes: read_changes(from)? },
-            8 => StreamCommand::Trim { id: from.u64()?, before: from.u64()? },
+            8 => StreamCommand::Trim { id: from.u64()?, before: StreamOffset(from.u64()?) },
             9 => StreamCommand::Advance { id: from.u64()?, mark: Mark::read(|| from.u64())? },
-            10 => StreamCommand::Read { id: from.u64()?, offset: from.u64()? },
+            10 => StreamCommand::Read { id: from.u64()?, offset: StreamOffset(from.u64()?) },
             11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
             12 => StreamCommand::Schedule { id: from.u64()?, schedule: Schedule::decode(from)? },
             13 => StreamCommand::Compact(read_text(from)?, read_flag(from)?),
@@ -228,7 +229,7 @@ impl StreamCommand {
             15 => {
                 let id = from.u64()?;
                 let mark = Mark::read(|| from.u64())?;
-                let trimmed_end = from.u64().filter(|end| *end > 0)?;
+                let trimmed_end = LogOffset(from.u64().filter(|end| *end > 0)?);
                 StreamCommand::Advance { id, mark: Mark { trimmed_end, ..mark } }
             }
             _ => return None,

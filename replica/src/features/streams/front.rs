@@ -11,6 +11,7 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::StreamInfo;
 
 use crate::codec::{Fields, put_varint};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
 /// A stream may exceed its retention limits by a sixteenth before it is trimmed, so that trims are
 /// rare.
@@ -21,34 +22,34 @@ const SLACK_MS_MAX: u64 = 3_600_000;
 /// retention must trim the stream next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
-    pub(crate) offset: u64,
+    pub(crate) offset: StreamOffset,
     /// Total size of the stream's records before `offset`.
     pub(crate) bytes_before: u64,
-    /// A lower bound of the oldest kept record's position in the log, as log offset plus one.
-    pub(crate) place: u64,
+    /// A lower bound of the oldest kept record's position in the log.
+    pub(crate) place: LogPosition,
     /// The timestamp of the oldest kept record; 0 if the leader has not read that record yet.
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
     /// An upper bound of the log offset after the last record before `offset`; 0 if it is unknown.
     /// Only compacted streams store it. In any other stream, the first kept append links to the
     /// last trimmed one.
-    pub(crate) trimmed_end: u64,
+    pub(crate) trimmed_end: LogOffset,
 }
 
 impl Mark {
     pub(super) fn numbers(&self) -> [u64; 5] {
-        [self.offset, self.bytes_before, self.place, self.timestamp_ms, self.record_bytes]
+        [self.offset.0, self.bytes_before, self.place.0, self.timestamp_ms, self.record_bytes]
     }
 
     /// Builds a `Mark` from five calls of `number`, in the order of [`Mark::numbers`].
     pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
         Some(Mark {
-            offset: number()?,
+            offset: StreamOffset(number()?),
             bytes_before: number()?,
-            place: number()?,
+            place: LogPosition(number()?),
             timestamp_ms: number()?,
             record_bytes: number()?,
-            trimmed_end: 0,
+            trimmed_end: LogOffset::ZERO,
         })
     }
 }
@@ -56,7 +57,7 @@ impl Mark {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Front {
     pub(super) retention: StreamRetention,
-    pub(super) first_offset: u64,
+    pub(super) first_offset: StreamOffset,
     /// The position, time and size of the record at `first_offset`. After a client's trim the mark
     /// is outdated, until the leader has read the new first record.
     pub(super) mark: Mark,
@@ -67,7 +68,7 @@ pub(super) struct Front {
 /// The offset of a stream's slowest cursor at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Sample {
-    offset: u64,
+    offset: StreamOffset,
     time_ms: u64,
 }
 
@@ -75,7 +76,7 @@ struct Sample {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Reading {
     /// The records before this offset may be trimmed.
-    pub(crate) floor: u64,
+    pub(crate) floor: StreamOffset,
     /// Whether the leader should write the slowest cursor's current offset to the log, as a new
     /// sample.
     pub(crate) needs_sample: bool,
@@ -94,7 +95,7 @@ impl Front {
     }
 
     /// Evaluates the retention at `time_ms`, given the offset of the stream's `slowest` cursor.
-    pub(super) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+    pub(super) fn reading(&self, slowest: StreamOffset, time_ms: u64) -> Reading {
         let age = match self.retention.keep {
             Keep::UntilRead => return Reading { floor: slowest, needs_sample: false },
             Keep::AfterRead(age) => millis(age),
@@ -107,12 +108,12 @@ impl Front {
             self.samples.len() < SAMPLES_MAX && last.time_ms.saturating_add(age / SAMPLES_PER_AGE) <= time_ms;
         let has_gone_back = slowest < last.offset && !self.samples.is_empty();
         Reading {
-            floor: aged.map_or(0, |sample| slowest.min(sample.offset)),
+            floor: aged.map_or(StreamOffset::ZERO, |sample| slowest.min(sample.offset)),
             needs_sample: has_gone_back || (slowest > last.offset && is_next_due),
         }
     }
 
-    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+    pub(super) fn note_read(&mut self, slowest: StreamOffset, now_ms: u64) {
         self.samples.retain(|sample| sample.offset < slowest);
         let is_sampled = matches!(self.retention.keep, Keep::AfterRead(_));
         if is_sampled && slowest > self.first_offset && self.samples.len() < SAMPLES_MAX {
@@ -135,21 +136,20 @@ impl Front {
         }
     }
 
-    pub(super) fn trim(&mut self, offset: u64, info: &StreamInfo) {
+    pub(super) fn trim(&mut self, offset: StreamOffset, info: &StreamInfo) {
         self.first_offset = offset;
         self.samples.retain(|sample| sample.offset > offset);
-        if offset == info.next_offset {
+        if offset == StreamOffset(info.next_offset) {
             self.mark = Mark { offset, bytes_before: info.bytes, ..Mark::default() };
         }
     }
 
-    /// The point from which this stream keeps the log from being trimmed, as a log offset plus one.
-    /// `None` if the stream needs no part of the log. A stream needs the log if it has its own
-    /// retention setting, or if a client trimmed the stream and the leader has not yet counted the
-    /// removed bytes.
-    pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
+    /// The position from which this stream keeps the log from being trimmed. `None` if the stream
+    /// needs no part of the log. A stream needs the log if it has its own retention setting, or if
+    /// a client trimmed the stream and the leader has not yet counted the removed bytes.
+    pub(super) fn pin(&self, info: &StreamInfo) -> Option<LogPosition> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
-        (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)
+        (is_needed && !info.is_dropped && self.mark.offset < StreamOffset(info.next_offset)).then_some(self.mark.place)
     }
 
     /// The time at which the leader must next check this stream for records to trim. 0 means at
@@ -170,28 +170,28 @@ impl Front {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_retention(&self.retention, out);
-        put_varint(out, self.first_offset);
+        put_varint(out, self.first_offset.0);
         for number in self.mark.numbers() {
             put_varint(out, number);
         }
         if let Keep::AfterRead(_) = self.retention.keep {
             put_varint(out, self.samples.len() as u64);
             for sample in &self.samples {
-                put_varint(out, sample.offset);
+                put_varint(out, sample.offset.0);
                 put_varint(out, sample.time_ms);
             }
         }
     }
 
-    pub(super) fn decode(from: &mut Fields<'_>, next_offset: u64) -> Option<Front> {
+    pub(super) fn decode(from: &mut Fields<'_>, next_offset: StreamOffset) -> Option<Front> {
         let retention = read_retention(from)?;
-        let first_offset = from.varint_u64()?;
+        let first_offset = StreamOffset(from.varint_u64()?);
         let mark = Mark::read(|| from.varint_u64())?;
 
         let is_sampled = matches!(retention.keep, Keep::AfterRead(_));
         let count = if is_sampled { from.varint_u64().filter(|count| *count <= SAMPLES_MAX as u64)? } else { 0 };
         let samples = (0..count)
-            .map(|_| Some(Sample { offset: from.varint_u64()?, time_ms: from.varint_u64()? }))
+            .map(|_| Some(Sample { offset: StreamOffset(from.varint_u64()?), time_ms: from.varint_u64()? }))
             .collect::<Option<_>>()?;
         (mark.offset..=next_offset).contains(&first_offset).then_some(Front { retention, first_offset, mark, samples })
     }

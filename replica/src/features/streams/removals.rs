@@ -4,6 +4,7 @@
 //! that reads from the new file already knows which records are missing.
 
 use graven_protocol::archive::Compacted;
+use graven_raft::Index;
 
 use crate::codec::{Fields, put_varint};
 
@@ -17,7 +18,7 @@ pub struct Removals {
     pub in_log: Compacted,
     /// The first version ([`FileList::as_of`](crate::archive::table::FileList::as_of)) of the
     /// archive that lacks the most recently removed tombstones.
-    pub tombstones_as_of: u64,
+    pub tombstones_as_of: Index,
 }
 
 impl Removals {
@@ -32,12 +33,12 @@ impl Removals {
             put_varint(out, end);
             put_varint(out, tombstones_end);
         }
-        put_varint(out, self.tombstones_as_of);
+        put_varint(out, self.tombstones_as_of.0);
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Removals> {
         let in_stream = Compacted { end: from.varint_u64()?, tombstones_end: from.varint_u64()? };
         let in_log = Compacted { end: from.varint_u64()?, tombstones_end: from.varint_u64()? };
-        Some(Removals { in_stream, in_log, tombstones_as_of: from.varint_u64()? })
+        Some(Removals { in_stream, in_log, tombstones_as_of: Index(from.varint_u64()?) })
     }
 }

@@ -34,7 +34,7 @@ impl ReserveBudget {
             // A client's trim frees no space until the leader has moved the stream's `Mark` up to
             // the new first offset.
             let is_requested = row.mark().offset < row.first_offset();
-            let pins_log = Some(row.mark().place.saturating_sub(1)) <= streams.first_kept();
+            let pins_log = Some(row.mark().place.offset_or_zero()) <= streams.first_kept();
 
             if is_large && large_left > 0 {
                 self.large_trims += 1;

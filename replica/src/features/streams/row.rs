@@ -1,6 +1,6 @@
 //! State of a single stream, and validation of its appends.
 //!
-//! A *place* is the log offset of an append group's first record plus one; 0 means none.
+//! A *place* is the [`LogPosition`] of an append group.
 
 mod encoding;
 
@@ -19,6 +19,7 @@ use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
 use super::schedule::Schedule;
 use crate::effect::values::StreamRefusal;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. Further producers are refused; existing producers are
@@ -39,12 +40,12 @@ pub struct Limit {
     pub id: u64,
     /// The position in the source stream where the fork branched off. The fork inherits all records
     /// before the offset `end.0`, and the first `end.1` bytes of the record at that offset.
-    pub end: (u64, u32),
+    pub end: (StreamOffset, u32),
 }
 
 impl Limit {
     /// The stream offset after the last inherited record.
-    pub(crate) fn next_offset(&self) -> u64 {
+    pub(crate) fn next_offset(&self) -> StreamOffset {
         self.end.0.saturating_add(u64::from(self.end.1 > 0))
     }
 }
@@ -54,7 +55,7 @@ impl Limit {
 struct Compaction {
     is_on: bool,
     /// The log position of the stream's newest append when compaction was first enabled.
-    since: u64,
+    since: LogPosition,
     removals: Option<Removals>,
 }
 
@@ -81,7 +82,7 @@ pub struct Stream {
     /// Skip-list state: the serial number and log position of each append that a future append may
     /// link to, oldest first. If the newest append has the number n, the list holds n and each
     /// number that results from clearing the lowest set bits of n one by one.
-    places: Vec<(u64, u64)>,
+    places: Vec<(u64, LogPosition)>,
     /// The number of records of the newest append; 0 if it is unknown.
     pub(crate) newest_count: u32,
     /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
@@ -161,6 +162,12 @@ impl Stream {
         Arc::clone(&self.name)
     }
 
+    /// The offset that the stream's next record will have.
+    #[must_use]
+    pub fn next_offset(&self) -> StreamOffset {
+        StreamOffset(self.info.next_offset)
+    }
+
     fn rare(&self) -> &Rare {
         self.rare.as_deref().unwrap_or(&UNUSED)
     }
@@ -173,7 +180,7 @@ impl Stream {
     /// The id of the stream to which the record just before `offset` was appended: this stream, or
     /// one of its fork sources. Streams with the same origin have the same records before `offset`.
     #[must_use]
-    pub fn origin(&self, offset: u64) -> u64 {
+    pub fn origin(&self, offset: StreamOffset) -> u64 {
         self.sources().iter().rfind(|limit| offset <= limit.end.0).map_or(self.info.id, |limit| limit.id)
     }
 
@@ -212,7 +219,7 @@ impl Stream {
         self.rare.get_or_insert_default().schedule = (schedule.records > 0).then(|| Arc::new(schedule));
     }
 
-    pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+    pub(crate) fn reading(&self, slowest: StreamOffset, time_ms: u64) -> Reading {
         self.front.as_ref().map(|front| front.reading(slowest, time_ms)).unwrap_or_default()
     }
 
@@ -230,8 +237,8 @@ impl Stream {
 
     /// The log position at which compaction was first enabled. Later appends to this stream are
     /// archived in a separate class of files, which only compacted streams use.
-    pub(crate) fn compacted_since(&self) -> u64 {
-        self.rare().compaction.map_or(0, |compaction| compaction.since)
+    pub(crate) fn compacted_since(&self) -> LogPosition {
+        self.rare().compaction.map_or(LogPosition::NONE, |compaction| compaction.since)
     }
 
     /// Whether the stream is a fork or has forks. Such a stream cannot be compacted, because a fork
@@ -263,7 +270,7 @@ impl Stream {
         }
     }
 
-    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+    pub(super) fn note_read(&mut self, slowest: StreamOffset, now_ms: u64) {
         if let Some(front) = &mut self.front {
             front.note_read(slowest, now_ms);
         }
@@ -290,8 +297,8 @@ impl Stream {
     /// The first offset that no trim of this stream has removed. A trim of the whole log may have
     /// removed more.
     #[must_use]
-    pub fn first_offset(&self) -> u64 {
-        self.front.as_ref().map_or(0, |front| front.first_offset)
+    pub fn first_offset(&self) -> StreamOffset {
+        self.front.as_ref().map_or(StreamOffset::ZERO, |front| front.first_offset)
     }
 
     /// The stream's own retention limits. The default means that the log's retention applies.
@@ -313,14 +320,15 @@ impl Stream {
     /// Like [`Stream::kept_bytes`], but without the records before `first_readable`, which a trim
     /// of the log has taken. Assumes that those records had the average size.
     #[must_use]
-    pub fn kept_bytes_from(&self, first_readable: u64) -> u64 {
+    pub fn kept_bytes_from(&self, first_readable: StreamOffset) -> u64 {
         if first_readable <= self.first_offset() {
             return self.kept_bytes();
         }
 
-        let counted_from = self.mark().offset.max(self.info.source.map_or(0, |source| source.next_offset()));
-        let counted = self.info.next_offset.saturating_sub(counted_from);
-        let left = self.info.next_offset.saturating_sub(first_readable).min(counted);
+        let first_own = StreamOffset(self.info.source.map_or(0, |source| source.next_offset()));
+        let counted_from = self.mark().offset.max(first_own);
+        let counted = self.next_offset().since(counted_from);
+        let left = self.next_offset().since(first_readable).min(counted);
         (u128::from(self.kept_bytes()) * u128::from(left) / u128::from(counted.max(1))) as u64
     }
 
@@ -342,7 +350,7 @@ impl Stream {
     }
 
     /// The log position from which the log must be kept for this stream; see [`Front::pin`].
-    pub(super) fn pin(&self) -> Option<u64> {
+    pub(super) fn pin(&self) -> Option<LogPosition> {
         self.front.as_ref()?.pin(&self.info)
     }
 
@@ -370,31 +378,31 @@ impl Stream {
         }
     }
 
-    pub(crate) fn trim(&mut self, offset: u64) {
-        if offset > self.first_offset() && offset <= self.info.next_offset {
+    pub(crate) fn trim(&mut self, offset: StreamOffset) {
+        if offset > self.first_offset() && offset <= self.next_offset() {
             self.front.get_or_insert_default().trim(offset, &self.info);
-            if offset == self.info.next_offset && self.may_have_gaps() {
-                self.front.get_or_insert_default().mark.trimmed_end = self.log_end().unwrap_or(0);
+            if offset == self.next_offset() && self.may_have_gaps() {
+                self.front.get_or_insert_default().mark.trimmed_end = self.log_end().unwrap_or(LogOffset::ZERO);
             }
         }
     }
 
     /// The log offset after the last record that the stream has trimmed, if its mark has that.
-    pub(crate) fn trimmed_end(&self) -> Option<u64> {
+    pub(crate) fn trimmed_end(&self) -> Option<LogOffset> {
         let mark = self.mark();
-        (mark.offset == self.first_offset() && mark.trimmed_end > 0).then_some(mark.trimmed_end)
+        (mark.offset == self.first_offset() && mark.trimmed_end > LogOffset::ZERO).then_some(mark.trimmed_end)
     }
 
     /// The log offset after the stream's last record, if it is known.
-    pub(crate) fn log_end(&self) -> Option<u64> {
-        let start = self.newest().checked_sub(1).filter(|_| self.newest_count > 0)?;
+    pub(crate) fn log_end(&self) -> Option<LogOffset> {
+        let start = self.newest().offset().filter(|_| self.newest_count > 0)?;
         Some(start + u64::from(self.newest_count))
     }
 
     /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
     /// record. Ignores an outdated `mark`.
     pub(crate) fn advance(&mut self, mark: Mark) {
-        if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
+        if mark != self.mark() && (self.mark().offset..=self.next_offset()).contains(&mark.offset) {
             self.trim(mark.offset);
             self.front.get_or_insert_default().mark = mark;
         }
@@ -402,7 +410,7 @@ impl Stream {
 
     /// Makes this new stream a fork of `parent`, so that it begins with the parent's records.
     pub(crate) fn fork(&mut self, source: StreamSource, parent: &Stream) {
-        let end = (source.offset, source.bytes);
+        let end = (StreamOffset(source.offset), source.bytes);
         let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
         self.rare.get_or_insert_default().sources =
             std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
@@ -412,10 +420,11 @@ impl Stream {
 
         // Put the source's last inherited append into the skip list as append number 0, so that the
         // fork's appends link back into the source.
-        if source.place > 0 {
-            self.places.push((0, source.place));
+        let place = LogPosition(source.place);
+        if place.is_some() {
+            self.places.push((0, place));
         }
-        if source.place == parent.newest() {
+        if place == parent.newest() {
             let left_out = parent.info.next_offset.saturating_sub(source.next_offset());
             self.newest_count = parent.newest_count.saturating_sub(left_out.try_into().unwrap_or(u32::MAX));
         }
@@ -424,23 +433,23 @@ impl Stream {
 
     /// Whether `source` is a valid fork position in this stream.
     pub(crate) fn has(&self, source: &StreamSource) -> bool {
-        let is_kept = source.offset >= self.first_offset();
+        let is_kept = StreamOffset(source.offset) >= self.first_offset();
         is_kept
             && source.next_offset() <= self.info.next_offset
-            && source.place <= self.newest()
+            && LogPosition(source.place) <= self.newest()
             && !self.may_have_gaps()
     }
 
-    /// Log position (offset plus one) of the stream's newest append; 0 if there is none.
+    /// Log position of the stream's newest append; [`LogPosition::NONE`] if there is none.
     #[must_use]
-    pub fn newest(&self) -> u64 {
-        self.places.last().map_or(0, |(_, place)| *place)
+    pub fn newest(&self) -> LogPosition {
+        self.places.last().map_or(LogPosition::NONE, |(_, place)| *place)
     }
 
     /// The minimum value for the highest timestamp in the next append's header. Searches by time
     /// require that the highest timestamp never decreases along the stream.
     pub(super) fn timestamp_floor(&self) -> i64 {
-        if self.first_offset() == self.info.next_offset {
+        if self.first_offset() == self.next_offset() {
             return NO_TIMESTAMP;
         }
         // An append whose header has no highest timestamp is treated as having the timestamp of its
@@ -460,22 +469,22 @@ impl Stream {
     }
 
     /// Returns the stream's new state after an append that starts at the log offset `at`.
-    pub(super) fn appended(&self, head: &StreamHeadRef<'_>, size: AppendSize, at: u64, now_ms: u64) -> Stream {
+    pub(super) fn appended(&self, head: &StreamHeadRef<'_>, size: AppendSize, at: LogOffset, now_ms: u64) -> Stream {
         let groups = self.groups + 1;
         let linkable = self.places.partition_point(|(number, _)| *number <= groups & (groups - 1));
         let mut row = Stream {
             name: Arc::clone(&self.name),
             info: self.info.clone(),
             groups,
-            places: [&self.places[..linkable], &[(groups, at + 1)]].concat(),
+            places: [&self.places[..linkable], &[(groups, LogPosition::of(at))]].concat(),
             rare: self.rare.clone(),
             front: self.front.clone(),
             ..*self
         };
 
-        if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+        if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.next_offset()) {
             front.mark = Mark {
-                place: at + 1,
+                place: LogPosition::of(at),
                 timestamp_ms: now_ms,
                 record_bytes: size.first_record_bytes as u64,
                 ..front.mark
@@ -524,10 +533,11 @@ impl Stream {
 
     /// The two skip-list links for the next append: the log positions of the newest append, and of
     /// an earlier append.
-    pub(super) fn next_places(&self) -> (u64, u64) {
+    pub(super) fn next_places(&self) -> (LogPosition, LogPosition) {
         let next = self.groups + 1;
         let further = next & (next - 1);
-        let jump = self.places.iter().find(|(number, _)| *number == further).map_or(0, |(_, place)| *place);
+        let found = self.places.iter().find(|(number, _)| *number == further);
+        let jump = found.map_or(LogPosition::NONE, |(_, place)| *place);
         (self.newest(), jump)
     }
 
@@ -622,7 +632,7 @@ mod tests {
         };
         let take = |row: &mut Stream, head: StreamHead| {
             let size = AppendSize { count: 1, bytes: 1, first_record_bytes: 1 };
-            row.validate(&head).map(|()| *row = row.appended(&head.borrowed(), size, 0, 0))
+            row.validate(&head).map(|()| *row = row.appended(&head.borrowed(), size, LogOffset::ZERO, 0))
         };
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));

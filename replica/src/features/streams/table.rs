@@ -26,6 +26,7 @@ use graven_protocol::group_header::Fence;
 use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{Producer, STREAMS_LEVEL};
 use graven_protocol::topics::partition_name;
+use graven_raft::Index;
 
 pub(crate) use self::append::{StreamAppend, each_append};
 use super::entry::commands_of;
@@ -41,6 +42,7 @@ use crate::features::idle_time::parts::OutagePart;
 use crate::features::list::Tables;
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
@@ -145,11 +147,11 @@ pub(crate) struct Summary {
     /// [`Stream::due_ms`] and id of each stream that is to be checked for records to trim.
     due: SharedSet<(u64, u64)>,
     /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
-    pins: SharedSet<(u64, u64)>,
+    pins: SharedSet<(LogPosition, u64)>,
     /// The part of `pins` that stops the log's retention: admins' streams, and hidden ones.
-    admin_pins: SharedSet<(u64, u64)>,
+    admin_pins: SharedSet<(LogPosition, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
-    until_read: SharedSet<(u64, u64)>,
+    until_read: SharedSet<(StreamOffset, u64)>,
     /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
     /// are read.
     replays: SharedSet<(u64, u64)>,
@@ -174,29 +176,38 @@ impl Summary {
             self.count_by_owner.remove(owner, 1);
         }
 
-        let is_uncounted = |row: &Stream| !follows_log_retention(row) || row.first_offset() > 0;
+        let is_uncounted = |row: &Stream| !follows_log_retention(row) || row.first_offset() > StreamOffset::ZERO;
         self.uncounted += usize::from(after.is_some_and(is_uncounted));
         self.uncounted -= usize::from(before.is_some_and(is_uncounted));
 
-        let reorder = |order: &mut SharedSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
-            let old = before.and_then(key);
-            let new = after.and_then(key);
-            if old != new {
-                if let Some(old) = old {
-                    order.remove(&(old, id));
-                }
-                if let Some(new) = new {
-                    order.insert((new, id));
-                }
-            }
-        };
-        reorder(&mut self.ending, Stream::end_ms);
-        reorder(&mut self.due, Stream::due_ms);
-        reorder(&mut self.pins, Stream::pin);
-        reorder(&mut self.admin_pins, |row| row.pin().filter(|_| !row.owner.is_some() || row.is_hidden()));
-        reorder(&mut self.until_read, |row| row.is_kept_until_read().then(|| row.first_offset()));
-        reorder(&mut self.replays, Stream::replay_end_ms);
+        let admin_pin = |row: &Stream| row.pin().filter(|_| !row.owner.is_some() || row.is_hidden());
+        reorder(&mut self.ending, id, before, after, Stream::end_ms);
+        reorder(&mut self.due, id, before, after, Stream::due_ms);
+        reorder(&mut self.pins, id, before, after, Stream::pin);
+        reorder(&mut self.admin_pins, id, before, after, admin_pin);
+        reorder(&mut self.until_read, id, before, after, |row| row.is_kept_until_read().then(|| row.first_offset()));
+        reorder(&mut self.replays, id, before, after, Stream::replay_end_ms);
         self.schedules.replace(before, after);
+    }
+}
+
+/// Updates an index that is sorted by `key` when stream `id` changes from `before` to `after`.
+fn reorder<K: Ord + Copy>(
+    order: &mut SharedSet<(K, u64)>,
+    id: u64,
+    before: Option<&Stream>,
+    after: Option<&Stream>,
+    key: fn(&Stream) -> Option<K>,
+) {
+    let old = before.and_then(key);
+    let new = after.and_then(key);
+    if old != new {
+        if let Some(old) = old {
+            order.remove(&(old, id));
+        }
+        if let Some(new) = new {
+            order.insert((new, id));
+        }
     }
 }
 
@@ -210,10 +221,10 @@ pub struct Streams {
     pending: VecDeque<Change>,
     /// Changes of the stream id counter that skip ids and are not visible to readers yet. Each has
     /// the log entry's index and the counter's new value.
-    lifted: VecDeque<(u64, u64)>,
+    lifted: VecDeque<(Index, u64)>,
     pub(crate) summary: Summary,
     /// Index of the last log entry applied to `latest`.
-    noted: u64,
+    noted: Index,
     /// Ids of the streams that changed for readers since the last [`Streams::take_changed`]; `None`
     /// if any stream may have changed.
     changed: Option<HashSet<u64>>,
@@ -224,7 +235,7 @@ pub struct Streams {
 /// A change of the stream `id` by the log entry `index`.
 #[derive(Debug)]
 struct Change {
-    index: u64,
+    index: Index,
     id: u64,
     /// The stream's new state; `None` if the stream was removed.
     row: Option<Arc<Stream>>,
@@ -251,7 +262,7 @@ impl Default for Streams {
             pending: VecDeque::new(),
             lifted: VecDeque::new(),
             summary: Summary::default(),
-            noted: 0,
+            noted: Index::ZERO,
             changed: Some(HashSet::new()),
             dropped: Dropped::default(),
             version: 0,
@@ -271,7 +282,7 @@ impl Streams {
     }
 
     /// Whether the table has no change from the entry `index` or a later one.
-    pub(crate) fn ends_before(&self, index: u64) -> bool {
+    pub(crate) fn ends_before(&self, index: Index) -> bool {
         self.pending.back().is_none_or(|change| change.index < index)
     }
 
@@ -300,12 +311,12 @@ impl Streams {
     /// forks can still return them. If the stream's creation is not committed yet, all offsets must
     /// stay.
     #[must_use]
-    pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
+    pub fn wanted(&self, id: u64) -> Vec<Range<StreamOffset>> {
         if id > self.visible.last_id {
-            return vec![Range { start: 0, end: u64::MAX }];
+            return vec![Range { start: StreamOffset::ZERO, end: StreamOffset::MAX }];
         }
         let Some(row) = self.committed(id) else { return Vec::new() };
-        let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
+        let own = (!row.info.is_dropped).then(|| row.first_offset()..StreamOffset::MAX);
 
         // Uncommitted forks can be ignored: a new fork inherits only records that its source still
         // keeps.
@@ -332,7 +343,8 @@ impl Streams {
     #[must_use]
     pub fn has_dead_records(&self) -> bool {
         let Rows { by_id, last_id, .. } = &self.visible;
-        *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
+        *last_id > by_id.len() as u64
+            || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > StreamOffset::ZERO)
     }
 
     /// Whether a stream may have left records in the log that do not count for `retention.bytes`.
@@ -348,16 +360,16 @@ impl Streams {
     /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
     /// beyond this offset.
     #[must_use]
-    pub fn first_kept(&self) -> Option<u64> {
-        self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
+    pub fn first_kept(&self) -> Option<LogOffset> {
+        self.summary.pins.first().map(|(place, _)| place.offset_or_zero())
     }
 
     /// Like [`Streams::first_kept`], but only for the streams that admins have created, and only
     /// below `limit`. Lists each such stream, the oldest record first. Hidden streams count too:
     /// they block a trim only until their scheduled records are copied to the end of the log.
-    pub(crate) fn kept_for_admin(&self, limit: u64) -> impl Iterator<Item = (u64, &Arc<Stream>)> {
-        let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place <= limit);
-        let kept = pins.filter_map(move |(place, id)| Some((place.saturating_sub(1), self.latest(*id)?)));
+    pub(crate) fn kept_for_admin(&self, limit: LogOffset) -> impl Iterator<Item = (LogOffset, &Arc<Stream>)> {
+        let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place < LogPosition::of(limit));
+        let kept = pins.filter_map(move |(place, id)| Some((place.offset_or_zero(), self.latest(*id)?)));
         kept.filter(move |(offset, _)| *offset < limit)
     }
 
@@ -365,14 +377,15 @@ impl Streams {
     /// keep the offsets that compaction has emptied, or a consumer at such an offset would get an
     /// out-of-range error. Takes time linear in the number of streams.
     #[must_use]
-    pub fn first_in_use(&self) -> Option<u64> {
+    pub fn first_in_use(&self) -> Option<LogOffset> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
 
         // Readers of topics resume at offsets of the log, and a mark does not say where in the log
         // the emptied offsets were.
-        let first_place = |row: &Arc<Stream>| if row.removals().is_some() { 0 } else { row.mark().place };
-        let marks = with_gaps.filter(|row| row.mark().offset < row.info.next_offset).map(first_place);
-        marks.map(|place| place.saturating_sub(1)).chain(self.first_kept()).min()
+        let first_place =
+            |row: &Arc<Stream>| if row.removals().is_some() { LogPosition::NONE } else { row.mark().place };
+        let marks = with_gaps.filter(|row| row.mark().offset < row.next_offset()).map(first_place);
+        marks.map(LogPosition::offset_or_zero).chain(self.first_kept()).min()
     }
 
     /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
@@ -381,8 +394,8 @@ impl Streams {
     pub(crate) fn due(
         &self,
         time_ms: u64,
-        log_first: u64,
-        slowest: impl Fn(u64) -> u64,
+        log_first: LogOffset,
+        slowest: impl Fn(u64) -> StreamOffset,
         max_streams: usize,
     ) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
@@ -391,14 +404,14 @@ impl Streams {
             reading.floor > *first || reading.needs_sample
         });
         let old = due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms);
-        let overtaken = pins.iter().take_while(|(place, _)| *place <= log_first);
-        let ids = old.chain(overtaken).chain(read);
+        let overtaken = pins.iter().take_while(|(place, _)| *place < LogPosition::of(log_first));
+        let ids = old.map(|(_, id)| id).chain(overtaken.map(|(_, id)| id)).chain(read.map(|(_, id)| id));
 
         // Trims are planned from committed state, so skip a stream whose last trim is still
         // uncommitted.
         let settled =
             |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|latest| latest.mark() == row.mark()));
-        let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
+        let mut found: Vec<_> = ids.filter_map(|id| settled(*id)).collect();
         found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
         found.dedup_by_key(|row| row.info.id);
         found.into_iter().take(max_streams).cloned().collect()
@@ -483,7 +496,7 @@ impl Streams {
         }
     }
 
-    fn set(&mut self, index: u64, id: u64, row: Option<Arc<Stream>>) {
+    fn set(&mut self, index: Index, id: u64, row: Option<Arc<Stream>>) {
         self.set_latest(id, row.clone());
         self.pending.push_back(Change { index, id, row });
     }
@@ -497,7 +510,7 @@ impl Streams {
         self.summary.bytes + bytes <= STREAMS_BYTES_MAX
     }
 
-    fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
+    fn run(&mut self, index: Index, command: &StreamCommand, now_ms: u64) {
         match command {
             StreamCommand::Create(new) => self.create(index, new, now_ms),
             StreamCommand::Drop(id) => {
@@ -535,7 +548,7 @@ impl Streams {
         }
     }
 
-    fn create(&mut self, index: u64, new: &NewStream, now_ms: u64) {
+    fn create(&mut self, index: Index, new: &NewStream, now_ms: u64) {
         if self.latest_named(&new.name).is_some() || self.latest_len() >= STREAMS_MAX {
             return;
         }
@@ -555,7 +568,7 @@ impl Streams {
         self.set(index, id, Some(Arc::new(row)));
     }
 
-    fn update(&mut self, index: u64, id: u64, change: impl FnOnce(&mut Stream)) {
+    fn update(&mut self, index: Index, id: u64, change: impl FnOnce(&mut Stream)) {
         let Some(mut row) = self.latest(id).map(|row| Stream::clone(row)) else { return };
         change(&mut row);
         self.set(index, id, Some(Arc::new(row)));
@@ -563,7 +576,7 @@ impl Streams {
 
     /// Removes a stream, or marks it as dropped while it has forks. Removing the last fork also
     /// removes sources that were already dropped.
-    fn remove(&mut self, index: u64, id: u64) {
+    fn remove(&mut self, index: Index, id: u64) {
         let mut next = self.latest(id).cloned().filter(|row| !row.info.is_dropped);
         while let Some(row) = next.take() {
             if row.forks > 0 {
@@ -584,8 +597,8 @@ impl Streams {
     }
 
     /// Undoes the log entries from `index` on, which must not be visible yet.
-    pub(crate) fn undo_from(&mut self, index: u64) {
-        self.noted = self.noted.min(index.saturating_sub(1));
+    pub(crate) fn undo_from(&mut self, index: Index) {
+        self.noted = self.noted.min(index.previous());
 
         let kept = self.pending.partition_point(|change| change.index < index);
         let mut earlier = BTreeMap::new();
@@ -607,7 +620,7 @@ impl Streams {
         self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
     }
 
-    fn lift(&mut self, index: u64, to: u64) {
+    fn lift(&mut self, index: Index, to: u64) {
         self.latest.last_id = self.latest.last_id.max(to);
         self.lifted.push_back((index, to));
     }
@@ -623,7 +636,7 @@ impl LogTable for Streams {
 
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let header = frame.header();
-        let index = header.index;
+        let index = Index(header.index);
         let now_ms = header.timestamp_ms;
         // Skip an entry that is already applied. The leader applies its own appends when it
         // validates them.
@@ -658,11 +671,11 @@ impl LogTable for Streams {
         each_append(frame, &mut |at, append| self.append(index, append, at, now_ms))
     }
 
-    fn truncate(&mut self, index: u64, _: &mut Background) {
+    fn truncate(&mut self, index: Index, _: &mut Background) {
         self.undo_from(index);
     }
 
-    fn pass(&mut self, index: u64) {
+    fn pass(&mut self, index: Index) {
         while self.lifted.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, to)) = self.lifted.pop_front()
         {

@@ -11,6 +11,7 @@ use graven_protocol::stream_retention::StreamRetention;
 
 use super::front::Mark;
 use super::table::Stream;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
 /// KB.
@@ -23,7 +24,7 @@ pub struct DueStreams {
     /// The committed state of each stream to check, those with the oldest records first.
     pub streams: Vec<Arc<Stream>>,
     /// The offset of each stream's slowest cursor, by stream id.
-    pub(crate) read: HashMap<u64, u64>,
+    pub(crate) read: HashMap<u64, StreamOffset>,
     /// The current time, for computing the age of records. `None` while the nodes' clocks are
     /// unknown; nothing is then trimmed by age.
     pub time_ms: Option<u64>,
@@ -32,10 +33,10 @@ pub struct DueStreams {
     /// during an outage.
     pub(crate) replay_ms: u64,
     /// The log's first offset. A trim of the log has removed all earlier records.
-    pub log_first: u64,
+    pub log_first: LogOffset,
     pub(crate) expired: Vec<u64>,
     /// See [`Replica::expired_before`](crate::Replica::expired_before).
-    pub(crate) expired_before: u64,
+    pub(crate) expired_before: LogOffset,
 }
 
 /// A command that trims streams; see [`Replica::submit`](crate::Replica::submit).
@@ -51,7 +52,7 @@ pub(crate) struct PlannedTrim {
     /// For a stream that keeps records until they are read: the offset up to which the cursors
     /// allow trimming. For other streams, 0. The trim is discarded if a cursor has moved back below
     /// this offset in the meantime.
-    pub(crate) read: u64,
+    pub(crate) read: StreamOffset,
     pub(crate) mark: Mark,
     /// Whether the position of the stream's slowest cursor is logged with the trim.
     pub(crate) needs_sample: bool,
@@ -65,13 +66,13 @@ impl PlannedTrims {
     }
 
     /// The id of each stream in these trims, with the first offset that it will have.
-    pub fn first_offsets(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub fn first_offsets(&self) -> impl Iterator<Item = (u64, StreamOffset)> {
         self.0.iter().map(|trim| (trim.id, trim.mark.offset))
     }
 
     /// The first offset that stream `id` will have after these trims; `None` if it is not trimmed.
     #[must_use]
-    pub fn first_offset(&self, id: u64) -> Option<u64> {
+    pub fn first_offset(&self, id: u64) -> Option<StreamOffset> {
         self.0.iter().find(|trim| trim.id == id).map(|trim| trim.mark.offset)
     }
 }
@@ -86,7 +87,7 @@ impl DueStreams {
 }
 
 /// Whether `stream` follows the log's retention, and may have records before the offset `before`.
-pub(crate) fn has_expired(stream: &Stream, before: u64) -> bool {
-    let has_records = !stream.info.is_dropped && stream.mark().offset < stream.info.next_offset;
-    has_records && stream.retention() == StreamRetention::default() && stream.mark().place <= before
+pub(crate) fn has_expired(stream: &Stream, before: LogOffset) -> bool {
+    let has_records = !stream.info.is_dropped && stream.mark().offset < stream.next_offset();
+    has_records && stream.retention() == StreamRetention::default() && stream.mark().place < LogPosition::of(before)
 }

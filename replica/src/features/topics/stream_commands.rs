@@ -14,6 +14,7 @@ use graven_protocol::streams::{
 };
 use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
+use graven_raft::Index;
 
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
@@ -32,6 +33,7 @@ use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
@@ -263,7 +265,8 @@ impl StreamQueue {
         let replay_ms = tables.outages.latest().unfinished_since().map_or(*time_ms, |since| since.min(*time_ms));
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
             tables.streams.latest(id).is_some_and(|row| {
-                row.retention() == retention && (read == 0 || row.reading(slowest.of(id), replay_ms).floor >= read)
+                row.retention() == retention
+                    && (read == StreamOffset::ZERO || row.reading(slowest.of(id), replay_ms).floor >= read)
             })
         });
         if draft.uses_reserve {
@@ -272,7 +275,7 @@ impl StreamQueue {
 
         for PlannedTrim { id, mut mark, needs_sample, .. } in trims {
             if ctx.feature_level() < TRIMMED_END_LEVEL {
-                mark.trimmed_end = 0;
+                mark.trimmed_end = LogOffset::ZERO;
             }
             commands.push(StreamCommand::Advance { id, mark });
             if needs_sample {
@@ -343,7 +346,7 @@ impl Queue for StreamQueue {
         draft
     }
 
-    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
+    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<Index>) {
         let creating = std::mem::take(&mut self.creating);
         let Some(index) = index else { return };
 
@@ -596,7 +599,7 @@ impl Validator<'_> {
             StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
             StreamCommand::Trim { id, before } => {
                 let found = self.find(*id)?;
-                if *before > found.info.next_offset {
+                if *before > found.next_offset() {
                     return Err(Rejection::Beyond { next_offset: found.info.next_offset });
                 }
                 if *before <= found.first_offset() {
@@ -619,7 +622,7 @@ impl Validator<'_> {
 
     fn validate_fork(&self, source: &StreamSource) -> Result<(), Rejection> {
         let parent = self.find(source.id)?;
-        if source.offset < parent.first_offset() {
+        if StreamOffset(source.offset) < parent.first_offset() {
             return Err(trimmed(parent));
         }
         if parent.may_have_gaps() {
@@ -668,7 +671,7 @@ fn malformed() -> Rejection {
 fn trimmed(source: &Stream) -> Rejection {
     let first = source.first_offset();
     let message = format!("the fork would begin in the trimmed part of its source, whose first record is at {first}");
-    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first).into()
+    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first.0).into()
 }
 
 fn kept() -> Rejection {

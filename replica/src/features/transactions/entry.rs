@@ -7,11 +7,13 @@
 
 use graven_frame::{Frame, FrameError, GroupHeader, Header};
 use graven_protocol::streams::StreamHeadRef;
+use graven_raft::Index;
 
 use super::Effects;
 use crate::append::idempotency_keys::has_key;
 use crate::append::placed::Placed;
 use crate::codec::Fields;
+use crate::offsets::StreamOffset;
 
 /// The version number that marks a command as a `Stamp`, the data for recognising a retried
 /// transaction. Commands for tables use versions that count from 1, so they cannot be mistaken for
@@ -74,7 +76,8 @@ impl Stamp {
     /// The append result that the session table stores for this transaction. The result's field for
     /// the number of records holds the number of steps instead.
     pub(crate) fn placed(self, entry: &Header) -> Placed {
-        let Header { index, timestamp_ms, base_offset, .. } = *entry;
+        let Header { timestamp_ms, base_offset, .. } = *entry;
+        let index = Index(entry.index);
         // Appends and transactions share the numbers of a session, but no idempotency keys.
         let term = if has_key(&self.attempt.as_group()) { entry.term } else { Placed::TRANSACTION_TERM };
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }
@@ -104,7 +107,8 @@ pub fn effects_of(frame: &Frame, attempt: Attempt) -> Option<Effects> {
         let (group, first) = start.ok()?;
         let meta = first.borrowed_meta();
         let head = StreamHeadRef::decode(&meta)?;
-        appended.push((head.name.to_owned(), head.number..head.number + u64::from(group.count)));
+        let offset = StreamOffset(head.number);
+        appended.push((head.name.to_owned(), offset..offset + u64::from(group.count)));
     }
     Some(Effects { appended, revision })
 }

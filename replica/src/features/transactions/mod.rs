@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use graven_frame::Group;
 use graven_protocol::Failure;
+use graven_raft::Index;
 
 use self::entry::Attempt;
 use crate::commands::queue::Leader;
@@ -31,6 +32,7 @@ use crate::features::names::CursorKey;
 use crate::features::scheduled::leader::Scheduling;
 use crate::features::streams::table::Streams;
 use crate::features::streams::tombstones::deletes_keys;
+use crate::offsets::StreamOffset;
 use crate::space::Demand;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
@@ -55,7 +57,7 @@ pub enum Step {
     Append(Group),
     /// A precondition: the stream with this id must exist. If `next_offset` is given, it must equal
     /// the stream's next offset.
-    Stream { id: u64, next_offset: Option<u64> },
+    Stream { id: u64, next_offset: Option<StreamOffset> },
     /// A put or delete of a key in the key-value table.
     Key(KeyRequest),
     /// A precondition: the key must have this revision. Revision 0 means that the key must not
@@ -63,10 +65,10 @@ pub enum Step {
     Revision { key: String, revision: u64 },
     /// Moves a consumer's cursor forward to `offset`. A cursor that does not exist is treated as
     /// being at offset 0, and is created.
-    Advance { cursor: CursorKey, offset: u64, expected: Option<u64>, by_admin: bool },
+    Advance { cursor: CursorKey, offset: StreamOffset, expected: Option<StreamOffset>, by_admin: bool },
     /// Acknowledges records of a work queue. Each record must still be unfinished and leased to the
     /// worker under the lease id `hold`.
-    Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
+    Ack { cursor: CursorKey, hold: u64, offsets: Vec<StreamOffset> },
     /// A precondition: a lock must currently be held with this fencing token.
     Lock(u64),
     /// Schedules records for later delivery. A transaction has at most one such step.
@@ -97,7 +99,7 @@ pub enum Transacted {
     Committed(Effects),
     /// An earlier attempt has already committed the transaction, in the log entry with this index;
     /// see [`entry::effects_of`].
-    Repeated(u64),
+    Repeated(Index),
     /// The transaction was cancelled: an earlier, empty transaction has used up the same sequence
     /// number.
     Cancelled,
@@ -108,7 +110,7 @@ pub enum Transacted {
 pub struct Effects {
     /// For each append in the transaction, in step order: the stream's name and the offsets of the
     /// appended records.
-    pub appended: Vec<(String, Range<u64>)>,
+    pub appended: Vec<(String, Range<StreamOffset>)>,
     /// The revision of the transaction's last change to the key-value table; 0 if the transaction
     /// changed no key.
     pub revision: u64,

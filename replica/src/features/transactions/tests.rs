@@ -11,6 +11,7 @@ use super::*;
 use crate::features::keys::table::KeyChange;
 use crate::features::streams::table::{NewStream, StreamCommand, StreamRefusal};
 use crate::features::work::table::{Applied, CursorChange, CursorCommand};
+use crate::offsets::StreamOffset;
 use crate::testing::{START, TestNode};
 use crate::{Answer, Command, RequestId};
 
@@ -69,14 +70,15 @@ fn cursor() -> CursorKey {
 }
 
 fn advance(expected: Option<u64>, offset: u64) -> Step {
-    Step::Advance { cursor: cursor(), offset, expected, by_admin: false }
+    let expected = expected.map(StreamOffset);
+    Step::Advance { cursor: cursor(), offset: StreamOffset(offset), expected, by_admin: false }
 }
 
 /// The state that the tests compare: the next offsets of both streams, the key-value table's
 /// revision, and the cursor's offset.
 fn state(node: &TestNode) -> [u64; 4] {
     let end = |id| node.replica.streams().get(id).map_or(0, |stream| stream.info.next_offset);
-    let offset = node.replica.stream_cursors().get(&cursor()).map_or(0, |queue| queue.offset());
+    let offset = node.replica.stream_cursors().get(&cursor()).map_or(0, |queue| queue.offset().0);
     [end(1), end(2), node.replica.keys().revision(), offset]
 }
 
@@ -85,9 +87,10 @@ fn a_transaction_is_one_entry_and_comes_back_after_a_restart() {
     let disk = SimDisk::new(1);
     let mut node = start(&disk);
     node.written.clear();
-    let expect = Step::Stream { id: 1, next_offset: Some(3) };
+    let expect = Step::Stream { id: 1, next_offset: Some(StreamOffset(3)) };
     let answer = transact(&mut node, [append(2), append(1), expect, put(Some(0)), advance(Some(0), 2)], None);
-    let appended = vec![("out".to_owned(), 0..1), ("in".to_owned(), 3..4)];
+    let appended =
+        vec![("out".to_owned(), StreamOffset(0)..StreamOffset(1)), ("in".to_owned(), StreamOffset(3)..StreamOffset(4))];
     assert_eq!(answer, Ok(Transacted::Committed(Effects { appended, revision: 1 })));
     transact(&mut node, [put(Some(1)), advance(Some(2), 4)], None).expect("accepted");
     transact(&mut node, [Step::Revision { key: "k".to_owned(), revision: 2 }], None).expect("only a condition");
@@ -101,7 +104,7 @@ fn a_transaction_is_one_entry_and_comes_back_after_a_restart() {
 fn a_refused_step_leaves_no_trace_of_the_others() {
     let mut node = start(&SimDisk::new(1));
     transact(&mut node, [put(None), advance(None, 2)], None).expect("accepted");
-    let ends_early = Step::Stream { id: 1, next_offset: Some(2) };
+    let ends_early = Step::Stream { id: 1, next_offset: Some(StreamOffset(2)) };
     assert_eq!(conflict(transact(&mut node, [put(None), ends_early], None), "next_offset"), (2, 3.into()));
     assert_eq!(conflict(transact(&mut node, [append(2), put(Some(0))], None), "revision"), (2, 1.into()));
     for stale in [advance(Some(1), 3), advance(Some(1), 2), advance(None, 1)] {
@@ -123,14 +126,19 @@ fn an_acknowledgement_needs_each_record_unfinished_under_its_hold() {
     let mut change = |change| {
         submit(&mut node, CursorCommand::new(1, "c".to_owned(), change)).typed::<Applied>().expect("applied").hold
     };
-    let take = |max| CursorChange::Take { terms: Terms { max, ..Terms::default() }, first: 0, end: 0 };
-    change(CursorChange::Create(0));
+    let take = |max| CursorChange::Take {
+        terms: Terms { max, ..Terms::default() },
+        first: StreamOffset::ZERO,
+        end: StreamOffset::ZERO,
+    };
+    change(CursorChange::Create(StreamOffset::ZERO));
     let late = change(take(3));
-    change(CursorChange::Report { hold: late, offsets: vec![0], report: Report::Release(0) });
+    change(CursorChange::Report { hold: late, offsets: vec![StreamOffset(0)], report: Report::Release(0) });
     let next = change(take(1));
-    change(CursorChange::Skip { offsets: vec![1], error: String::new(), end: 0 });
+    change(CursorChange::Skip { offsets: vec![StreamOffset(1)], error: String::new(), end: StreamOffset::ZERO });
     let mut ack = |hold, offsets: &[u64]| {
-        transact(&mut node, [append(2), Step::Ack { cursor: cursor(), hold, offsets: offsets.to_vec() }], None)
+        let offsets = offsets.iter().copied().map(StreamOffset).collect();
+        transact(&mut node, [append(2), Step::Ack { cursor: cursor(), hold, offsets }], None)
     };
     assert_eq!(conflict(ack(late, &[0, 1, 2]), "offsets"), (2, "0,1".into()), "taken over, and a dead letter");
     assert!(ack(next, &[0]).is_ok() && ack(late, &[2]).is_ok());
@@ -155,7 +163,7 @@ fn a_retry_is_answered_from_its_entry_and_a_cancelled_number_stays_unused() {
     let Ok(Transacted::Repeated(index)) = transact(&mut node, [append(2), put(Some(0))], Some(attempt(1))) else {
         panic!("the retry is not recognised");
     };
-    let frame = node.wal.reader().frame(index).expect("in the log");
+    let frame = node.wal.reader().frame(index.0).expect("in the log");
     assert_eq!(entry::effects_of(&frame, attempt(1)).map(Transacted::Committed), first.ok());
     assert_eq!(transact(&mut node, [append(2)], Some(attempt(2))), Ok(Transacted::Cancelled));
     assert_eq!(state(&node), [3, 1, 1, 0]);

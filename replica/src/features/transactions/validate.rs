@@ -10,6 +10,7 @@ use graven_frame::{
 };
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_protocol::{ErrorCode, Failure};
+use graven_raft::Index;
 
 use super::entry::{Attempt, Stamp};
 use super::{Effects, Step, Transacted, Transaction};
@@ -24,6 +25,7 @@ use crate::features::list::{OwnEntry, Tables};
 use crate::features::scheduled::leader as scheduled;
 use crate::features::streams::table::{StreamAppend, stream_of};
 use crate::features::work::transaction::{self as cursors, CursorSteps};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::replica::Replica;
 use crate::shares::Submitter;
 
@@ -74,11 +76,12 @@ impl Replica {
     ) -> usize {
         let last = self.ctx.log.last();
         let client = queued.client;
+        let index = last.index.next();
         let spec = HeaderSpec {
             kind: Kind::COMMAND,
             term: self.ctx.core.term().0,
-            index: last.index + 1,
-            base_offset: last.next_offset,
+            index: index.0,
+            base_offset: last.next_offset.0,
             count: 0,
             timestamp_ms: timestamp(&self.ctx, &self.reports, now),
         };
@@ -86,8 +89,8 @@ impl Replica {
         let (frame, answer) = match self.draft_transaction(now, time_ms, spec, queued) {
             Ok((Some(frame), answer)) => (frame, answer),
             unlogged => {
-                self.tables.streams.undo_from(spec.index);
-                assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
+                self.tables.streams.undo_from(index);
+                assert!(self.tables.streams.ends_before(index), "a refused transaction has changed a stream");
                 self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
                 return 0;
             }
@@ -96,8 +99,8 @@ impl Replica {
         let header = *frame.header();
         let stamp = Stamp::of(&frame);
         if let Err(error) = self.propose_frame(now, frame, None) {
-            self.tables.streams.undo_from(spec.index);
-            assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
+            self.tables.streams.undo_from(index);
+            assert!(self.tables.streams.ends_before(index), "a refused transaction has changed a stream");
             self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
             return 0;
         }
@@ -109,8 +112,8 @@ impl Replica {
                 self.proposals.key_shares.add(client, spec.timestamp_ms);
             }
         }
-        self.stage_timer.closed(spec.index, header.count, now.tick);
-        self.ctx.replies.on_commit(spec.index, request, answer);
+        self.stage_timer.closed(index, header.count, now.tick);
+        self.ctx.replies.on_commit(index, request, answer);
         header.frame_len()
     }
 
@@ -304,14 +307,14 @@ fn validate(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Re
     Ok(Validated { appends, commands, revision })
 }
 
-fn check_stream(tables: &Tables, id: u64, expected: Option<u64>) -> Result<(), Rejection> {
+fn check_stream(tables: &Tables, id: u64, expected: Option<StreamOffset>) -> Result<(), Rejection> {
     let stream = tables.streams.latest(id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
     let name = &stream.info.name;
-    let next_offset = stream.info.next_offset;
+    let next_offset = stream.next_offset();
     let Some(expected) = expected.filter(|expected| *expected != next_offset) else { return Ok(()) };
 
     let message = format!("the stream {name:?} ends at offset {next_offset}, not at {expected}; nothing was changed");
-    Err(Failure::refused(ErrorCode::Conflict, message).with("next_offset", next_offset).into())
+    Err(Failure::refused(ErrorCode::Conflict, message).with("next_offset", next_offset.0).into())
 }
 
 fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(), Rejection> {
@@ -338,8 +341,9 @@ fn append(
     let mut append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
     let admitted = streams.admit(&mut append, group, locks.latest(), level, spec.timestamp_ms)?;
 
-    let offset = streams.latest(append.id).map_or(0, |stream| stream.info.next_offset);
+    let offset = streams.latest(append.id).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
     effects.appended.push((append.head.name.to_owned(), offset..offset + u64::from(append.count)));
-    streams.append(spec.index, &append, spec.base_offset + u64::from(spec.count), spec.timestamp_ms);
+    let at = LogOffset(spec.base_offset) + u64::from(spec.count);
+    streams.append(Index(spec.index), &append, at, spec.timestamp_ms);
     Ok(admitted)
 }

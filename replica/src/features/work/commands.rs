@@ -22,6 +22,7 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
 use crate::features::names::{CursorKey, check_name};
+use crate::offsets::StreamOffset;
 use crate::shares::{Capacity, Owner, Submitter, Usage};
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
@@ -330,7 +331,7 @@ impl Validator<'_> {
             streams.latest(command.key.0).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
         // Workers are given only committed records. Cursor moves are checked against the end of the
         // log instead, because a reader on another node may be ahead of this node.
-        let readable = streams.get(command.key.0).map_or(0, |stream| stream.info.next_offset);
+        let readable = streams.get(command.key.0).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
 
         let creates = row.is_none() && command.creates_at().is_some();
         if creates {
@@ -350,13 +351,15 @@ impl Validator<'_> {
             CursorChange::Take { terms, first, end } => {
                 *first = latest.first_offset().max(*first).min(readable);
                 *end = readable;
-                let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;
+                let new = row.map_or(0, |row| readable.since(row.next)).min(terms.max.into()) as usize;
                 let new = new + usize::from(row.is_some_and(|row| row.next < *first));
 
                 // If the cursor table is full, deliver no new records. Still redeliver unfinished
                 // records, because finishing them frees space.
                 match self.grow(by, row, new * DELIVERY_BYTES) {
-                    Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
+                    Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => {
+                        (*first, *end) = (StreamOffset::ZERO, StreamOffset::ZERO);
+                    }
                     grown => grown?,
                 }
 
@@ -376,7 +379,7 @@ impl Validator<'_> {
                 self.grow(by, row, new * DELIVERY_BYTES)?;
             }
             CursorChange::Advance { offset, .. } | CursorChange::Create(offset) | CursorChange::Set(offset)
-                if *offset > latest.info.next_offset =>
+                if *offset > latest.next_offset() =>
             {
                 return Err(Rejection::Beyond { next_offset: latest.info.next_offset });
             }

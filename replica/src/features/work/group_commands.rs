@@ -16,6 +16,7 @@ use crate::features::list::Tables;
 use crate::features::work::commands::Room;
 use crate::features::work::slowest::check_consumer;
 use crate::features::work::table::CURSOR_BYTES;
+use crate::offsets::StreamOffset;
 use crate::shares::{Owner, Submitter};
 use crate::space::Demand;
 
@@ -206,7 +207,7 @@ pub(crate) fn commit_unchecked(
 fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
     let GroupChange::Commit(offsets) = &mut command.change else { return };
     for (id, committed) in offsets {
-        let end = tables.streams.latest(*id).map_or(0, |stream| stream.info.next_offset);
+        let end = tables.streams.latest(*id).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
         let cursor = tables.stream_cursors.latest().get(&(*id, command.name.clone()));
         committed.cursor = committed.next_cursor(cursor.map(|cursor| cursor.offset()), end, level);
     }

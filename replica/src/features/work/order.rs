@@ -26,6 +26,7 @@ use super::topic::{TopicCursorCommand, partitions};
 use crate::commands::queue::Command;
 use crate::effect::{Rejection, RequestId};
 use crate::features::names::CursorKey;
+use crate::offsets::StreamOffset;
 use crate::shares::Submitter;
 
 /// The delivery order of a work queue, or the order that a worker asks for. This type is part of
@@ -139,7 +140,7 @@ impl WorkQueue {
     /// The unfinished records that block the delivery of later records. Trimmed records do not
     /// block. Otherwise the queue could stall forever, with retention trimming more records while
     /// each dead letter is being moved.
-    fn blocking(&self) -> impl Iterator<Item = (&u64, &Delivery)> {
+    fn blocking(&self) -> impl Iterator<Item = (&StreamOffset, &Delivery)> {
         self.unfinished.iter().filter(|(_, delivery)| !(delivery.is_failed() && delivery.error == TRIMMED))
     }
 
@@ -152,15 +153,20 @@ impl WorkQueue {
             && self.unfinished.values().all(|delivery| delivery.state != State::Held || delivery.has_expired(now_ms))
     }
 
-    /// Whether an ordered queue may give out a new record now. `end` is the stream's next offset.
-    pub(super) fn has_new(&self, end: u64) -> bool {
+    /// Whether the queue may give out a new record now. `end` is the stream's next offset.
+    pub(super) fn has_new(&self, end: StreamOffset) -> bool {
         self.next < end && (!self.is_ordered() || self.blocking().next().is_none())
     }
 
     /// Picks the offsets to lease from an ordered queue. If the first record has failed before, it
     /// is leased alone. Otherwise up to `max` records are leased, stopping at the first record that
     /// is not due.
-    pub(super) fn choose_in_order(&mut self, max: usize, end: u64, clock: &mut Clock<'_>) -> Vec<u64> {
+    pub(super) fn choose_in_order(
+        &mut self,
+        max: usize,
+        end: StreamOffset,
+        clock: &mut Clock<'_>,
+    ) -> Vec<StreamOffset> {
         let now_ms = clock.now_ms;
         let blocking = self.blocking().count();
         if blocking > 0 && !self.has_due(now_ms) {
@@ -168,7 +174,7 @@ impl WorkQueue {
         }
 
         let ready = self.blocking().take_while(|(_, delivery)| delivery.is_due(now_ms) && !delivery.is_suspect);
-        let mut offsets: Vec<u64> = ready.map(|(offset, _)| *offset).take(max).collect();
+        let mut offsets: Vec<StreamOffset> = ready.map(|(offset, _)| *offset).take(max).collect();
         if offsets.len() == blocking {
             self.add_new(&mut offsets, max, end);
             return offsets;
@@ -188,13 +194,13 @@ impl WorkQueue {
 
     /// The first unfinished offset that is neither failed nor in `offsets`. An ordered queue
     /// accepts no acknowledgement beyond it.
-    pub(super) fn ack_limit(&self, offsets: &[u64]) -> u64 {
+    pub(super) fn ack_limit(&self, offsets: &[StreamOffset]) -> StreamOffset {
         if !self.is_ordered() {
-            return u64::MAX;
+            return StreamOffset::MAX;
         }
-        let named: BTreeSet<&u64> = offsets.iter().collect();
+        let named: BTreeSet<&StreamOffset> = offsets.iter().collect();
         let passed = self.unfinished.iter().find(|(offset, delivery)| !delivery.is_failed() && !named.contains(offset));
-        passed.map_or(u64::MAX, |(offset, _)| *offset)
+        passed.map_or(StreamOffset::MAX, |(offset, _)| *offset)
     }
 
     /// Releases all leased records that come after a record awaiting redelivery, because the worker

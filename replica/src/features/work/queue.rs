@@ -17,6 +17,7 @@ use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::order::Order;
+use crate::offsets::StreamOffset;
 use crate::shares::Owner;
 
 /// A cursor gives out no new records while this many are unfinished.
@@ -45,9 +46,9 @@ const PAUSE_MS_MAX: u64 = 600_000;
 pub struct WorkQueue {
     pub(crate) owner: Owner,
     /// The lowest offset that was never delivered to a worker.
-    pub next: u64,
+    pub next: StreamOffset,
     /// The records below `next` that are not acknowledged, by offset.
-    pub unfinished: BTreeMap<u64, Delivery>,
+    pub unfinished: BTreeMap<StreamOffset, Delivery>,
     /// Number of records that were moved to the dead letter stream.
     pub failed: u64,
     /// Whether a worker has ever taken records. If so, only admins may move the cursor.
@@ -300,19 +301,19 @@ impl Delivery {
 impl WorkQueue {
     /// The offset of the first record that is not acknowledged.
     #[must_use]
-    pub fn offset(&self) -> u64 {
+    pub fn offset(&self) -> StreamOffset {
         self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
     }
 
     /// Whether a worker that asks at `now_ms` would find new records, or records due for
     /// redelivery. `end` is the stream's next offset.
     #[must_use]
-    pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
+    pub fn has_work(&self, end: StreamOffset, now_ms: u64) -> bool {
         let has_new = self.has_new(end) && self.unfinished.len() < UNFINISHED_MAX;
         (has_new || self.has_due(now_ms)) && self.turn(now_ms) != Turn::Paused
     }
 
-    fn turn(&self, now_ms: u64) -> Turn<u64> {
+    fn turn(&self, now_ms: u64) -> Turn<StreamOffset> {
         Turn::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
     }
 
@@ -337,14 +338,14 @@ impl WorkQueue {
 
     /// Acknowledges all records before `offset`. Failed records stay until they are moved to
     /// `STREAM/failed`.
-    pub(crate) fn advance(&mut self, offset: u64) {
+    pub(crate) fn advance(&mut self, offset: StreamOffset) {
         self.unfinished.retain(|at, delivery| *at >= offset || delivery.is_failed());
         self.next = self.next.max(offset);
     }
 
     /// Moves the cursor to `offset`, forwards or backwards, and discards its unfinished records.
     /// Only failed records before `offset` are kept, until they are moved to `STREAM/failed`.
-    pub(crate) fn set(&mut self, offset: u64) {
+    pub(crate) fn set(&mut self, offset: StreamOffset) {
         self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
         self.next = offset;
     }
@@ -354,10 +355,10 @@ impl WorkQueue {
     pub(crate) fn take(
         &mut self,
         terms: &Terms,
-        stored: Range<u64>,
+        stored: Range<StreamOffset>,
         blame: Blame,
         clock: &mut Clock<'_>,
-    ) -> (u64, Vec<(u64, u32)>) {
+    ) -> (u64, Vec<(StreamOffset, u32)>) {
         let now_ms = clock.now_ms;
 
         // A retried request gets the same records again.
@@ -409,12 +410,12 @@ impl WorkQueue {
 
     /// Picks the offsets to lease to a worker. A record that has failed before is leased alone.
     /// Otherwise up to `max` records are leased, with redeliveries before new records.
-    fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
+    fn choose(&mut self, max: usize, end: StreamOffset, now_ms: u64) -> Vec<StreamOffset> {
         let mut due = self.unfinished.iter().filter(|(_, delivery)| delivery.is_due(now_ms)).peekable();
         if let Some((offset, _)) = due.next_if(|(_, delivery)| delivery.is_suspect) {
             return vec![*offset];
         }
-        let mut offsets: Vec<u64> =
+        let mut offsets: Vec<StreamOffset> =
             due.filter(|(_, delivery)| !delivery.is_suspect).map(|(offset, _)| *offset).take(max).collect();
         self.add_new(&mut offsets, max, end);
         offsets
@@ -422,10 +423,10 @@ impl WorkQueue {
 
     /// Adds offsets of never delivered records, all below `end`, to `offsets` until it has `max`
     /// elements.
-    pub(super) fn add_new(&mut self, offsets: &mut Vec<u64>, max: usize, end: u64) {
+    pub(super) fn add_new(&mut self, offsets: &mut Vec<StreamOffset>, max: usize, end: StreamOffset) {
         let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
         let next = end.min(self.next + room as u64).max(self.next);
-        offsets.extend(self.next..next);
+        offsets.extend((self.next.0..next.0).map(StreamOffset));
         self.next = next;
     }
 
@@ -443,12 +444,12 @@ impl WorkQueue {
     /// partitions of a topic, or empty.
     pub(crate) fn end_leases(&mut self, span: TimeSpan, clock: &mut Clock<'_>) {
         self.excuse_last_attempts(span);
-        self.notice_losses(0, clock);
+        self.notice_losses(StreamOffset::ZERO, clock);
     }
 
     /// Counts expired leases as failures. Also turns into dead letters the unfinished records
     /// before `first`, the stream's first untrimmed offset.
-    fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
+    fn notice_losses(&mut self, first: StreamOffset, clock: &mut Clock<'_>) {
         let now_ms = clock.now_ms;
         for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, delivery)| delivery.is_due(now_ms)) {
             if *offset < first {
@@ -464,7 +465,7 @@ impl WorkQueue {
         }
     }
 
-    fn held_by(&self, hold: u64) -> impl Iterator<Item = (u64, &Delivery)> {
+    fn held_by(&self, hold: u64) -> impl Iterator<Item = (StreamOffset, &Delivery)> {
         self.unfinished
             .iter()
             .filter(move |(_, delivery)| delivery.hold == hold && delivery.state == State::Held)
@@ -473,7 +474,13 @@ impl WorkQueue {
 
     /// Applies a worker's report (ack, fail, release or extend) to `offsets` of the lease `hold`.
     /// Empty `offsets` means all records of that lease.
-    pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
+    pub(crate) fn report(
+        &mut self,
+        hold: u64,
+        offsets: &[StreamOffset],
+        report: &Report,
+        clock: &mut Clock<'_>,
+    ) -> Finished {
         let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
         let offsets = if offsets.is_empty() { all() } else { offsets.to_vec() };
         let ack_limit = self.ack_limit(&offsets);
@@ -512,13 +519,16 @@ impl WorkQueue {
         if self.is_ordered() && matches!(report, Report::Fail(_) | Report::Release(_)) {
             self.release_later(clock.now_ms);
         }
-        Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
+        Finished {
+            held: self.held_by(hold).map(|(offset, _)| offset.0).collect(),
+            foreign: foreign.into_iter().map(|offset| offset.0).collect(),
+        }
     }
 
     /// Gives up on the records at `offsets`, so that they move to `STREAM/failed`. An offset is
     /// ignored unless its record is unfinished or is the next record to deliver. `end` is the
     /// stream's next offset.
-    pub(crate) fn skip(&mut self, offsets: &[u64], error: &str, end: u64, clock: &mut Clock<'_>) {
+    pub(crate) fn skip(&mut self, offsets: &[StreamOffset], error: &str, end: StreamOffset, clock: &mut Clock<'_>) {
         for offset in offsets {
             if *offset == self.next && *offset < end {
                 self.unfinished.entry(*offset).or_default();
@@ -532,7 +542,7 @@ impl WorkQueue {
 
     /// Ends the redelivery delay of the records at `offsets`, so that they are due now. Empty
     /// `offsets` means all records that wait for redelivery.
-    pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
+    pub(crate) fn retry(&mut self, offsets: &[StreamOffset], now_ms: u64) {
         let waiting = self.unfinished.iter_mut().filter(|(_, delivery)| delivery.state == State::Waiting);
         for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
             delivery.until_ms = delivery.until_ms.min(now_ms);
@@ -556,12 +566,16 @@ impl WorkQueue {
 mod tests {
     use super::*;
 
+    fn stored(first: u64, end: u64) -> Range<StreamOffset> {
+        StreamOffset(first)..StreamOffset(end)
+    }
+
     fn at<T>(now_ms: u64, act: impl FnOnce(&mut Clock<'_>) -> T) -> T {
         act(&mut Clock { now_ms, counter: &mut 0 })
     }
 
-    fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(u64, u32)>) {
-        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, 0..3, Blame::Isolated, clock))
+    fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(StreamOffset, u32)>) {
+        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, stored(0, 3), Blame::Isolated, clock))
     }
 
     #[test]
@@ -576,7 +590,7 @@ mod tests {
         assert!(first_dead_ms > Some(30 * 60_000), "{first_dead_ms:?}");
         assert!(queue.unfinished.values().all(|it| it.is_failed() && it.failures == 12));
         queue.moved(u64::MAX);
-        assert_eq!((queue.offset(), queue.failed), (3, 3));
+        assert_eq!((queue.offset(), queue.failed), (StreamOffset(3), 3));
     }
 
     #[test]
@@ -584,21 +598,23 @@ mod tests {
         let mut queue = WorkQueue::default();
         let (late, _) = take(&mut queue, 3, 1);
         assert_eq!(take(&mut queue, 3, 61_000).1, []);
-        assert_eq!(take(&mut queue, 3, 61_001).1, [(0, 1)], "alone, and the batch's failure does not count");
-        let finished = at(70_000, |clock| queue.report(late, &[0, 1], &Report::Ack, clock));
-        assert_eq!((finished.foreign, Vec::from_iter(queue.unfinished.keys())), (vec![0], vec![&0, &2]));
+        let (_, again) = take(&mut queue, 3, 61_001);
+        assert_eq!(again, [(StreamOffset(0), 1)], "alone, and the batch's failure does not count");
+        let finished = at(70_000, |clock| queue.report(late, &[0, 1].map(StreamOffset), &Report::Ack, clock));
+        assert_eq!(finished.foreign, [0]);
+        assert_eq!(Vec::from_iter(queue.unfinished.into_keys()), [0, 2].map(StreamOffset));
     }
 
     #[test]
     fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
         let mut queue = WorkQueue::default();
         let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
-        let first = at(1, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock));
+        let first = at(1, |clock| queue.take(&terms, stored(5, 9), Blame::Isolated, clock));
         assert_eq!(
             (&first.1, &first),
-            (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock)))
+            (&vec![(StreamOffset(5), 1)], &at(2, |clock| queue.take(&terms, stored(5, 9), Blame::Isolated, clock)))
         );
-        assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
+        assert!(matches!(queue.unfinished[&StreamOffset(0)].state, State::Failed { records: 5, .. }));
     }
 
     /// Runs a worker that has up to four leases at once, and that crashes on every seventh record.
@@ -607,8 +623,8 @@ mod tests {
         let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());
         for now_ms in (1..3000).map(|step| step * 300) {
             let clock = &mut Clock { now_ms, counter: &mut counter };
-            let (hold, taken) = queue.take(terms, 0..30, blame, clock);
-            if taken.iter().any(|(offset, _)| offset % 7 == 3) {
+            let (hold, taken) = queue.take(terms, stored(0, 30), blame, clock);
+            if taken.iter().any(|(offset, _)| offset.0 % 7 == 3) {
                 held.clear();
                 continue;
             }
@@ -617,8 +633,8 @@ mod tests {
                 queue.report(held.remove(0), &[], &Report::Ack, clock);
             }
         }
-        assert!(queue.next == 30 && queue.unfinished.values().all(Delivery::is_failed), "{queue:?}");
-        queue.unfinished.into_keys().collect()
+        assert!(queue.next == StreamOffset(30) && queue.unfinished.values().all(Delivery::is_failed), "{queue:?}");
+        queue.unfinished.into_keys().map(|offset| offset.0).collect()
     }
 
     #[test]
@@ -635,15 +651,15 @@ mod tests {
     fn a_slow_job_delays_a_record_that_must_run_alone_for_a_bounded_time() {
         let (mut queue, terms) = (WorkQueue::default(), Terms { attempts: 1, retry_ms: 0, ..Terms::default() });
         let mut take = |lease_ms, now_ms| {
-            let has_work = queue.has_work(9, now_ms);
+            let has_work = queue.has_work(StreamOffset(9), now_ms);
             let terms = Terms { lease_ms, ..terms.clone() };
-            (has_work, at(now_ms, |clock| queue.take(&terms, 0..9, Blame::Isolated, clock)).1)
+            (has_work, at(now_ms, |clock| queue.take(&terms, stored(0, 9), Blame::Isolated, clock)).1)
         };
-        assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(0, 1)], vec![(1, 1)]));
+        assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(StreamOffset(0), 1)], vec![(StreamOffset(1), 1)]));
         assert_eq!((take(1000, 2000).1, take(1000, 3000)), (vec![], (false, vec![])));
-        assert_eq!(take(3_600_000, 2000 + PAUSE_MS_MAX), (true, vec![(1, 1)]));
+        assert_eq!(take(3_600_000, 2000 + PAUSE_MS_MAX), (true, vec![(StreamOffset(1), 1)]));
         assert_eq!(take(1000, 3000 + PAUSE_MS_MAX), (false, vec![]));
-        assert_eq!(take(1000, 2000 + 2 * PAUSE_MS_MAX), (true, vec![(2, 1)]));
+        assert_eq!(take(1000, 2000 + 2 * PAUSE_MS_MAX), (true, vec![(StreamOffset(2), 1)]));
     }
 
     #[test]
@@ -652,6 +668,7 @@ mod tests {
         let (_, (failing, _)) = (take(&mut queue, 1, 1), take(&mut queue, 1, 2));
         queue.excuse_outage(10);
         at(90_000, |clock| queue.report(failing, &[], &Report::Fail("bad".to_owned()), clock));
-        assert_eq!((take(&mut queue, 1, 99_000).1, take(&mut queue, 1, 99_001).1), (vec![(0, 1)], vec![(1, 2)]));
+        assert_eq!(take(&mut queue, 1, 99_000).1, [(StreamOffset(0), 1)]);
+        assert_eq!(take(&mut queue, 1, 99_001).1, [(StreamOffset(1), 2)]);
     }
 }

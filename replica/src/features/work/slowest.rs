@@ -19,6 +19,7 @@ use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::effect::Rejection;
 use crate::features::list::Tables;
 use crate::features::streams::table::{Stream, Streams};
+use crate::offsets::StreamOffset;
 use crate::shares::Submitter;
 
 /// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
@@ -36,11 +37,12 @@ impl<'a> Slowest<'a> {
     }
 
     /// The offset that all consumers of stream `id` have reached; 0 if the stream has no consumers.
-    pub(crate) fn of(&self, id: u64) -> u64 {
+    pub(crate) fn of(&self, id: u64) -> StreamOffset {
         let offset = self.cursors.slowest(id);
         let stream =
             self.streams.latest(id).filter(|stream| stream.is_kept_until_read() && offset > stream.first_offset());
-        if stream.is_some_and(|stream| self.awaits_group(stream) || self.awaits_redrive(stream)) { 0 } else { offset }
+        let is_awaited = stream.is_some_and(|stream| self.awaits_group(stream) || self.awaits_redrive(stream));
+        if is_awaited { StreamOffset::ZERO } else { offset }
     }
 
     fn has_cursor(&self, stream: &Stream, name: &str) -> bool {
@@ -144,7 +146,7 @@ pub(super) fn inherited_cursors<'a>(
         of_all.flat_map(move |(name, row)| {
             let create = move |id| CursorCommand {
                 key: (id, name.to_owned()),
-                change: CursorChange::Create(0),
+                change: CursorChange::Create(StreamOffset::ZERO),
                 owner: row.owner,
             };
             new.clone().into_iter().map(create)

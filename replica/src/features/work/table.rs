@@ -24,6 +24,7 @@ use crate::features::groups::table::{
 use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
 pub use crate::features::names::CursorKey;
 use crate::features::streams::entry::{changes_streams, dropped_by};
+use crate::offsets::StreamOffset;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
@@ -47,42 +48,42 @@ const FREED_AT_ONCE: usize = 1024;
 #[allow(missing_docs, reason = "each variant is a method of `WorkQueue`")]
 pub enum CursorChange {
     /// Creates the cursor at this offset, unless it exists.
-    Create(u64),
+    Create(StreamOffset),
     /// Moves the cursor forward to `offset`. If `expected` is set, the cursor moves only if it is
     /// currently at `expected`. If `expected` is `None`, a missing cursor is created.
     Advance {
-        offset: u64,
-        expected: Option<u64>,
+        offset: StreamOffset,
+        expected: Option<StreamOffset>,
         by_admin: bool,
     },
-    Set(u64),
+    Set(StreamOffset),
     Drop,
     /// Leases records to a worker. The leader fills in `first..end`, the stream's committed
     /// offsets.
     Take {
         terms: Terms,
-        first: u64,
-        end: u64,
+        first: StreamOffset,
+        end: StreamOffset,
     },
     Report {
         hold: u64,
-        offsets: Vec<u64>,
+        offsets: Vec<StreamOffset>,
         report: Report,
     },
     Skip {
-        offsets: Vec<u64>,
+        offsets: Vec<StreamOffset>,
         error: String,
-        end: u64,
+        end: StreamOffset,
     },
-    Retry(Vec<u64>),
+    Retry(Vec<StreamOffset>),
     Moved(u64),
     /// Like `Take`, but retries a record in isolation before making it a dead letter, if a
     /// different record may have crashed the worker. The leader logs this command in place of
     /// `Take`.
     TakeIsolating {
         terms: Terms,
-        first: u64,
-        end: u64,
+        first: StreamOffset,
+        end: StreamOffset,
     },
     /// Takes the cursor over from the consumer group with the same name, until the group's next
     /// commit. Only the leader proposes this command.
@@ -117,7 +118,7 @@ pub struct CursorCommand {
 pub struct Applied {
     /// The cursor's first unacknowledged offset after the command. If the command dropped the
     /// cursor, the offset that the cursor had last.
-    pub offset: u64,
+    pub offset: StreamOffset,
     /// Whether the command created the cursor.
     pub is_new: bool,
     /// When the command was applied, in milliseconds since 1970.
@@ -126,7 +127,7 @@ pub struct Applied {
     pub hold: u64,
     /// The offsets of the records leased to the worker, each with its attempt number, counted from
     /// 1.
-    pub taken: Vec<(u64, u32)>,
+    pub taken: Vec<(StreamOffset, u32)>,
     /// For a command that acknowledges, fails, releases or extends records: which records the
     /// worker still holds, and which leases it had already lost.
     pub finished: Finished,
@@ -141,7 +142,7 @@ impl CursorCommand {
 
     /// The offset at which this command creates its cursor if the cursor does not exist. `None` if
     /// the command needs an existing cursor.
-    pub(crate) fn creates_at(&self) -> Option<u64> {
+    pub(crate) fn creates_at(&self) -> Option<StreamOffset> {
         match self.change {
             CursorChange::Create(offset)
             | CursorChange::Set(offset)
@@ -304,7 +305,7 @@ impl StreamCursors {
 
     /// The offset of the slowest of a stream's [consumers](Self::consumers); 0 if it has none.
     /// Retention uses [`super::slowest::Slowest`].
-    pub(super) fn slowest(&self, stream: u64) -> u64 {
+    pub(super) fn slowest(&self, stream: u64) -> StreamOffset {
         let mut slowest = None;
         for (name, row) in self.of_stream(stream, "") {
             // Looking up the group costs far more than the comparison.
@@ -312,7 +313,7 @@ impl StreamCursors {
                 slowest = Some(row.offset());
             }
         }
-        slowest.unwrap_or(0)
+        slowest.unwrap_or(StreamOffset::ZERO)
     }
 
     /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used
@@ -616,7 +617,7 @@ mod tests {
         let commit = GroupCommand::new(name.clone(), GroupChange::Commit(vec![(1, Committed::default())]));
         table.apply(&CursorEntry::Groups(GroupBatch { time_ms: 10, commands: vec![commit] }));
         for (stream, time_ms) in [(1, 20), (2, 30)] {
-            let advance = CursorChange::Advance { offset: 5, expected: None, by_admin: false };
+            let advance = CursorChange::Advance { offset: StreamOffset(5), expected: None, by_admin: false };
             let commands = vec![CursorCommand::new(stream, name.clone(), advance)];
             table.apply(&CursorEntry::Batch(Batch { time_ms, commands }));
         }

@@ -18,6 +18,7 @@ use crate::features::groups::table::{Committed, GroupChange, GroupCommand};
 use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::TopicCommand;
+use crate::offsets::StreamOffset;
 use crate::testing::{START, TestNode};
 use crate::{Answer, Command, Now, Rejection, RequestId};
 
@@ -99,7 +100,8 @@ impl Cluster {
     }
 
     fn take(&mut self, name: &str) -> Applied {
-        self.cursor(1, name, CursorChange::Take { terms: Terms::default(), first: 0, end: 0 })
+        let take = CursorChange::Take { terms: Terms::default(), first: StreamOffset::ZERO, end: StreamOffset::ZERO };
+        self.cursor(1, name, take)
     }
 
     fn commit(&mut self, stream: u64, group: &str, offset: i64) {
@@ -122,7 +124,7 @@ impl Cluster {
     fn floor(&mut self, id: u64) -> u64 {
         let due = self.due();
         let stream = due.streams.iter().find(|stream| stream.info.id == id);
-        stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).floor)
+        stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).floor.0)
     }
 
     fn has_cursor(&self, stream: u64, name: &str) -> bool {
@@ -143,11 +145,11 @@ impl Cluster {
 
 #[test]
 fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_group() {
-    let take = CursorChange::Take { terms: Terms::default(), first: 0, end: 0 };
-    let advance = CursorChange::Advance { offset: 2, expected: None, by_admin: false };
-    for change in [take, advance, CursorChange::Create(0)] {
+    let take = CursorChange::Take { terms: Terms::default(), first: StreamOffset::ZERO, end: StreamOffset::ZERO };
+    let advance = CursorChange::Advance { offset: StreamOffset(2), expected: None, by_admin: false };
+    for change in [take, advance, CursorChange::Create(StreamOffset(0))] {
         let mut cluster = Cluster::new(Keep::UntilRead);
-        cluster.cursor(1, "audit", CursorChange::Create(5));
+        cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
         cluster.commit(1, "billing", 2);
         assert_eq!(cluster.floor(1), 5, "a group without members does not count");
         cluster.cursor(1, "billing", change.clone());
@@ -161,9 +163,9 @@ fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_
 #[test]
 fn a_cursor_that_an_operator_has_set_back_counts_until_its_group_commits() {
     let mut cluster = Cluster::new(Keep::UntilRead);
-    cluster.cursor(1, "audit", CursorChange::Create(5));
+    cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
     cluster.commit(1, "billing", 4);
-    cluster.cursor(1, "billing", CursorChange::Set(1));
+    cluster.cursor(1, "billing", CursorChange::Set(StreamOffset(1)));
     assert_eq!(cluster.floor(1), 1);
     cluster.commit(1, "billing", 2);
     assert_eq!(cluster.floor(1), 5);
@@ -178,7 +180,7 @@ fn a_group_with_members_holds_back_the_partitions_in_which_it_has_not_committed(
             cluster.commit(1, "usual", 5);
         }
         cluster.grow(2);
-        cluster.cursor(2, "quick", CursorChange::Create(5));
+        cluster.cursor(2, "quick", CursorChange::Create(StreamOffset(5)));
         assert_eq!(cluster.floor(2), floor, "{is_restricted} {has_committed}");
         cluster.commit(2, "usual", 3);
         assert_eq!(cluster.floor(2), 3);
@@ -188,13 +190,13 @@ fn a_group_with_members_holds_back_the_partitions_in_which_it_has_not_committed(
 #[test]
 fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
     let mut cluster = Cluster::new(Keep::UntilRead);
-    cluster.cursor(1, "billing", CursorChange::Create(5));
+    cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(5)));
     cluster.commit(1, "group", 5);
     cluster.grow(2);
-    cluster.cursor(1, "partial", CursorChange::Create(5));
+    cluster.cursor(1, "partial", CursorChange::Create(StreamOffset(5)));
     cluster.grow(3);
     assert_eq!(["billing", "group", "partial"].map(|name| cluster.has_cursor(3, name)), [true, false, false]);
-    cluster.cursor(3, "quick", CursorChange::Create(5));
+    cluster.cursor(3, "quick", CursorChange::Create(StreamOffset(5)));
     assert_eq!(cluster.floor(3), 0);
 }
 
@@ -209,9 +211,9 @@ fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
             .append(StreamHead { name: "jobs/failed".to_owned(), producer, ..StreamHead::default() })
             .expect("accepted");
     }
-    cluster.cursor(2, "billing", CursorChange::Create(7));
+    cluster.cursor(2, "billing", CursorChange::Create(StreamOffset(7)));
     assert_eq!(cluster.floor(2), 0);
-    cluster.cursor(2, "shipping", CursorChange::Create(4));
+    cluster.cursor(2, "shipping", CursorChange::Create(StreamOffset(4)));
     assert_eq!(cluster.floor(2), 4);
 }
 
@@ -257,9 +259,9 @@ fn a_full_disk_lists_the_streams_whose_time_is_over() {
 fn an_operator_can_set_and_drop_the_cursor_of_a_group_with_any_name() {
     let mut cluster = Cluster::new(Keep::Forever);
     cluster.commit(1, "billing:v2", 3);
-    assert_eq!(cluster.cursor(1, "billing:v2", CursorChange::Set(1)).offset, 1);
+    assert_eq!(cluster.cursor(1, "billing:v2", CursorChange::Set(StreamOffset(1))).offset, StreamOffset(1));
     cluster.cursor(1, "billing:v2", CursorChange::Drop);
-    let again = CursorCommand::new(1, "billing:v2".to_owned(), CursorChange::Set(1));
+    let again = CursorCommand::new(1, "billing:v2".to_owned(), CursorChange::Set(StreamOffset(1)));
     cluster.node.replica.submit(cluster.node.now, RequestId(1), "", again);
     cluster.node.settle();
     assert!(!cluster.has_cursor(1, "billing:v2"), "only a group creates such a cursor");
@@ -282,13 +284,14 @@ fn a_group_expires_by_the_time_in_which_the_cluster_ran_and_is_named_in_the_log(
 #[test]
 fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
     let mut cluster = Cluster::new(Keep::AfterRead(Duration::from_millis(DAY_MS)));
-    cluster.cursor(1, "billing", CursorChange::Create(3));
+    cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(3)));
     let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
     let (retention, mark) = (stream.retention(), stream.mark());
-    cluster.submit(PlannedTrims(vec![PlannedTrim { id: 1, retention, read: 0, mark, needs_sample: true }]));
+    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: true };
+    cluster.submit(PlannedTrims(vec![trim]));
     cluster.take("billing");
     let mut cluster = cluster.stop_for(8 * DAY_MS);
-    assert_eq!((cluster.floor(1), cluster.take("billing").taken), (0, vec![(3, 1)]));
+    assert_eq!((cluster.floor(1), cluster.take("billing").taken), (0, vec![(StreamOffset(3), 1)]));
     cluster.pass_days(2);
     assert_eq!(cluster.floor(1), 3);
 }
@@ -296,10 +299,11 @@ fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
 #[test]
 fn records_for_replays_stay_while_the_disk_is_full() {
     let mut cluster = Cluster::new(Keep::AfterRead(Duration::from_millis(DAY_MS)));
-    cluster.cursor(1, "billing", CursorChange::Create(3));
+    cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(3)));
     let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
     let (retention, mark) = (stream.retention(), stream.mark());
-    cluster.submit(PlannedTrims(vec![PlannedTrim { id: 1, retention, read: 0, mark, needs_sample: true }]));
+    let trim = PlannedTrim { id: 1, retention, read: StreamOffset::ZERO, mark, needs_sample: true };
+    cluster.submit(PlannedTrims(vec![trim]));
     cluster.disk.full(Some(cluster.disk.used_bytes()));
     while cluster.node.append() {}
     cluster.pass_days(2);
@@ -309,7 +313,7 @@ fn records_for_replays_stay_while_the_disk_is_full() {
 #[test]
 fn a_dropped_cursor_is_named_in_the_log() {
     let mut cluster = Cluster::new(Keep::Forever);
-    cluster.cursor(1, "billing", CursorChange::Create(0));
+    cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(0)));
     cluster.cursor(1, "billing", CursorChange::Drop);
     assert_eq!(cluster.node.replica.take_journal(), [r#"the cursor "billing" of the stream "orders" was deleted"#]);
 }

@@ -26,6 +26,7 @@ use crate::commands::queue::Command;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::names::CursorKey;
 use crate::features::streams::table::{Stream, Streams};
+use crate::offsets::StreamOffset;
 use crate::shares::Submitter;
 
 /// Maximum number of queues for which the leader remembers which partition is served next.
@@ -52,9 +53,9 @@ pub enum TopicChange {
     /// partition.
     Join,
     /// Like `Join`, but if the cursor exists in no partition, creates the cursor at these offsets.
-    Create(Vec<u64>),
+    Create(Vec<StreamOffset>),
     /// Moves the cursor to these offsets in all partitions atomically, creating it where necessary.
-    Set(Vec<u64>),
+    Set(Vec<StreamOffset>),
     /// Deletes the cursor wherever it exists.
     Drop,
     /// Ends the delay of all records that wait for redelivery.
@@ -65,7 +66,7 @@ pub enum TopicChange {
         terms: Terms,
         /// Set if an earlier take request leased only records that a trim of the log had removed:
         /// that partition's number, and its true first offset. The take tries that partition first.
-        trimmed: Option<(u32, u64)>,
+        trimmed: Option<(u32, StreamOffset)>,
     },
 }
 
@@ -74,7 +75,7 @@ pub enum TopicChange {
 pub struct Offsets {
     /// The cursor's offset in each partition; `None` where the cursor does not exist. For a drop,
     /// these are the offsets before the cursor was dropped.
-    pub by_partition: Vec<Option<u64>>,
+    pub by_partition: Vec<Option<StreamOffset>>,
     /// Whether the request created the cursor, which did not exist in any partition before.
     pub is_new: bool,
 }
@@ -104,16 +105,17 @@ impl Command for TopicCursorCommand {
 
 impl TopicChange {
     pub(super) fn in_partition(&self, number: u32) -> CursorChange {
-        let at = |offsets: &[u64]| offsets.get(number as usize).copied().unwrap_or(0);
+        let at = |offsets: &[StreamOffset]| offsets.get(number as usize).copied().unwrap_or(StreamOffset::ZERO);
         match self {
-            TopicChange::Join => CursorChange::Create(0),
+            TopicChange::Join => CursorChange::Create(StreamOffset::ZERO),
             TopicChange::Create(offsets) => CursorChange::Create(at(offsets)),
             TopicChange::Set(offsets) => CursorChange::Set(at(offsets)),
             TopicChange::Drop => CursorChange::Drop,
             TopicChange::Retry => CursorChange::Retry(Vec::new()),
             TopicChange::Take { terms, trimmed } => {
-                let first = trimmed.filter(|(partition, _)| *partition == number).map_or(0, |(_, first)| first);
-                CursorChange::Take { terms: terms.clone(), first, end: 0 }
+                let in_this = trimmed.filter(|(partition, _)| *partition == number);
+                let first = in_this.map_or(StreamOffset::ZERO, |(_, first)| first);
+                CursorChange::Take { terms: terms.clone(), first, end: StreamOffset::ZERO }
             }
         }
     }
@@ -179,7 +181,7 @@ struct Busy {
     stream: Arc<Stream>,
     key: CursorKey,
     /// The stream offset after the partition's last committed record.
-    readable: u64,
+    readable: StreamOffset,
 }
 
 /// One topic request while it runs in a `Trial`.
@@ -203,7 +205,7 @@ impl Request<'_, '_> {
         partitions.iter().map(row).collect()
     }
 
-    fn offsets(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<u64>> {
+    fn offsets(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<StreamOffset>> {
         self.rows(partitions).into_iter().map(|row| row.map(WorkQueue::offset)).collect()
     }
 
@@ -239,12 +241,12 @@ impl Request<'_, '_> {
     /// Creates the cursor in each partition whose element of `offsets` is `None`. Also takes over
     /// the cursors that belong to a consumer group. Otherwise the cursors of idle partitions would
     /// be deleted when the group expires.
-    fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
+    fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<StreamOffset>]) -> Result<(), Rejection> {
         let groups = self.trial.validator.tables.stream_cursors.latest().groups();
         let group = groups.get(self.name).filter(|_| self.trial.validator.isolates);
         let is_unclaimed = |stream: &Stream| group.is_some_and(|group| group.is_unclaimed(stream.info.id));
         let wanted = partitions.iter().zip(offsets).filter(|(stream, offset)| offset.is_none() || is_unclaimed(stream));
-        self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(0))).collect())
+        self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(StreamOffset::ZERO))).collect())
     }
 
     /// Creates the cursor and sets its delivery order in the partitions that lack them. Returns the
@@ -269,9 +271,10 @@ impl Request<'_, '_> {
 
         let mut busy = Vec::new();
         for ((number, stream), offset) in (0..).zip(partitions).zip(offsets) {
-            if offset.unwrap_or(0) < stream.info.next_offset {
+            if offset.unwrap_or(StreamOffset::ZERO) < stream.next_offset() {
                 let id = stream.info.id;
-                let readable = self.trial.validator.tables.streams.get(id).map_or(0, |stream| stream.info.next_offset);
+                let committed = self.trial.validator.tables.streams.get(id);
+                let readable = committed.map_or(StreamOffset::ZERO, |stream| stream.next_offset());
                 busy.push(Busy { number, stream: Arc::clone(stream), key: (id, self.name.to_owned()), readable });
             }
         }
@@ -314,10 +317,10 @@ impl Request<'_, '_> {
                 // new records.
                 is_full |= *end < busy.readable;
                 if is_full {
-                    *first = 0;
-                    *end = 0;
+                    *first = StreamOffset::ZERO;
+                    *end = StreamOffset::ZERO;
                 } else if unfinished >= UNFINISHED_MAX {
-                    let next = self.trial.row(&busy.key).map_or(0, |row| row.next).max(*first);
+                    let next = self.trial.row(&busy.key).map_or(StreamOffset::ZERO, |row| row.next).max(*first);
                     *end = (*end).min(next + u64::from(!is_urgent));
                 }
             }
@@ -330,7 +333,7 @@ impl Request<'_, '_> {
         }
 
         let is_done =
-            |busy: &Busy| self.trial.row(&busy.key).is_some_and(|queue| queue.offset() >= busy.stream.info.next_offset);
+            |busy: &Busy| self.trial.row(&busy.key).is_some_and(|queue| queue.offset() >= busy.stream.next_offset());
         let is_drained = backlog.is_closed && backlog.busy.iter().all(is_done);
         refusal.map_or(Ok(TakenFrom { leased: None, is_drained, is_full }), Err)
     }
@@ -460,12 +463,13 @@ impl StreamCursors {
             return None;
         }
 
-        let ends = partitions.iter().map(|stream| stream.info.next_offset).zip(&all);
-        let ahead = ends.clone().map(|(end, queue)| end.saturating_sub(queue.map_or(0, |queue| queue.next)));
+        let ends = partitions.iter().map(|stream| stream.next_offset()).zip(&all);
+        let ahead = ends.clone().map(|(end, queue)| end.since(queue.map_or(StreamOffset::ZERO, |queue| queue.next)));
         let room = UNFINISHED_MAX.saturating_sub(deliveries(&queues).count()) as u64;
         let new = ahead.sum::<u64>().min(room);
-        let ready =
-            ends.filter(|&(end, queue)| queue.map_or(end > 0, |queue| queue.has_new(end) || queue.has_due(now_ms)));
+        let ready = ends.filter(|&(end, queue)| {
+            queue.map_or(end > StreamOffset::ZERO, |queue| queue.has_new(end) || queue.has_due(now_ms))
+        });
 
         Some(match Turn::among(deliveries(&queues), now_ms) {
             Turn::Paused => 0,

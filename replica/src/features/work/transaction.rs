@@ -13,6 +13,7 @@ use super::table::{CursorChange, CursorCommand};
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::features::names::{CursorKey, check_name};
+use crate::offsets::StreamOffset;
 use crate::shares::Submitter;
 
 /// The cursor changes of one transaction. A transaction may change each cursor at most once.
@@ -31,8 +32,8 @@ impl<'a> CursorSteps<'a> {
         &mut self,
         by: &Submitter,
         key: CursorKey,
-        expected: Option<u64>,
-        offset: u64,
+        expected: Option<StreamOffset>,
+        offset: StreamOffset,
         by_admin: bool,
     ) -> Result<(), Rejection> {
         let found = self.trial.row(&key).map(|row| row.offset());
@@ -41,15 +42,15 @@ impl<'a> CursorSteps<'a> {
         self.trial.admit(by, &mut command)?;
 
         let name = &command.key.1;
-        let at = found.unwrap_or(0);
+        let at = found.unwrap_or(StreamOffset::ZERO);
         let message = match expected {
-            Some(1..) if found.is_none() => return Err(missing(name)),
+            Some(StreamOffset(1..)) if found.is_none() => return Err(missing(name)),
             Some(expected) if expected != at => format!("the cursor {name:?} is at offset {at}, not at {expected}"),
             _ if offset < at => format!("the cursor {name:?} is at offset {at}, and cannot move back to {offset}"),
             _ => return self.trial.run(command).map(drop),
         };
         let failure = Failure::refused(ErrorCode::Conflict, format!("{message}; nothing was changed"));
-        Err(failure.with("offset", at).with("next_offset", at).into())
+        Err(failure.with("offset", at.0).with("next_offset", at.0).into())
     }
 
     /// Acknowledges records. Fails if any of the records is already finished, belongs to another
@@ -59,15 +60,15 @@ impl<'a> CursorSteps<'a> {
         by: &Submitter,
         key: CursorKey,
         hold: u64,
-        offsets: Vec<u64>,
+        offsets: Vec<StreamOffset>,
     ) -> Result<(), Rejection> {
-        let is_held = |offset: &u64| {
+        let is_held = |offset: &StreamOffset| {
             let Some(delivery) = self.trial.row(&key).and_then(|row| row.unfinished.get(offset)) else { return false };
             delivery.hold == hold && matches!(delivery.state, State::Held | State::Waiting)
         };
-        let lost: Vec<u64> = offsets.iter().copied().filter(|offset| !is_held(offset)).collect();
-        let limit = self.trial.row(&key).map_or(u64::MAX, |row| row.ack_limit(&offsets));
-        let early: Vec<u64> = offsets.iter().copied().filter(|offset| *offset > limit).collect();
+        let lost: Vec<u64> = offsets.iter().filter(|offset| !is_held(offset)).map(|offset| offset.0).collect();
+        let limit = self.trial.row(&key).map_or(StreamOffset::MAX, |row| row.ack_limit(&offsets));
+        let early: Vec<u64> = offsets.iter().filter(|offset| **offset > limit).map(|offset| offset.0).collect();
 
         let change = CursorChange::Report { hold, offsets, report: Report::Ack };
         let mut command = CursorCommand { key, change, owner: by.owner };
@@ -91,7 +92,7 @@ impl<'a> CursorSteps<'a> {
 }
 
 /// Validates an acknowledgement, as far as that is possible without the cursor table.
-pub(crate) fn validate_ack(cursor: &str, offsets: &[u64]) -> Result<(), Rejection> {
+pub(crate) fn validate_ack(cursor: &str, offsets: &[StreamOffset]) -> Result<(), Rejection> {
     if !(1..=TAKE_MAX).contains(&offsets.len()) {
         return Err(Rejection::refused(ErrorCode::Usage, format!("an acknowledgement has 1 to {TAKE_MAX} offsets")));
     }

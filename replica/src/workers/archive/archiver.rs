@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
+use graven_raft::Index;
 use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, ReadError, WriteMode};
 
@@ -25,6 +26,7 @@ use crate::features::archive::holders::{ArchiveReport, ArchiveTask, PlanInput};
 use crate::features::archive::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileClass, FileId, PackedStep, Step};
 use crate::features::archive::timing::{Demand, Timing};
 use crate::features::streams::trim::PlannedTrims;
+use crate::offsets::LogOffset;
 
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
 /// file. There are three, because segments are deleted only up to a checkpoint: it may take three
@@ -64,7 +66,7 @@ pub struct Round {
     /// Files that this node had stored and has now found damaged or missing.
     pub damaged: Vec<FileId>,
     /// Index of a damaged log entry that prevented archiving.
-    pub damaged_entry: Option<u64>,
+    pub damaged_entry: Option<Index>,
     /// The most recent error, to be logged.
     pub problem: Option<String>,
     /// Serial number of the newest archive file that this node reads from.
@@ -102,7 +104,7 @@ pub struct Archiver<D> {
     has_permanent_reserve: bool,
     /// The log offset up to which this node has the archive, so that it no longer needs the log
     /// before that offset.
-    front: u64,
+    front: LogOffset,
     rounds: usize,
     sampling: Sampling,
     steps: Steps,
@@ -123,8 +125,8 @@ struct Sampling {
 /// The inputs of a search for dead records. While they stay the same, each file is sampled once.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SampledState {
-    as_of: u64,
-    until: u64,
+    as_of: Index,
+    until: LogOffset,
     is_pressed: bool,
 }
 
@@ -199,7 +201,7 @@ impl<D: Disk> Archiver<D> {
             reserve: Vec::new(),
             spent: 0,
             has_permanent_reserve: false,
-            front: 0,
+            front: LogOffset::ZERO,
             rounds: 0,
             sampling: Sampling::default(),
             steps: Steps::default(),
@@ -295,8 +297,8 @@ impl<D: Disk> Archiver<D> {
         // switch earlier if the old list no longer reaches the start of the log, if one of its
         // files is missing or damaged, or if the disk has no room for a new file.
         let old = self.records.list();
-        let old_suffices =
-            old.front >= self.records.log().base().next_offset && old.files.iter().all(|file| self.has(file));
+        let log_begins = LogOffset(self.records.log().base().next_offset);
+        let old_suffices = old.front >= log_begins && old.files.iter().all(|file| self.has(file));
         if round.missing == 0 || lacks_room || !old_suffices {
             self.records.set_list(list);
         }
@@ -542,7 +544,7 @@ impl<D: Disk> Archiver<D> {
             }
             Err(RecordReadError::Log(cause)) => {
                 round.damaged_entry =
-                    if let ReadError::Damaged(damage) = &cause { Some(damage.first_index) } else { None };
+                    if let ReadError::Damaged(damage) = &cause { Some(Index(damage.first_index)) } else { None };
                 return Err(io::Error::other(cause));
             }
         };
@@ -586,8 +588,8 @@ impl<D: Disk> Archiver<D> {
         };
 
         let compacted = input.streams.iter().filter(|stream| stream.may_have_gaps()).map(|stream| (stream.info.id, ()));
-        let packer =
-            Packer { planner, compacted: compacted.collect(), omits_before: 0.into(), copied: Default::default() };
+        let omits_before = LogOffset::ZERO.into();
+        let packer = Packer { planner, compacted: compacted.collect(), omits_before, copied: Default::default() };
         let packs = input.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
 
         if (input.has_dead_records || round.is_pressed)
@@ -673,8 +675,8 @@ mod tests {
             let id = FileId { serial: 1, crc: 0 };
             let file = ArchiveFile {
                 id,
-                first_offset: 0,
-                next_offset: 1,
+                first_offset: LogOffset::ZERO,
+                next_offset: LogOffset(1),
                 last_ms: 0,
                 bytes,
                 checksums: Vec::new(),

@@ -11,6 +11,7 @@ use graven_wal::{Disk, DiskFile, WriteMode};
 pub use super::packed::window::FEATURE_COMPACTED;
 use super::packed::{Cache, PackedFile, checksums_in, window};
 use crate::features::archive::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};
+use crate::offsets::LogOffset;
 
 /// Temporary name of an archive file while it is being written.
 pub(super) const UNFINISHED: &str = "archive.new";
@@ -133,11 +134,11 @@ pub fn is_intact<D: Disk>(disk: &D, id: FileId) -> bool {
 
 /// Looks up the frame that contains each of the ascending log `offsets`. `bytes` is the whole file,
 /// already verified.
-pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u64, Frame)> {
+pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[LogOffset]) -> Vec<(LogOffset, Frame)> {
     if file.packed.is_none() {
         let wanted = |frame: Frame| {
-            let from = offsets.partition_point(|offset| *offset < frame.header().base_offset);
-            let to = offsets.partition_point(|offset| *offset < frame.next_offset());
+            let from = offsets.partition_point(|offset| *offset < LogOffset(frame.header().base_offset));
+            let to = offsets.partition_point(|offset| *offset < LogOffset(frame.next_offset()));
             offsets[from..to].iter().map(move |offset| (*offset, frame.clone()))
         };
         return frames_in(bytes).flat_map(wanted).collect();
@@ -146,9 +147,10 @@ pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u6
     let file = PackedFile::in_memory(file, bytes);
     let cache = Cache::default();
     let windows = window::Windows::default();
-    let find = |&offset: &u64| {
-        let window = window::read(&[file.as_ref()?], &cache, &windows, offset..offset + 1, 0).ok()?;
-        Some((offset, window.frames.into_iter().next().filter(|frame| frame.header().base_offset <= offset)?))
+    let find = |&offset: &LogOffset| {
+        let window = window::read(&[file.as_ref()?], &cache, &windows, offset..offset.next(), 0).ok()?;
+        let frame = window.frames.into_iter().next().filter(|frame| LogOffset(frame.header().base_offset) <= offset)?;
+        Some((offset, frame))
     };
     offsets.iter().filter_map(find).collect()
 }

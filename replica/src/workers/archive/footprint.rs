@@ -9,14 +9,16 @@
 use std::collections::BTreeMap;
 
 use graven_frame::{Frame, Kind};
+use graven_raft::Index;
 use graven_wal::LogReader;
 
 use super::live::{Keeper, LiveRecords};
-use super::packed::PLAIN;
+use super::packed::{PLAIN, plain_offset};
 use super::plan::positions;
 use super::reader::RecordReader;
 use super::steps::is_worth_rewriting;
 use crate::features::archive::table::ArchiveFile;
+use crate::offsets::{LogOffset, StreamOffset};
 
 const LOG_SAMPLES: u64 = 512;
 /// An archive with more files is sampled.
@@ -31,8 +33,8 @@ pub(crate) struct Piece {
     pub(crate) keeper: Option<Keeper>,
     pub(crate) place: Place,
     /// The offsets after the piece's last record, in its stream and in the log.
-    pub(crate) stream_end: u64,
-    pub(crate) log_end: u64,
+    pub(crate) stream_end: StreamOffset,
+    pub(crate) log_end: LogOffset,
     pub(crate) bytes: f64,
 }
 
@@ -41,11 +43,11 @@ pub(crate) struct Piece {
 pub(crate) enum Place {
     /// The log entry `index`, which is not archived.
     Log {
-        index: u64,
+        index: Index,
     },
     /// The log entry `index`, which is trimmed or archived, and awaits its deletion.
     Replaced {
-        index: u64,
+        index: Index,
     },
     Archive,
 }
@@ -59,20 +61,22 @@ pub(crate) enum Dead {
 }
 
 /// Visits samples of the log. The records before the offset `front` are trimmed or archived.
-pub(crate) fn of_log(log: &LogReader, live: &LiveRecords, front: u64, visit: &mut dyn FnMut(Piece)) {
+pub(crate) fn of_log(log: &LogReader, live: &LiveRecords, front: LogOffset, visit: &mut dyn FnMut(Piece)) {
     let bytes = log.stats().bytes;
     // A large entry is decoded once for all its samples.
-    let mut sampled = BTreeMap::<u64, (Frame, f64)>::new();
+    let mut sampled = BTreeMap::<Index, (Frame, f64)>::new();
     for position in positions(bytes, LOG_SAMPLES) {
         if let Ok(Some(entry)) = log.frame_at_byte(position) {
-            sampled.entry(entry.header().index).or_insert((entry, 0.0)).1 += bytes as f64 / LOG_SAMPLES as f64;
+            let index = Index(entry.header().index);
+            sampled.entry(index).or_insert((entry, 0.0)).1 += bytes as f64 / LOG_SAMPLES as f64;
         }
     }
 
     for (index, (entry, bytes)) in sampled {
-        let log_end = entry.next_offset();
-        if entry.header().base_offset < front && log_end <= front {
-            visit(Piece { keeper: None, place: Place::Replaced { index }, stream_end: 0, log_end, bytes });
+        let log_end = LogOffset(entry.next_offset());
+        if LogOffset(entry.header().base_offset) < front && log_end <= front {
+            let place = Place::Replaced { index };
+            visit(Piece { keeper: None, place, stream_end: StreamOffset::ZERO, log_end, bytes });
         } else {
             of_entry(&entry, live, Place::Log { index }, bytes, visit);
         }
@@ -154,16 +158,16 @@ fn pieces_in(records: &RecordReader, file: &ArchiveFile, live: &LiveRecords) -> 
 
 /// Divides `bytes` among the appends of `entry`.
 fn of_entry(entry: &Frame, live: &LiveRecords, place: Place, bytes: f64, visit: &mut dyn FnMut(Piece)) {
-    let mut log_end = entry.header().base_offset;
+    let mut log_end = LogOffset(entry.header().base_offset);
     if entry.header().kind != Kind::Records || entry.header().count == 0 {
-        return visit(Piece { keeper: None, place, stream_end: 0, log_end, bytes });
+        return visit(Piece { keeper: None, place, stream_end: StreamOffset::ZERO, log_end, bytes });
     }
 
     let groups = || entry.groups().map_while(Result::ok);
     let all: usize = groups().map(|group| group.body().len()).sum();
     for group in groups() {
         let count = u64::from(group.header().count);
-        let (stream, first) = live.place_in_stream(&group).unwrap_or((PLAIN, log_end));
+        let (stream, first) = live.place_in_stream(&group).unwrap_or((PLAIN, plain_offset(log_end)));
         let stream_end = first.saturating_add(count);
         log_end += count;
 

@@ -9,6 +9,7 @@ use graven_wal::{Disk, DiskFile, DiskMap};
 
 use super::live::LiveRecords;
 use crate::features::archive::table::{ArchiveFile, FileId};
+use crate::offsets::LogOffset;
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
 
@@ -23,7 +24,7 @@ const POINT_SPACING: u64 = 8 << 10;
 /// An entry of a file's sparse index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Point {
-    pub(super) offset: u64,
+    pub(super) offset: LogOffset,
     pub(super) timestamp_ms: u64,
     pub(super) position: u64,
 }
@@ -52,13 +53,14 @@ impl Frames {
         let mut frames = Frames::default();
         let appends = live.appends(entry);
         frames.has_plain = appends.iter().any(|(_, group)| live.place_in_stream(group).is_none());
-        for run in appends.chunk_by(|(offset, group), (next, _)| offset + u64::from(group.header().count) == *next) {
+        for run in appends.chunk_by(|(offset, group), (next, _)| *offset + u64::from(group.header().count) == *next) {
             frames.push(entry.header(), run);
         }
         frames
     }
 
-    fn push(&mut self, entry: &Header, run: &[(u64, Group)]) {
+    fn push(&mut self, entry: &Header, run: &[(LogOffset, Group)]) {
+        let (first_offset, _) = run[0];
         let at = self.bytes.len();
         self.bytes.resize(at + HEADER_BYTES, 0);
         for chunk in run.iter().flat_map(|(_, group)| group.body().chunks()) {
@@ -70,7 +72,7 @@ impl Frames {
         // to them.
         let header = Header {
             required_features: entry.required_features & !FEATURE_COMMANDS,
-            base_offset: run[0].0,
+            base_offset: first_offset.0,
             count: run.iter().map(|(_, group)| group.header().count).sum(),
             body_len: body.len() as u32,
             body_crc: crc32fast::hash(body),
@@ -105,8 +107,8 @@ impl Frames {
         let chunks = ArchiveFile::chunks(bytes.len() as u64);
         let file = ArchiveFile {
             id: FileId { serial, crc: crc32fast::hash(&bytes) },
-            first_offset: first.base_offset,
-            next_offset: last.next_offset(),
+            first_offset: LogOffset(first.base_offset),
+            next_offset: LogOffset(last.next_offset()),
             last_ms: last.timestamp_ms,
             bytes: bytes.len() as u64,
             checksums: chunks.map(|chunk| crc32fast::hash(&bytes[chunk.start as usize..chunk.end as usize])).collect(),
@@ -163,7 +165,7 @@ impl MappedFile {
 
         let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(0, u64::from_le_bytes);
         let point = |bytes: &[u8]| Point {
-            offset: number(bytes),
+            offset: LogOffset(number(bytes)),
             timestamp_ms: number(&bytes[8..]),
             position: number(&bytes[16..]),
         };
@@ -225,7 +227,8 @@ mod tests {
         let body = builder.finish(GroupHeaderSpec::default()).body().clone();
         let spec = HeaderSpec { kind: Kind::Records, term: 2, index: 9, base_offset: 5, count: 1, timestamp_ms: 77 };
         let entry = Frame::seal(spec, Chain::START, body.clone(), body.crc());
-        let (file, bytes) = Frames::of(&entry, &LiveRecords::new(&[], 0, 0)).into_file(3).expect("a live record");
+        let live = LiveRecords::new(&[], 0, LogOffset::ZERO);
+        let (file, bytes) = Frames::of(&entry, &live).into_file(3).expect("a live record");
 
         let index = [&[5, 77, 16].map(u64::to_le_bytes).concat()[..], &1_u32.to_le_bytes()].concat();
         let crc = crc32fast::hash(&index).to_le_bytes();

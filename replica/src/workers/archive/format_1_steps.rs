@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use graven_raft::Index;
 use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
@@ -10,17 +11,18 @@ use super::format_1::{Frames, frames_in};
 use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
 use super::reader::RecordReadError;
 use crate::features::archive::table::{ArchiveFile, FILES_MAX, Step};
+use crate::offsets::LogOffset;
 
 impl<D: Disk> Planner<'_, D> {
     /// Builds an archive step that archives the log up to the offset `target`, or less if the step
     /// reaches its size limits first.
-    pub(super) fn advance(&self, target: u64, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
+    pub(super) fn advance(&self, target: LogOffset, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
         let log = self.records.log();
         let from = self.from();
         if self.list.files.len() >= FILES_MAX {
             return Ok(None);
         }
-        let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
+        let Some(mut index) = log.index_of_offset(from.0)?.map(Index) else { return Ok(None) };
 
         let mut frames = Frames::default();
         let mut front = from;
@@ -29,21 +31,22 @@ impl<D: Disk> Planner<'_, D> {
             if pace.admit(BATCH_BYTES) == 0 {
                 return Ok(None);
             }
-            for entry in log.frames(index, u64::MAX, BATCH_BYTES)? {
-                if front == target || entry.next_offset() > target {
+            for entry in log.frames(index.0, u64::MAX, BATCH_BYTES)? {
+                let next_offset = LogOffset(entry.next_offset());
+                if front == target || next_offset > target {
                     break 'log;
                 }
                 // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
-                assert!(entry.header().base_offset <= front, "the archive would skip the offset {front}");
+                assert!(LogOffset(entry.header().base_offset) <= front, "the archive would skip the offset {front}");
 
                 let live = Frames::of(&entry, self.live);
                 if frames.len() > 0 && frames.len() + live.len() > self.file_bytes {
                     break 'log;
                 }
                 frames.append(&live);
-                index += 1;
-                front = entry.next_offset();
+                index = index.next();
+                front = next_offset;
                 read_bytes += entry.encoded_len() as u64;
             }
             pace.written();
@@ -56,7 +59,7 @@ impl<D: Disk> Planner<'_, D> {
         // large as the result so far. This keeps both the number of small files and the number of
         // rewrites per record logarithmic.
         let files = &self.list.files;
-        let today = log.header(index - 1)?.timestamp_ms / DAY_MS;
+        let today = log.header(index.previous().0)?.timestamp_ms / DAY_MS;
         let mut first = files.len();
         let mut bytes = frames.len();
         while let Some(file) = files[..first].last()
@@ -74,7 +77,7 @@ impl<D: Disk> Planner<'_, D> {
         Ok(Some(self.built(start..front, merged)))
     }
 
-    fn built(&self, replaces: Range<u64>, frames: Frames) -> Built {
+    fn built(&self, replaces: Range<LogOffset>, frames: Frames) -> Built {
         let has_only_streams = frames.len() > 0 && !frames.has_plain;
         let (file, bytes) = frames.into_file(self.list.serial + 1).unzip();
         Built { step: Step { replaces, file, ..Step::default() }, bytes: Vec::from_iter(bytes), has_only_streams }

@@ -11,23 +11,24 @@ use super::packed::{PLAIN, Row};
 use crate::features::expiry::Expiry;
 use crate::features::streams::entry::commands_of;
 use crate::features::streams::table::{Stream, StreamCommand, stream_of};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::tables::table::Table as _;
 use crate::trims::table::Trims;
 
 /// The set of live records as of one committed entry.
 #[derive(Debug)]
 pub(crate) struct LiveRecords {
-    first_offset: u64,
+    first_offset: LogOffset,
     last_id: u64,
     /// The live offsets of each stream, by its id.
-    ranges: HashMap<u64, Vec<Range<u64>>>,
+    ranges: HashMap<u64, Vec<Range<StreamOffset>>>,
     /// For each fork: the log offset of the source stream's append that the fork links to, and the
     /// stream offset at which the fork's inherited records end.
-    links: BTreeMap<u64, u64>,
+    links: BTreeMap<LogOffset, StreamOffset>,
     /// All records from this log offset on count as live, because a named snapshot needs them.
-    keeps_from: u64,
+    keeps_from: LogOffset,
     /// The records outside of streams are dead before this log offset.
-    expired_before: u64,
+    expired_before: LogOffset,
     /// The ids of the streams in which scheduled records wait.
     hidden: HashSet<u64>,
 }
@@ -48,7 +49,7 @@ pub(crate) enum Keeper {
 impl LiveRecords {
     /// Computes the live records. `last_id` is the highest stream id assigned so far, and
     /// `first_offset` is the log's first offset.
-    pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: u64) -> LiveRecords {
+    pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: LogOffset) -> LiveRecords {
         // Start at each stream's `Mark`, which may lag behind its first offset: after a client's
         // trim, the leader still reads the trimmed records to count their bytes.
         LiveRecords { first_offset, ..LiveRecords::starting_at(streams, last_id, |stream| stream.mark().offset) }
@@ -60,11 +61,11 @@ impl LiveRecords {
         LiveRecords::starting_at(streams, last_id, Stream::first_offset)
     }
 
-    fn starting_at(streams: &[Arc<Stream>], last_id: u64, first_of: fn(&Stream) -> u64) -> LiveRecords {
-        let mut ranges: HashMap<u64, Vec<Range<u64>>> = HashMap::new();
+    fn starting_at(streams: &[Arc<Stream>], last_id: u64, first_of: fn(&Stream) -> StreamOffset) -> LiveRecords {
+        let mut ranges: HashMap<u64, Vec<Range<StreamOffset>>> = HashMap::new();
         for stream in streams.iter().filter(|stream| !stream.info.is_dropped) {
             let first = first_of(stream);
-            ranges.entry(stream.info.id).or_default().push(first..u64::MAX);
+            ranges.entry(stream.info.id).or_default().push(first..StreamOffset::MAX);
             for source in stream.sources() {
                 let (offset, bytes) = source.end;
                 ranges.entry(source.id).or_default().push(first..offset + u64::from(bytes > 0));
@@ -72,22 +73,31 @@ impl LiveRecords {
         }
 
         let mut links = BTreeMap::new();
-        for source in streams.iter().filter_map(|stream| stream.info.source).filter(|source| source.place > 0) {
-            let end: &mut u64 = links.entry(source.place - 1).or_default();
-            *end = source.next_offset().max(*end);
+        for source in streams.iter().filter_map(|stream| stream.info.source) {
+            let Some(link) = LogPosition(source.place).offset() else { continue };
+            let end: &mut StreamOffset = links.entry(link).or_default();
+            *end = StreamOffset(source.next_offset()).max(*end);
         }
 
         let hidden = streams.iter().filter(|stream| stream.is_hidden()).map(|stream| stream.info.id).collect();
-        LiveRecords { first_offset: 0, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
+        LiveRecords {
+            first_offset: LogOffset::ZERO,
+            last_id,
+            ranges,
+            links,
+            keeps_from: LogOffset::MAX,
+            expired_before: LogOffset::ZERO,
+            hidden,
+        }
     }
 
     /// Makes all records dead before the log offset `first_offset`.
-    pub(crate) fn trimmed(self, first_offset: u64) -> LiveRecords {
+    pub(crate) fn trimmed(self, first_offset: LogOffset) -> LiveRecords {
         LiveRecords { first_offset, ..self }
     }
 
     /// Makes the records outside of streams dead before the log offset `expired_before`.
-    pub(crate) fn expiring(self, expired_before: u64) -> LiveRecords {
+    pub(crate) fn expiring(self, expired_before: LogOffset) -> LiveRecords {
         LiveRecords { expired_before, ..self }
     }
 
@@ -99,21 +109,22 @@ impl LiveRecords {
     }
 
     /// Makes all records from the log offset `keeps_from` on live.
-    pub(crate) fn keeping(self, keeps_from: u64) -> LiveRecords {
+    pub(crate) fn keeping(self, keeps_from: LogOffset) -> LiveRecords {
         LiveRecords { keeps_from, ..self }
     }
 
     /// The appends in `frame` that must be archived, each with its log offset.
-    pub(super) fn appends(&self, frame: &Frame) -> Vec<(u64, Group)> {
+    pub(super) fn appends(&self, frame: &Frame) -> Vec<(LogOffset, Group)> {
+        let base_offset = LogOffset(frame.header().base_offset);
         let mut appends = Vec::new();
-        let mut log_offset = frame.header().base_offset;
+        let mut log_offset = base_offset;
         for group in frame.groups().map_while(Result::ok) {
             let count = u64::from(group.header().count);
             appends.push((log_offset, group));
             log_offset += count;
         }
 
-        let links = self.links.range(frame.header().base_offset..frame.next_offset());
+        let links = self.links.range(base_offset..LogOffset(frame.next_offset()));
         let linked: Vec<_> = links.filter_map(|(link, end)| self.linked(&appends, *link, *end)).collect();
         appends.retain(|(offset, group)| self.has(*offset, group) || linked.iter().any(|range| range.contains(offset)));
         appends
@@ -125,7 +136,12 @@ impl LiveRecords {
     /// A fork created by an older release links to the source's first append in the entry, not to
     /// the append at the fork point. Readers find the later appends only within the same frame, so
     /// this whole range is kept, including dead appends.
-    fn linked(&self, appends: &[(u64, Group)], link: u64, end: u64) -> Option<RangeInclusive<u64>> {
+    fn linked(
+        &self,
+        appends: &[(LogOffset, Group)],
+        link: LogOffset,
+        end: StreamOffset,
+    ) -> Option<RangeInclusive<LogOffset>> {
         let (_, linked) = appends.iter().find(|(offset, _)| *offset == link)?;
         let source = linked.header().fence;
         let is_inherited =
@@ -134,7 +150,7 @@ impl LiveRecords {
         Some(link..=*last)
     }
 
-    fn has(&self, log_offset: u64, group: &Group) -> bool {
+    fn has(&self, log_offset: LogOffset, group: &Group) -> bool {
         let count = u64::from(group.header().count);
         if log_offset + count <= self.first_offset {
             return false;
@@ -145,12 +161,12 @@ impl LiveRecords {
 
     /// Whether `stream` has a live record in `offsets`. `log_end` is the log offset after that
     /// range.
-    pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
+    pub(super) fn has_any(&self, stream: u64, offsets: Range<StreamOffset>, log_end: LogOffset) -> bool {
         self.keeper(stream, offsets, log_end).is_some()
     }
 
     /// Why `stream` has a live record in `offsets`; `None` if it has none.
-    pub(super) fn keeper(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> Option<Keeper> {
+    pub(super) fn keeper(&self, stream: u64, offsets: Range<StreamOffset>, log_end: LogOffset) -> Option<Keeper> {
         if log_end <= self.first_offset {
             return None;
         }
@@ -158,10 +174,10 @@ impl LiveRecords {
             return Some(Keeper::Log);
         }
 
-        let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
+        let overlaps = |live: &Range<StreamOffset>| live.start.max(offsets.start) < live.end.min(offsets.end);
         let ranges = self.ranges.get(&stream).map_or(&[][..], Vec::as_slice);
         // Only a stream's own range has no end.
-        if ranges.iter().any(|live| live.end == u64::MAX && overlaps(live)) {
+        if ranges.iter().any(|live| live.end == StreamOffset::MAX && overlaps(live)) {
             Some(Keeper::Stream(stream))
         } else if ranges.iter().any(overlaps) {
             Some(Keeper::Forks(stream))
@@ -171,9 +187,9 @@ impl LiveRecords {
     }
 
     /// Whether a fork returns the record of `stream` before the offset `end`.
-    pub(crate) fn is_inherited(&self, stream: u64, end: u64) -> bool {
+    pub(crate) fn is_inherited(&self, stream: u64, end: StreamOffset) -> bool {
         let mut ranges = self.ranges.get(&stream).into_iter().flatten();
-        ranges.any(|live| live.end != u64::MAX && live.start < end && end <= live.end)
+        ranges.any(|live| live.end != StreamOffset::MAX && live.start < end && end <= live.end)
     }
 
     /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
@@ -185,17 +201,17 @@ impl LiveRecords {
 
         let share = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
         let Range { start, end } = row.offsets.clone();
-        let begins = row.first - 1;
+        let begins = row.first.offset_or_zero();
         let ranges = self.ranges.get(&row.stream).filter(|_| row.log_end <= self.keeps_from).into_iter().flatten();
-        let live = ranges.map(|live| live.end.min(end).saturating_sub(live.start.max(start))).max();
+        let live = ranges.map(|live| live.end.min(end).since(live.start.max(start))).max();
         let of_stream = live.map_or(0.0, |live| 1.0 - share(live, end - start));
-        let of_log = share(self.first_offset.saturating_sub(begins), row.log_end.saturating_sub(begins));
+        let of_log = share(self.first_offset.since(begins), row.log_end.since(begins));
         (row.stored_bytes as f64 * of_stream.max(of_log)) as u64
     }
 
     /// The id of an append's stream, and the stream offset of its first record. `None` for an
     /// append outside of streams.
-    pub(super) fn place_in_stream(&self, group: &Group) -> Option<(u64, u64)> {
+    pub(super) fn place_in_stream(&self, group: &Group) -> Option<(u64, StreamOffset)> {
         // An old append may have a fencing token that looks like the id of a stream.
         let id = stream_of(group.header().fence).filter(|id| *id <= self.last_id)?;
         Some((id, number_of(group)?))
@@ -213,8 +229,8 @@ impl LiveRecords {
 }
 
 /// The stream offset of an append's first record.
-fn number_of(group: &Group) -> Option<u64> {
-    Some(StreamHead::decode(&group.records().next()?.meta())?.0.number)
+fn number_of(group: &Group) -> Option<StreamOffset> {
+    Some(StreamOffset(StreamHead::decode(&group.records().next()?.meta())?.0.number))
 }
 
 /// Whether an entry can make records dead: it trims the log, or it trims, drops or compacts a
@@ -263,8 +279,9 @@ mod tests {
             let stream = |id| Stream::new(id, "a", &StreamAttributes::default(), false, 0);
             let mut fork = stream(3);
             fork.fork(StreamSource { id: 1, offset: 3, bytes: 0, place }, &stream(1));
-            fork.advance(Mark { offset: first_offset, ..Mark::default() });
-            LiveRecords::new(&[Arc::new(fork)], 3, 0).appends(&entry).iter().map(|(offset, _)| *offset).collect()
+            fork.advance(Mark { offset: StreamOffset(first_offset), ..Mark::default() });
+            let live = LiveRecords::new(&[Arc::new(fork)], 3, LogOffset::ZERO);
+            live.appends(&entry).iter().map(|(offset, _)| offset.0).collect()
         };
         assert_eq!(kept(6, 0), [1, 3, 5], "a link to the last append needs nothing dead");
         assert_eq!(kept(2, 0), [1, 2, 3, 4, 5]);

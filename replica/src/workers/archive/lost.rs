@@ -10,6 +10,7 @@ use super::reader::RecordReader;
 use crate::features::archive::holders::PlanInput;
 use crate::features::archive::table::{ArchiveFile, FileClass};
 use crate::features::streams::table::Stream;
+use crate::offsets::LogPosition;
 use crate::workers::streams::reader::StreamCursor;
 
 /// Returns a stream that may still have live records in `file`, if there is one.
@@ -18,9 +19,10 @@ pub(super) fn stream_in<'a>(records: &RecordReader, input: &'a PlanInput, file: 
     let may_have_records = |stream: &&Stream| {
         // Finds the stream's first record at or after the start of the file.
         let open = || StreamCursor::open(records, stream, from, StreamStart::Beginning);
-        stream.newest() > from
+        let is_after_file = |place: LogPosition| place >= LogPosition::of(file.next_offset);
+        stream.newest() >= LogPosition::of(from)
             && (file.class() == FileClass::Main || stream.may_have_gaps())
-            && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(|place| place > file.next_offset))
+            && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(is_after_file))
     };
     input.streams.iter().map(|stream| &**stream).filter(|stream| !stream.info.is_dropped).find(may_have_records)
 }

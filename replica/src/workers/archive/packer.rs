@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use graven_frame::{Chain, Frame};
+use graven_raft::Index;
 use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
@@ -15,6 +16,7 @@ use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
 use super::reader::RecordReadError;
 use crate::features::archive::table::{ArchiveFile, FileClass, FileId, PackedStep, Step};
 use crate::id_map::IdMap;
+use crate::offsets::{LogOffset, LogPosition};
 
 /// Limit on a file's uncompressed size, as a multiple of its size limit. It bounds the work of a
 /// rewrite.
@@ -28,7 +30,7 @@ pub(super) struct Packer<'a, D> {
     pub(super) compacted: IdMap<()>,
     /// The log offset after the last record that this archive step has left out of its files so
     /// far.
-    pub(super) omits_before: Cell<u64>,
+    pub(super) omits_before: Cell<LogOffset>,
     /// The files whose live records were all read into new files. A step may replace only those.
     pub(super) copied: RefCell<BTreeSet<FileId>>,
 }
@@ -42,7 +44,7 @@ type NewFile = (ArchiveFile, Vec<u8>);
 #[derive(Default)]
 struct Replacement {
     /// The files that begin in this range of log offsets are removed.
-    replaces: Range<u64>,
+    replaces: Range<LogOffset>,
     new: Option<NewFile>,
 }
 
@@ -67,7 +69,7 @@ impl<'a> Paced<'a> {
         if self.left.is_none_or(|left| left == 0) {
             let admitted = self.pace.admit(BATCH_BYTES);
             if admitted == 0 {
-                return Err(RecordReadError::Missing { offset: 0 });
+                return Err(RecordReadError::Missing { offset: LogOffset::ZERO });
             }
             self.left = Some(admitted as u64);
         }
@@ -79,37 +81,38 @@ impl<'a> Paced<'a> {
 impl<D: Disk> Packer<'_, D> {
     /// Builds an archive step that archives the log up to the offset `target`, or less if the step
     /// reaches its size limits first.
-    pub(super) fn advance(&self, target: u64, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
+    pub(super) fn advance(&self, target: LogOffset, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let log = records.log();
         let from = self.planner.from();
         if from >= target || list.used_percent() >= 100 {
             return Ok(None);
         }
-        let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
+        let Some(mut index) = log.index_of_offset(from.0)?.map(Index) else { return Ok(None) };
 
         let mut builders = [self.builder(), self.builder()];
         let mut front = from;
         let mut read_bytes = 0;
-        self.omits_before.set(0);
+        self.omits_before.set(LogOffset::ZERO);
         'log: while front < target && read_bytes < self.planner.read_bytes_max() {
-            for entry in log.frames(index, u64::MAX, BATCH_BYTES)? {
+            for entry in log.frames(index.0, u64::MAX, BATCH_BYTES)? {
                 let size = builders[0].size_bound() + builders[1].size_bound();
                 let bytes = entry.encoded_len() as u64;
                 let raw_bytes = builders[0].raw_bytes() + builders[1].raw_bytes();
                 let is_full = size > 0 && (size + bytes > file_bytes || raw_bytes + bytes > RAW_FACTOR * file_bytes);
-                if front == target || entry.next_offset() > target || (is_full && entry.header().count > 0) {
+                let next_offset = LogOffset(entry.next_offset());
+                if front == target || next_offset > target || (is_full && entry.header().count > 0) {
                     break 'log;
                 }
 
                 pace.spend(bytes)?;
                 // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
-                assert!(entry.header().base_offset <= front, "the archive would skip the offset {front}");
+                assert!(LogOffset(entry.header().base_offset) <= front, "the archive would skip the offset {front}");
                 self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut builders);
 
-                index += 1;
-                front = entry.next_offset();
+                index = index.next();
+                front = next_offset;
                 read_bytes += bytes;
             }
         }
@@ -139,18 +142,18 @@ impl<D: Disk> Packer<'_, D> {
     fn add_live(&self, entry: &Frame, builder_of: &dyn Fn(u64) -> usize, builders: &mut [Builder]) {
         let live = self.planner.live;
         let header = entry.header();
-        let mut reached = header.base_offset;
+        let mut reached = LogOffset(header.base_offset);
         for (log_offset, group) in live.appends(entry) {
             self.omit(reached..log_offset);
             let batch = ArchivedBatch::of(header, log_offset, live.place_in_stream(&group), &group);
             reached = batch.log_end();
             builders[builder_of(batch.stream)].add(Row::of(&batch), &[batch], &|_| header.chain);
         }
-        self.omit(reached..entry.next_offset());
+        self.omit(reached..LogOffset(entry.next_offset()));
     }
 
     /// Records that the archive step leaves out the records at these log offsets.
-    pub(super) fn omit(&self, offsets: Range<u64>) {
+    pub(super) fn omit(&self, offsets: Range<LogOffset>) {
         if !offsets.is_empty() {
             self.omits_before.set(self.omits_before.get().max(offsets.end));
         }
@@ -166,7 +169,7 @@ impl<D: Disk> Packer<'_, D> {
     ) -> Result<Built, RecordReadError> {
         let Planner { disk, records, file_bytes, .. } = self.planner;
         let mut builder = [self.builder()];
-        self.omits_before.set(0);
+        self.omits_before.set(LogOffset::ZERO);
         if file.packed.is_some() {
             self.copy(&*records.packed(file)?, edit, &mut builder[0], pace)?;
         } else {
@@ -194,10 +197,10 @@ impl<D: Disk> Packer<'_, D> {
     fn merge_with_previous(
         &self,
         new: Option<NewFile>,
-        from: u64,
+        from: LogOffset,
         room: u64,
         pace: &mut Paced<'_>,
-    ) -> Result<(u64, Option<NewFile>), RecordReadError> {
+    ) -> Result<(LogOffset, Option<NewFile>), RecordReadError> {
         let Some((new, new_bytes)) = new else { return Ok((from, None)) };
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let files = list.files_of(new.class());
@@ -255,7 +258,7 @@ impl<D: Disk> Packer<'_, D> {
 
         for row in rows {
             if !live.has_any(row.stream, row.offsets.clone(), row.log_end) {
-                self.omit(0..row.log_end);
+                self.omit(LogOffset::ZERO..row.log_end);
                 continue;
             }
             pace.spend(row.stored_bytes)?;
@@ -279,7 +282,7 @@ impl<D: Disk> Packer<'_, D> {
         // never compacted.
         if let Some(last) = batches.iter().rposition(is_live).filter(|last| last + 1 < batches.len() && !row.has_gaps())
         {
-            self.omit(0..row.log_end);
+            self.omit(LogOffset::ZERO..row.log_end);
             row.end_like(&Row::of(&batches[last]));
             assert!(!batches[last + 1..].iter().any(is_live), "a rewrite would lose a live append");
             batches.truncate(last + 1);
@@ -287,14 +290,14 @@ impl<D: Disk> Packer<'_, D> {
 
         // Forks created by older releases link to an entry's first append, even if that append is
         // dead.
-        let live_index = batches.iter().find(|batch| is_live(batch)).map_or(u64::MAX, |batch| batch.index);
+        let live_index = batches.iter().find(|batch| is_live(batch)).map_or(Index::MAX, |batch| batch.index);
         let first = batches.partition_point(|batch| batch.index < live_index);
         if let Some(dead) = batches[..first].last() {
-            self.omit(0..dead.log_end());
+            self.omit(LogOffset::ZERO..dead.log_end());
             let next = batches.get(first).filter(|next| next.number == dead.end() || row.stream == PLAIN);
             row.offsets.start = dead.end();
             row.previous = dead.place();
-            row.first = next.map_or(dead.log_end() + 1, ArchivedBatch::place);
+            row.first = next.map_or(LogPosition::of(dead.log_end()), ArchivedBatch::place);
             assert!(!batches[..first].iter().any(is_live), "a rewrite would lose a live append");
             batches.drain(..first);
         }

@@ -9,6 +9,7 @@ use graven_wal::Disk;
 use super::live::LiveRecords;
 use super::reader::{RecordReadError, RecordReader};
 use crate::features::archive::table::{ArchiveFile, FileList, Step};
+use crate::offsets::LogOffset;
 
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;
@@ -34,7 +35,7 @@ pub(super) struct Planner<'a, D> {
     pub(super) list: &'a FileList,
     pub(super) live: &'a LiveRecords,
     /// The log's first offset at the time when `live` was computed.
-    pub(super) first_offset: u64,
+    pub(super) first_offset: LogOffset,
     pub(super) segment_bytes: u64,
     /// Whether a node has too little room for a log of this size.
     pub(super) is_pressed: bool,
@@ -61,7 +62,7 @@ pub(super) fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
 
 impl<D: Disk> Planner<'_, D> {
     /// The first offset that is neither archived nor trimmed.
-    pub(super) fn from(&self) -> u64 {
+    pub(super) fn from(&self) -> LogOffset {
         self.list.front.max(self.first_offset)
     }
 
@@ -75,7 +76,7 @@ impl<D: Disk> Planner<'_, D> {
     ///
     /// Entries without visible records are dead too. They count only when disk space is short,
     /// because archiving limits how far back a backup can be restored.
-    pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
+    pub(super) fn dead_prefix(&self, until: LogOffset) -> Result<Option<LogOffset>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
             return Ok(None);
@@ -90,13 +91,15 @@ impl<D: Disk> Planner<'_, D> {
 
         let mut count = 0.0_f64;
         let mut dead = 0.0;
-        let mut last = 0;
-        let mut best = None::<(f64, u64)>;
+        let mut last = LogOffset::ZERO;
+        let mut best = None::<(f64, LogOffset)>;
         for position in positions(bytes, LOG_SAMPLES) {
-            let Some(entry) = log.frame_at_byte(position)?.filter(|entry| entry.next_offset() > offsets.start) else {
+            let Some(entry) = log.frame_at_byte(position)? else { continue };
+            let next_offset = LogOffset(entry.next_offset());
+            if next_offset <= offsets.start {
                 continue;
-            };
-            if entry.next_offset() > offsets.end {
+            }
+            if next_offset > offsets.end {
                 break;
             }
             if !self.is_pressed && self.live.is_housekeeping(&entry) {
@@ -105,7 +108,7 @@ impl<D: Disk> Planner<'_, D> {
 
             count += 1.0;
             dead += self.live.dead_share(&entry);
-            last = entry.next_offset();
+            last = next_offset;
             let gain = dead - DEAD_SHARE * count;
             if dead >= min_dead && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
                 best = Some((gain, last));

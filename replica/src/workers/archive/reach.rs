@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 
 use graven_frame::Frame;
+use graven_raft::Index;
 use graven_wal::{LogReader, ReadError};
 
 use super::live::removes_records;
@@ -13,31 +14,32 @@ use super::plan::BATCH_BYTES;
 use crate::features::archive::table::FileList;
 use crate::features::streams::entry::commands_of;
 use crate::features::streams::table::StreamCommand;
+use crate::offsets::{LogOffset, LogPosition};
 
 /// The time from which a backup of `log` with the archive `list` can be restored. Blocks on the
 /// disk. If the search would read too much, the result is later than necessary.
 ///
 /// # Errors
 /// The log cannot be read.
-pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: u64) -> Result<u64, ReadError> {
-    let last_archived = log.index_of_offset(list.front.saturating_sub(1)).ok().flatten();
+pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: LogOffset) -> Result<u64, ReadError> {
+    let last_archived = log.index_of_offset(list.front.saturating_sub(1).0).ok().flatten();
     let mut needed_ms = match last_archived {
         Some(index) => log.header(index)?.timestamp_ms,
         None => log.base().timestamp_ms,
     };
 
     let mut reach = Reach::new(list, first_offset);
-    let mut index = last_archived.unwrap_or(log.first_index());
+    let mut index = Index(last_archived.unwrap_or(log.first_index()));
     let mut read_bytes = 0;
     while index <= list.as_of && reach.has_omissions {
         if read_bytes > SEARCH_BYTES_MAX {
-            return Ok(log.header(list.as_of)?.timestamp_ms + 1);
+            return Ok(log.header(list.as_of.0)?.timestamp_ms + 1);
         }
-        for entry in log.frames(index, list.as_of, BATCH_BYTES)? {
+        for entry in log.frames(index.0, list.as_of.0, BATCH_BYTES)? {
             if reach.needs(&entry) {
                 needed_ms = entry.header().timestamp_ms;
             }
-            index += 1;
+            index = index.next();
         }
         read_bytes += BATCH_BYTES;
     }
@@ -50,7 +52,7 @@ const SEARCH_BYTES_MAX: usize = 256 << 20;
 /// up to [`FileList::as_of`].
 #[derive(Debug)]
 pub struct Reach {
-    front: u64,
+    front: LogOffset,
     /// Whether the archive may lack any record before its front.
     has_omissions: bool,
     /// The streams that are known to have no archived record left.
@@ -60,13 +62,14 @@ pub struct Reach {
 impl Reach {
     /// Begins a search for the archive `list` of a log that is trimmed up to `first_offset`.
     #[must_use]
-    pub fn new(list: &FileList, first_offset: u64) -> Reach {
-        Reach { front: list.front, has_omissions: first_offset > 0 || list.whole_from() > 0, beyond: HashSet::new() }
+    pub fn new(list: &FileList, first_offset: LogOffset) -> Reach {
+        let has_omissions = first_offset > LogOffset::ZERO || list.whole_from() > LogOffset::ZERO;
+        Reach { front: list.front, has_omissions, beyond: HashSet::new() }
     }
 
     /// Whether every restore must include `entry`.
     pub fn needs(&mut self, entry: &Frame) -> bool {
-        let is_archived = entry.header().count > 0 && entry.header().base_offset < self.front;
+        let is_archived = entry.header().count > 0 && LogOffset(entry.header().base_offset) < self.front;
         (self.has_omissions && self.may_remove_archived(entry)) || is_archived
     }
 
@@ -84,7 +87,7 @@ impl Reach {
             match command {
                 StreamCommand::Advance { id, mark } => {
                     removes |= !self.beyond.contains(&id);
-                    if mark.place > self.front {
+                    if mark.place >= LogPosition::of(self.front) {
                         self.beyond.insert(id);
                     }
                 }

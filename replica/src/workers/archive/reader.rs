@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_frame::{Frame, Header};
+use graven_raft::Index;
 use graven_wal::{Disk, LogReader, ReadError};
 
 use super::format_1::MappedFile;
@@ -13,6 +14,7 @@ use super::packed::window::{self, Reservation, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
 use super::remote::{ObjectFault, Objects, Remote, take_fault};
 use crate::features::archive::table::{ArchiveFile, FileClass, FileId, FileList};
+use crate::offsets::{LogOffset, LogPosition};
 use crate::replica::Replica;
 use crate::workers::streams::directory::Directories;
 
@@ -27,14 +29,14 @@ pub enum RecordReadError {
     /// A log entry fails its checksum.
     Damaged {
         /// Log index of the damaged entry.
-        index: u64,
+        index: Index,
     },
     /// The record precedes the start of this node's log, and is not known to be trimmed. Either the
     /// archive file that should hold the record is damaged or not fetched yet, or this node is
     /// still catching up.
     Missing {
         /// Log offset of the record.
-        offset: u64,
+        offset: LogOffset,
     },
     /// The record is in a file that only the bucket has, and reading it there has failed.
     Bucket(ObjectFault),
@@ -104,7 +106,7 @@ struct FileTable {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Archived {
     pub(crate) frames: Arc<[Frame]>,
-    pub(crate) end: u64,
+    pub(crate) end: LogOffset,
     /// The frames' reservation in the memory budget that all readers share; released on drop.
     _room: Option<Arc<Reservation>>,
 }
@@ -136,7 +138,7 @@ impl RecordReader {
         let shared = Shared {
             open,
             first_offset,
-            front: AtomicU64::new(list.front),
+            front: AtomicU64::new(list.front.0),
             file_table: Mutex::new(FileTable { list, ..FileTable::default() }),
             directories: Directories::default(),
             cache: Cache::default(),
@@ -179,14 +181,19 @@ impl RecordReader {
 
     /// The log offset up to which this node's archive holds all live records. Never blocks.
     #[must_use]
-    pub fn front(&self) -> u64 {
-        self.shared.front.load(Ordering::Acquire)
+    pub fn front(&self) -> LogOffset {
+        LogOffset(self.shared.front.load(Ordering::Acquire))
     }
 
     /// Offset of the oldest record that no trim of the log has removed. Never blocks.
     #[must_use]
-    pub fn first_offset(&self) -> u64 {
-        self.shared.first_offset.load(Ordering::Acquire)
+    pub fn first_offset(&self) -> LogOffset {
+        LogOffset(self.shared.first_offset.load(Ordering::Acquire))
+    }
+
+    /// The offset at which this node's oldest segment begins.
+    fn log_begins(&self) -> LogOffset {
+        LogOffset(self.log.base().next_offset)
     }
 
     /// The verified entry with the record at `offset`. An entry from the archive has only the run
@@ -195,14 +202,14 @@ impl RecordReader {
     ///
     /// # Errors
     /// [`RecordReadError`].
-    pub fn frame_at(&self, offset: u64) -> Result<Option<Frame>, RecordReadError> {
+    pub fn frame_at(&self, offset: LogOffset) -> Result<Option<Frame>, RecordReadError> {
         let found =
-            self.log.index_of_offset(offset).and_then(|index| index.map(|index| self.log.frame(index)).transpose());
+            self.log.index_of_offset(offset.0).and_then(|index| index.map(|index| self.log.frame(index)).transpose());
         match found {
             Ok(Some(frame)) if frame.verify(None).is_err() => {
-                Err(RecordReadError::Damaged { index: frame.header().index })
+                Err(RecordReadError::Damaged { index: Index(frame.header().index) })
             }
-            Err(ReadError::Trimmed { .. }) if self.log.base().next_offset <= self.first_offset() => Ok(None),
+            Err(ReadError::Trimmed { .. }) if self.log_begins() <= self.first_offset() => Ok(None),
             Err(ReadError::Trimmed { .. }) => self.archived_frame_at(offset),
             found => Ok(found?),
         }
@@ -213,20 +220,20 @@ impl RecordReader {
     ///
     /// # Errors
     /// [`RecordReadError`].
-    pub fn archived_frame_at(&self, offset: u64) -> Result<Option<Frame>, RecordReadError> {
-        let archived = self.archived_in(offset..offset + 1, 0)?;
-        Ok(archived.frames.first().filter(|frame| frame.header().base_offset <= offset).cloned())
+    pub fn archived_frame_at(&self, offset: LogOffset) -> Result<Option<Frame>, RecordReadError> {
+        let archived = self.archived_in(offset..offset.next(), 0)?;
+        Ok(archived.frames.first().filter(|frame| LogOffset(frame.header().base_offset) <= offset).cloned())
     }
 
     /// Looks up the archived append at the log position `place`. Tries each of `streams` in order,
     /// until one has an index row for that position.
     pub(crate) fn find(
         &self,
-        place: u64,
+        place: LogPosition,
         streams: &mut dyn Iterator<Item = u64>,
     ) -> Result<InArchive, RecordReadError> {
-        let offset = place - 1;
-        let log_begins = self.log.base().next_offset;
+        let offset = place.offset_or_zero();
+        let log_begins = self.log_begins();
         if offset < log_begins && log_begins <= self.first_offset() {
             return Ok(InArchive::Nothing);
         }
@@ -255,13 +262,13 @@ impl RecordReader {
 
     /// Like [`RecordReader::find`], for one file. Returns `None` if the file is damaged, and
     /// `Some(None)` if it does not have the append.
-    fn find_in(&self, opened: Opened, place: u64, streams: &[u64]) -> Option<Option<InArchive>> {
+    fn find_in(&self, opened: Opened, place: LogPosition, streams: &[u64]) -> Option<Option<InArchive>> {
         match opened {
             Opened::Mapped(mapped) => {
-                let offset = place - 1;
-                let is_wanted = |header: &Header, _| header.next_offset() > offset;
+                let offset = place.offset_or_zero();
+                let is_wanted = |header: &Header, _| LogOffset(header.next_offset()) > offset;
                 let frame = mapped.frames(|point| point.offset <= offset, is_wanted, 0)?.pop();
-                Some(frame.filter(|frame| frame.header().base_offset <= offset).map(InArchive::Frame))
+                Some(frame.filter(|frame| LogOffset(frame.header().base_offset) <= offset).map(InArchive::Frame))
             }
             Opened::Packed(packed) => {
                 for stream in streams {
@@ -276,12 +283,12 @@ impl RecordReader {
 
     /// A lower bound for the log offset at which the append containing `offset` begins: the first
     /// offset of the archive files that cover `offset`.
-    pub(crate) fn file_begins(&self, offset: u64) -> u64 {
+    pub(crate) fn file_begins(&self, offset: LogOffset) -> LogOffset {
         let list = self.list();
         // A node that is catching up may not know the archive file yet. Return 0 then, so that a
         // search fails instead of skipping records.
-        let bound = if offset < list.front { offset } else { 0 };
-        files_at(&list, offset).map(|file| file.first_offset).fold(bound, u64::min)
+        let bound = if offset < list.front { offset } else { LogOffset::ZERO };
+        files_at(&list, offset).map(|file| file.first_offset).fold(bound, LogOffset::min)
     }
 
     /// The offset of the first stored record with at least this timestamp, in an entry up to
@@ -289,11 +296,13 @@ impl RecordReader {
     ///
     /// # Errors
     /// [`RecordReadError`].
-    pub fn offset_of_time(&self, ms: u64, last_index: u64) -> Result<Option<u64>, RecordReadError> {
-        let in_log = self.log.index_of_time(ms)?.filter(|index| *index <= last_index);
-        let in_log = in_log.map(|index| self.log.header(index)).transpose()?.map(|header| header.base_offset);
+    pub fn offset_of_time(&self, ms: u64, last_index: Index) -> Result<Option<LogOffset>, RecordReadError> {
+        let in_log = self.log.index_of_time(ms)?.filter(|index| Index(*index) <= last_index);
+        let in_log = in_log.map(|index| self.log.header(index)).transpose()?;
+        let in_log = in_log.map(|header| LogOffset(header.base_offset));
         let base = self.log.base();
-        if ms > base.timestamp_ms || base.next_offset <= self.first_offset() {
+        let log_begins = LogOffset(base.next_offset);
+        if ms > base.timestamp_ms || log_begins <= self.first_offset() {
             return Ok(in_log);
         }
 
@@ -306,19 +315,19 @@ impl RecordReader {
         }
         match found.into_iter().min() {
             Some(offset) => Ok(Some(offset)),
-            None if list.front >= base.next_offset => Ok(in_log),
+            None if list.front >= log_begins => Ok(in_log),
             None => Err(RecordReadError::Missing { offset: list.front }),
         }
     }
 
-    fn time_in(&self, file: &ArchiveFile, ms: u64) -> Result<Option<u64>, RecordReadError> {
+    fn time_in(&self, file: &ArchiveFile, ms: u64) -> Result<Option<LogOffset>, RecordReadError> {
         // The file table is not locked during the search, which may wait for the bucket.
         let opened = self.open(&mut self.file_table(), file);
         let found = opened.and_then(|opened| match opened {
             Opened::Mapped(mapped) => {
                 let frames =
                     mapped.frames(|point| point.timestamp_ms < ms, |header, _| header.timestamp_ms >= ms, 0)?;
-                Some(frames.first().map(|frame| frame.header().base_offset))
+                Some(frames.first().map(|frame| LogOffset(frame.header().base_offset)))
             }
             Opened::Packed(packed) => packed.offset_of_time(self.cache(), ms),
         });
@@ -328,17 +337,18 @@ impl RecordReader {
     /// Reads about `max_bytes` or more of archived records, starting at `offset`, which must
     /// precede the log. Fails with [`ReadError::Trimmed`] if all records before the log are
     /// trimmed.
-    pub(crate) fn archived(&self, offset: u64, max_bytes: usize) -> Result<Archived, RecordReadError> {
+    pub(crate) fn archived(&self, offset: LogOffset, max_bytes: usize) -> Result<Archived, RecordReadError> {
         let base = self.log.base();
-        if base.next_offset <= self.first_offset() {
+        let log_begins = LogOffset(base.next_offset);
+        if log_begins <= self.first_offset() {
             return Err(ReadError::Trimmed { index: base.index, first: base.index + 1 }.into());
         }
         // Stop where the log begins, because a reader can switch to the log only at an entry
         // boundary.
-        self.archived_in(offset..base.next_offset, max_bytes)
+        self.archived_in(offset..log_begins, max_bytes)
     }
 
-    fn archived_in(&self, offsets: Range<u64>, max_bytes: usize) -> Result<Archived, RecordReadError> {
+    fn archived_in(&self, offsets: Range<LogOffset>, max_bytes: usize) -> Result<Archived, RecordReadError> {
         let offset = offsets.start;
         let mut file_table = self.file_table();
         let list = Arc::clone(&file_table.list);
@@ -349,7 +359,7 @@ impl RecordReader {
         // Stop reading at the next offset where an archive file of either class begins or ends.
         let edges = next_files(&list, offset)
             .map(|file| if file.first_offset > offset { file.first_offset } else { file.next_offset });
-        let end = edges.fold(offsets.end.min(list.front), u64::min);
+        let end = edges.fold(offsets.end.min(list.front), LogOffset::min);
         let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut file_table, file))).collect();
         drop(file_table);
 
@@ -360,11 +370,11 @@ impl RecordReader {
                 Opened::Packed(file) => packed.push(file),
                 // A format 1 file never overlaps a file of the compacted class.
                 Opened::Mapped(mapped) => {
-                    let is_wanted = |header: &Header, _| header.next_offset() > offset;
+                    let is_wanted = |header: &Header, _| LogOffset(header.next_offset()) > offset;
                     let mut frames =
                         mapped.frames(|point| point.offset <= offset, is_wanted, max_bytes).ok_or_else(damaged)?;
-                    frames.retain(|frame| frame.header().base_offset < end);
-                    let end = frames.last().map_or(end, Frame::next_offset);
+                    frames.retain(|frame| LogOffset(frame.header().base_offset) < end);
+                    let end = frames.last().map_or(end, |frame| LogOffset(frame.next_offset()));
                     return Ok(Archived { end, frames: frames.into(), _room: None });
                 }
             }
@@ -378,7 +388,7 @@ impl RecordReader {
 
     /// The frame at the byte `position` of a file of format 1, for sampling.
     pub(super) fn frame_in(&self, file: &ArchiveFile, position: u64) -> Result<Option<Frame>, RecordReadError> {
-        let is_wanted = |header: &Header, end| end > position || header.next_offset() == file.next_offset;
+        let is_wanted = |header: &Header, end| end > position || LogOffset(header.next_offset()) == file.next_offset;
         let opened = self.open(&mut self.file_table(), file);
         let frames = match opened {
             Some(Opened::Mapped(mapped)) => mapped.frames(|point| point.position <= position, is_wanted, 0),
@@ -409,7 +419,7 @@ impl RecordReader {
     }
 
     /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
-    pub(crate) fn damaged(&self, id: FileId, offset: u64) -> RecordReadError {
+    pub(crate) fn damaged(&self, id: FileId, offset: LogOffset) -> RecordReadError {
         if let Some(fault) = take_fault(id) {
             self.note_fault(id, &fault);
             return RecordReadError::Bucket(fault);
@@ -471,7 +481,7 @@ impl RecordReader {
             let FileTable { list: old, open, .. } = &mut *file_table;
             open.retain(|id, _| object(list, *id).is_some_and(|home| object(old, *id) == Some(home)));
             file_table.list = Arc::clone(list);
-            self.shared.front.store(list.front, Ordering::Release);
+            self.shared.front.store(list.front.0, Ordering::Release);
         }
     }
 
@@ -481,13 +491,13 @@ impl RecordReader {
 }
 
 /// For each of the archive's two file classes, the first file that ends after `offset`.
-fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
+fn next_files(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
     let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class));
     classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
 }
 
 /// The archive files whose offset ranges include `offset`.
-fn files_at(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
+fn files_at(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
     next_files(list, offset).filter(move |file| file.first_offset <= offset)
 }
 

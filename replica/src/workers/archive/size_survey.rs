@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use graven_frame::{Frame, Kind};
+use graven_raft::Index;
 use graven_wal::LogReader;
 
 use super::live::LiveRecords;
@@ -19,6 +20,7 @@ use super::plan::positions;
 use super::reader::RecordReader;
 use crate::features::archive::table::{ArchiveFile, FileId};
 use crate::features::retention::survey::{Excess, SizeSurvey};
+use crate::offsets::{LogOffset, StreamOffset};
 
 /// The number of samples in the newest `bytes` of the log. The distance between samples doubles
 /// after this many, so that their number is logarithmic in the size of the log.
@@ -33,7 +35,7 @@ const MARGIN_ERRORS: f64 = 3.0;
 pub struct SizeSurveyor {
     file_bytes: BTreeMap<FileId, u64>,
     /// The first offset of each stream that counted in `file_bytes`, by its id.
-    first_offsets: BTreeMap<u64, u64>,
+    first_offsets: BTreeMap<u64, StreamOffset>,
     last_id: u64,
 }
 
@@ -77,7 +79,7 @@ impl SizeSurveyor {
         counted: &LiveRecords,
         records: &RecordReader,
         mut missing_bytes: u64,
-    ) -> u64 {
+    ) -> LogOffset {
         let cached = std::mem::take(&mut self.file_bytes);
         for file in files {
             if missing_bytes == 0 {
@@ -88,7 +90,7 @@ impl SizeSurveyor {
                 missing_bytes = missing_bytes.saturating_sub(bytes);
             }
         }
-        0
+        LogOffset::ZERO
     }
 }
 
@@ -121,13 +123,13 @@ fn counted_share(entry: &Frame, counted: &LiveRecords) -> f64 {
 
 enum LogSample {
     /// Enough bytes count from the offset `before` on.
-    Exceeds { before: u64 },
+    Exceeds { before: LogOffset },
     /// At least this many bytes count, which is less than retention keeps.
     Has { bytes: u64 },
 }
 
 /// Samples the log backwards, from its end to the offset `from`.
-fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from: u64) -> LogSample {
+fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from: LogOffset) -> LogSample {
     let mut estimate = Estimate::default();
     let mut stride = (survey.keep_bytes / SAMPLES_PER_STRIDE).max(1);
     let mut end = log.stats().bytes;
@@ -138,14 +140,14 @@ fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from:
         // The jitter keeps the samples from lining up with a periodic pattern of appends.
         let jitter = (start.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8) % stride;
         let entry = log.frame_at_byte(start + jitter).ok().flatten();
-        let entry = entry.filter(|entry| entry.header().index <= survey.index);
+        let entry = entry.filter(|entry| Index(entry.header().index) <= survey.index);
 
         let share = match &entry {
             None => 0.0,
-            Some(entry) if entry.header().base_offset < from => break,
+            Some(entry) if LogOffset(entry.header().base_offset) < from => break,
             Some(entry) if estimate.lower_bound() >= survey.keep_bytes => {
                 // The bytes that were counted lie after this sample, but may be in the same entry.
-                return LogSample::Exceeds { before: entry.header().base_offset };
+                return LogSample::Exceeds { before: LogOffset(entry.header().base_offset) };
             }
             Some(entry) if sampled == Some(entry.header().index) => estimate.last_share,
             Some(entry) => counted_share(entry, counted),

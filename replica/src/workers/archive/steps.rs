@@ -12,6 +12,7 @@ use super::reader::RecordReadError;
 use crate::features::archive::holders::PlanInput;
 use crate::features::archive::table::{ArchiveFile, FileId};
 use crate::features::archive::timing::Timing;
+use crate::offsets::LogOffset;
 
 /// Archiving may be delayed by an eighth of the configured age, so that records are archived in a
 /// few large batches.
@@ -59,7 +60,7 @@ impl Steps {
         let wants_turn = self.is_compacting() || may_begin_pass;
         if !self.has_advanced || !wants_turn {
             self.has_advanced = false;
-            let demanded = timing.demand.map_or(0, |demand| demand.until.min(input.end));
+            let demanded = timing.demand.map_or(LogOffset::ZERO, |demand| demand.until.min(input.end));
             let mut target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?;
 
             // `archive.after = "never"` still allows freeing old values and bookkeeping.
@@ -122,17 +123,21 @@ pub(super) fn is_worth_rewriting(file: &ArchiveFile, dead_bytes: u64) -> bool {
 
 /// The offset up to which the log is due for archiving because of its age or size; 0 if nothing is
 /// due. `lag_ms_max` is the lowest maximum compaction lag of the streams with unarchived records.
-fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max: u64) -> Result<u64, RecordReadError> {
+fn regular_target<D: Disk>(
+    planner: &Planner<'_, D>,
+    timing: &Timing,
+    lag_ms_max: u64,
+) -> Result<LogOffset, RecordReadError> {
     let log = planner.records.log();
     let from = planner.from();
-    let Some(after_ms) = timing.after_ms.map(|after_ms| after_ms.min(lag_ms_max)) else { return Ok(0) };
-    let Some(oldest) = log.index_of_offset(from)? else { return Ok(0) };
+    let Some(after_ms) = timing.after_ms.map(|after_ms| after_ms.min(lag_ms_max)) else { return Ok(LogOffset::ZERO) };
+    let Some(oldest) = log.index_of_offset(from.0)? else { return Ok(LogOffset::ZERO) };
 
-    let mut target = 0;
+    let mut target = LogOffset::ZERO;
     let newest_ms = timing.time_ms.saturating_sub(after_ms);
     if log.header(oldest)?.timestamp_ms + (after_ms / SLACK_PARTS).min(SLACK_MS_MAX) < newest_ms {
         let young = log.index_of_time(newest_ms)?.map(|index| log.header(index)).transpose()?;
-        target = young.map_or(u64::MAX, |header| header.base_offset);
+        target = young.map_or(LogOffset::MAX, |header| LogOffset(header.base_offset));
     }
     Ok(target.max(target_for_size(planner, timing.log_bytes)?))
 }
@@ -145,15 +150,16 @@ pub(super) fn log_bytes_max(input: &PlanInput) -> u64 {
 
 /// The offset up to which the log is due for archiving if only `log_bytes` may stay; 0 if nothing
 /// is due.
-fn target_for_size<D: Disk>(planner: &Planner<'_, D>, log_bytes: u64) -> Result<u64, RecordReadError> {
+fn target_for_size<D: Disk>(planner: &Planner<'_, D>, log_bytes: u64) -> Result<LogOffset, RecordReadError> {
     if log_bytes == 0 {
-        return Ok(u64::MAX);
+        return Ok(LogOffset::MAX);
     }
 
     let log = planner.records.log();
-    let offset_before = |kept_bytes: u64| -> Result<u64, RecordReadError> {
-        let Some(position) = log.stats().bytes.checked_sub(kept_bytes) else { return Ok(0) };
-        Ok(log.frame_at_byte(position)?.map_or(0, |entry| entry.next_offset()))
+    let offset_before = |kept_bytes: u64| -> Result<LogOffset, RecordReadError> {
+        let Some(position) = log.stats().bytes.checked_sub(kept_bytes) else { return Ok(LogOffset::ZERO) };
+        Ok(log.frame_at_byte(position)?.map_or(LogOffset::ZERO, |entry| LogOffset(entry.next_offset())))
     };
-    if offset_before(log_bytes)? > planner.from() { offset_before(log_bytes - log_bytes / 4) } else { Ok(0) }
+    let is_due = offset_before(log_bytes)? > planner.from();
+    if is_due { offset_before(log_bytes - log_bytes / 4) } else { Ok(LogOffset::ZERO) }
 }

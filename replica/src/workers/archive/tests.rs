@@ -25,6 +25,7 @@ use crate::features::archive::timing::{Demand, Timing};
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::work::table::{CursorChange, CursorCommand};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::testing::{START, TestNode};
 use crate::workers::archive::archiver::{Archiver, Peers};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
@@ -122,7 +123,7 @@ impl Fixture {
 
     /// Runs a round of the archiver. Returns the last archiving request that it completed.
     fn round(&mut self) -> Option<Demand> {
-        let mut task = self.node.replica.archive_task(Some(u64::MAX));
+        let mut task = self.node.replica.archive_task(Some(LogOffset::MAX));
         task.timing = Timing { time_ms: self.node.now.wall_ms, ..self.timing };
         let round = self.keeper.round(&task, &mut Alone);
         assert_eq!(round.problem, None);
@@ -138,7 +139,8 @@ impl Fixture {
 
     fn archive_now(&mut self) {
         self.node.pass(1);
-        let demand = Some(Demand { until: self.node.replica.view().next_offset, since_ms: self.node.now.wall_ms });
+        let until = LogOffset(self.node.replica.view().next_offset);
+        let demand = Some(Demand { until, since_ms: self.node.now.wall_ms });
         self.timing.demand = demand;
         assert!((0..200).any(|_| self.round() == demand), "the demand is not served");
         self.timing.demand = None;
@@ -146,9 +148,9 @@ impl Fixture {
 
     fn try_read(&self, name: &str) -> Result<Vec<Frame>, RecordReadError> {
         let (stream, mut all) = (self.row(name), Vec::new());
-        let (mut cursor, _) = StreamCursor::open(&self.reader, stream, 0, StreamStart::Beginning)?;
-        while cursor.next_offset() < stream.info.next_offset {
-            match cursor.read(&self.reader, stream, 0, 4096)? {
+        let (mut cursor, _) = StreamCursor::open(&self.reader, stream, LogOffset::ZERO, StreamStart::Beginning)?;
+        while cursor.next_offset() < stream.next_offset() {
+            match cursor.read(&self.reader, stream, LogOffset::ZERO, 4096)? {
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => all.extend(frames),
                 step @ StreamStep::Trimmed { .. } => panic!("{step:?}"),
             }
@@ -197,7 +199,7 @@ fn the_front_follows_the_age_and_the_size_of_the_log_unless_that_is_turned_off()
         fixture.node.pass(wait_ms);
         (0..10).for_each(|_| assert!(fixture.node.append()));
         fixture.rounds();
-        fixture.node.replica.archive().front
+        fixture.node.replica.archive().front.0
     };
     let by_age = Timing { after_ms: Some(8000), ..Timing::default() };
     assert_eq!([8500, 9100].map(|ms| front_after(by_age, ms)), [0, 10], "steps wait for an eighth more");
@@ -228,11 +230,11 @@ fn a_tombstone_outlives_its_values_and_waits_for_cursors_and_the_last_record_sta
     fixture.node.pass(900);
     fixture.archive_now();
     assert_eq!(fixture.offsets(), [3, 4, 5], "the time counts from the removal of the values");
-    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(4))));
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(StreamOffset(4)))));
     fixture.node.pass(200);
     fixture.archive_now();
     assert_eq!(fixture.offsets(), [4, 5]);
-    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Set(6))));
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Set(StreamOffset(6)))));
     fixture.archive_now();
     assert_eq!(fixture.offsets(), [5]);
 }
@@ -261,10 +263,11 @@ fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
     let one = fixture.row("a").kept_bytes();
     ["b=1", "c=1", "c=2 c=3", "c=4"].into_iter().for_each(|words| fixture.append(words));
     fixture.archive_now();
-    assert_eq!((fixture.row("a").kept_bytes(), fixture.row("a").first_offset()), (3 * one, 0));
-    let joined = Joined { stream: fixture.row("a").clone().into(), floor: 0, misses: Misses::Nothing };
-    let last_two = LastRecords::new(vec![joined], 2, 6).step(&mut Entries::new(&fixture.reader, 0));
-    assert_eq!(last_two.expect("readable"), Some(1));
+    assert_eq!((fixture.row("a").kept_bytes(), fixture.row("a").first_offset()), (3 * one, StreamOffset::ZERO));
+    let joined = Joined { stream: fixture.row("a").clone().into(), floor: StreamOffset::ZERO, misses: Misses::Nothing };
+    let mut entries = Entries::new(&fixture.reader, LogOffset::ZERO);
+    let last_two = LastRecords::new(vec![joined], 2, LogOffset(6)).step(&mut entries);
+    assert_eq!(last_two.expect("readable"), Some(LogOffset(1)));
     for (records, first) in [(2, 1), (1, 2)] {
         let changes = StreamChanges { keep_bytes: Some(Some(records * one - 2)), ..StreamChanges::default() };
         assert!(fixture.submit(StreamCommand::Set { id: 1, changes }));
@@ -274,7 +277,7 @@ fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
         let (trims, _) =
             due.typed::<crate::features::streams::trim::DueStreams>().expect("typed").plan(&fixture.reader);
         assert!(fixture.submit(trims));
-        assert_eq!(fixture.row("a").first_offset(), first, "the gap before the first record stays");
+        assert_eq!(fixture.row("a").first_offset(), StreamOffset(first), "the gap before the first record stays");
     }
 }
 
@@ -317,8 +320,9 @@ fn forks_and_work_queues_exclude_compaction() {
     };
     let take = |fixture: &mut Fixture, id| {
         let terms = Terms { max: 1, attempts: 1, lease_ms: 1000, ..Terms::default() };
-        assert!(fixture.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Create(0))));
-        fixture.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Take { terms, first: 0, end: 0 }))
+        assert!(fixture.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Create(StreamOffset::ZERO))));
+        let change = CursorChange::Take { terms, first: StreamOffset::ZERO, end: StreamOffset::ZERO };
+        fixture.submit(CursorCommand::new(id, "workers".to_owned(), change))
     };
     assert_eq!([fixture.submit(fork(1)), take(&mut fixture, 1)], [false; 2]);
     assert_eq!([fixture.submit(fork(2)), take(&mut fixture, 3)], [true; 2]);
@@ -341,10 +345,11 @@ fn a_topic_reader_within_an_append_fails_while_its_node_does_not_know_the_archiv
     fixture.rounds();
     assert!(unaware.log().base().next_offset > 3, "the append is only in the archive");
     let read = |reader: &RecordReader| {
-        let mut cursor = SetCursor::new(1);
-        cursor.update(vec![Joined { stream: fixture.row("a").clone().into(), floor: 0, misses: Misses::Nothing }], 83);
+        let mut cursor = SetCursor::new(LogOffset(1));
+        let stream = fixture.row("a").clone().into();
+        cursor.update(vec![Joined { stream, floor: StreamOffset::ZERO, misses: Misses::Nothing }], LogOffset(83));
         cursor
-            .read(&mut Entries::new(reader, 0), 83, 4096)
+            .read(&mut Entries::new(reader, LogOffset::ZERO), LogOffset(83), 4096)
             .map(|frames| frames.iter().map(|it| it.header().count).sum())
     };
     assert!(matches!(read(&fixture.reader), Ok(2_u32)));
@@ -358,7 +363,8 @@ fn any_damaged_byte_is_an_error_and_never_a_gap() {
     fixture.archive_now();
     let (file, intact) = (fixture.node.replica.archive().files[0].clone(), fixture.try_read("a").expect("readable"));
     let bytes = assemble(&fixture.disk, &file, |_, _| None).expect("intact");
-    assert_eq!(Vec::from_iter(frames_at(&file, bytes, &[0, 1, 2, 4]).iter().map(|(at, _)| *at)), [2, 4]);
+    let found = frames_at(&file, bytes, &[0, 1, 2, 4].map(LogOffset));
+    assert_eq!(Vec::from_iter(found.iter().map(|(at, _)| at.0)), [2, 4]);
     for at in 0..file.bytes {
         fixture.disk.rot(&file.id.name(), at, |byte| *byte ^= 1);
         fixture.reader = fixture.node.replica.record_reader(fixture.node.wal.reader(), fixture.disk.clone());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 
 use bytes::Bytes;
+use graven_raft::Index;
 use graven_snapshot::body::{self, BodyReader};
 use graven_wal::{Disk, LogBase};
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,6 +22,7 @@ use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 use crate::features::archive::uploads::BucketCommand;
 use crate::features::bucket::task::BucketTask;
 use crate::log_view::Mark;
+use crate::offsets::LogOffset;
 use crate::workers::archive::file::assemble;
 
 /// Maximum size of one object of a snapshot.
@@ -417,13 +419,12 @@ impl<D: Disk> BucketUploader<D> {
 
         // A new base is due if it halves the log that a restore replays. Both entries and records
         // are counted, because entries differ in size and some have no records.
-        let halves = |old: u64, new: u64, end: u64| new > old && new - old >= end.saturating_sub(new);
-        let halves_restore = halves(base.name.checkpoint, task.checkpoint.unwrap_or(0), task.at.index)
-            || halves(
-                base.checkpoint.map_or(0, |checkpoint| checkpoint.next_offset),
-                task.checkpoint_offset,
-                task.at.next_offset,
-            );
+        let halves = |saved: u64, left: u64| saved > 0 && saved >= left;
+        let new_index = task.checkpoint.unwrap_or(Index::ZERO);
+        let old_offset = base.checkpoint.map_or(LogOffset::ZERO, |checkpoint| checkpoint.next_offset);
+        let new_offset = task.checkpoint_offset;
+        let halves_restore = halves(new_index.since(base.name.checkpoint), task.at.index.since(new_index))
+            || halves(new_offset.since(old_offset), task.at.next_offset.since(new_offset));
         // The pause grows with the number of bases, which keeps that number in the hundreds.
         let has_rested =
             age_ms >= self.settings.every_ms.saturating_mul((inventory.objects.bases().len() as u64).saturating_sub(1));
@@ -438,8 +439,8 @@ impl<D: Disk> BucketUploader<D> {
     /// Estimates the size of the entries between the checkpoints of `base` and of `task`. Uses the
     /// log's average entry size, because those entries may already be deleted.
     fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
-        let entry_bytes = self.log.stats().bytes / task.at.index.saturating_sub(self.log.base().index).max(1);
-        task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint).saturating_mul(entry_bytes)
+        let entry_bytes = self.log.stats().bytes / task.at.index.since(Index(self.log.base().index)).max(1);
+        task.checkpoint.unwrap_or(Index::ZERO).since(base.name.checkpoint).saturating_mul(entry_bytes)
     }
 
     /// Uploads the checkpoint of the next base, and describes that base.
@@ -473,7 +474,7 @@ impl<D: Disk> BucketUploader<D> {
             name: BaseName {
                 index: at.index,
                 timestamp_ms: at.timestamp_ms,
-                checkpoint: checkpoint.map_or(0, |checkpoint| checkpoint.index),
+                checkpoint: checkpoint.map_or(Index::ZERO, |checkpoint| checkpoint.index),
                 digest: 0,
             },
             next_offset: at.next_offset,
@@ -491,12 +492,13 @@ impl<D: Disk> BucketUploader<D> {
         &self,
         store: &dyn Store,
         task: &BucketTask,
-        index: u64,
+        index: Index,
     ) -> Result<BaseCheckpoint, BucketError> {
-        let found = graven_snapshot::load(&self.disk, index);
-        let found = found.map_err(|_| BucketError::Local(graven_snapshot::name_of(index)))?;
+        let found = graven_snapshot::load(&self.disk, index.0);
+        let found = found.map_err(|_| BucketError::Local(graven_snapshot::name_of(index.0)))?;
         let bytes = Bytes::from(found.encode());
-        let checkpoint = BaseCheckpoint { index, next_offset: found.base.next_offset, digest: xxh3_64(&bytes) };
+        let next_offset = LogOffset(found.base.next_offset);
+        let checkpoint = BaseCheckpoint { index, next_offset, digest: xxh3_64(&bytes) };
         self.writes.put_verified(store, task.cluster, checkpoint.name(), bytes.clone()).await?;
         self.note(task, checkpoint.name(), bytes.len() as u64);
         Ok(checkpoint)

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use graven_raft::Index;
+
 use super::objects::Base;
 use super::store::{BucketError, Store};
 use crate::effect::values::SnapshotMeta;
@@ -37,7 +39,7 @@ impl Listing {
 
     /// The log objects, ascending by their first entries.
     pub fn logs(&self) -> impl Iterator<Item = LogName> + '_ {
-        let from = Name::Log(LogName { first: 0, last: 0, chain: 0 });
+        let from = Name::Log(LogName { first: Index::ZERO, last: Index::ZERO, chain: 0 });
         self.0.range(from..).map_while(|(name, _)| if let Name::Log(log) = name { Some(*log) } else { None })
     }
 
@@ -90,11 +92,11 @@ impl Listing {
 /// Contiguous ranges of log entries. Maps the index before a range's first entry to the index of
 /// its last entry.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Runs(BTreeMap<u64, u64>);
+pub(super) struct Runs(BTreeMap<Index, Index>);
 
 impl Runs {
     pub(super) fn add(&mut self, log: LogName) {
-        let mut after = log.first - 1;
+        let mut after = log.first.previous();
         let mut last = log.last;
         while let Some((&start, &end)) = self.0.range(..=last).next_back().filter(|(_, end)| **end >= after) {
             self.0.remove(&start);
@@ -105,7 +107,7 @@ impl Runs {
     }
 
     /// The last entry that follows the entry `after` without a gap; `after` itself if none does.
-    pub(super) fn end(&self, after: u64) -> u64 {
+    pub(super) fn end(&self, after: Index) -> Index {
         self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
     }
 

@@ -8,6 +8,7 @@
 //! also works out which period can be restored. The end of that period is the *recovery point*.
 
 use bytes::Bytes;
+use graven_raft::Index;
 use graven_wal::Disk;
 
 use super::backoff::Backoff;
@@ -62,11 +63,11 @@ impl<D: Disk> BucketUploader<D> {
         &self,
         store: &dyn Store,
         cluster: u128,
-        mut uploaded: u64,
-        committed: u64,
+        mut uploaded: Index,
+        committed: Index,
     ) -> Result<(), BucketError> {
         while uploaded < committed {
-            let (name, bytes) = self.build_object(uploaded + 1, committed)?;
+            let (name, bytes) = self.build_object(uploaded.next(), committed)?;
             self.writes.put_verified(store, cluster, Name::Log(name), bytes).await?;
             uploaded = name.last;
         }
@@ -96,26 +97,26 @@ impl<D: Disk> BucketUploader<D> {
         let is_due = time.steady_ms >= shared.next_log_ms || fills_object || delays_deletion;
 
         if shared.sending.is_none() && uploaded < task.at.index && is_due {
-            shared.sending = Some(self.build_object(uploaded + 1, task.at.index)?);
+            shared.sending = Some(self.build_object(uploaded.next(), task.at.index)?);
         }
         Ok(shared.sending.clone())
     }
 
-    fn build_object(&self, first: u64, last: u64) -> Result<(LogName, Bytes), BucketError> {
+    fn build_object(&self, first: Index, last: Index) -> Result<(LogName, Bytes), BucketError> {
         build_log(&self.log, first, last).map_err(|index| BucketError::Local(format!("the entry {index}")))
     }
 
     /// Recomputes the backlog and the restorable period. Returns the last entry that needs no
     /// upload, or `None` before the first listing of the bucket.
-    fn update_progress(&self, shared: &mut Shared, task: &BucketTask, time: Time) -> Option<u64> {
+    fn update_progress(&self, shared: &mut Shared, task: &BucketTask, time: Time) -> Option<Index> {
         let Shared { inventory, progress, .. } = shared;
         let inventory = inventory.as_ref()?;
 
         let uploaded = inventory.runs.end(inventory.anchor(&self.log, task));
-        let first_waiting = self.log.header(uploaded + 1).ok().filter(|_| uploaded < task.at.index);
+        let first_waiting = self.log.header(uploaded.next().0).ok().filter(|_| uploaded < task.at.index);
         progress.uploaded = Some(uploaded);
         progress.waiting_log_bytes =
-            first_waiting.map_or(0, |entry| self.bytes_from(entry.index).max(entry.frame_len() as u64));
+            first_waiting.map_or(0, |entry| self.bytes_from(Index(entry.index)).max(entry.frame_len() as u64));
         progress.earliest_ms = earliest_restorable_ms(inventory);
 
         // Log objects advance the recovery point only if they follow an intact base without a gap.
@@ -134,7 +135,7 @@ impl<D: Disk> BucketUploader<D> {
     }
 
     /// The size of the log from the entry `index` on, to within a thousandth of the whole log.
-    pub fn bytes_from(&self, index: u64) -> u64 {
+    pub fn bytes_from(&self, index: Index) -> u64 {
         let total = self.log.stats().bytes;
 
         // Binary search for the entry's byte position in the log.
@@ -143,7 +144,7 @@ impl<D: Disk> BucketUploader<D> {
         while high - low > (total / 1024).max(4096) {
             let middle = low.midpoint(high);
             match self.log.frame_at_byte(middle) {
-                Ok(Some(frame)) if frame.header().index < index => low = middle,
+                Ok(Some(frame)) if Index(frame.header().index) < index => low = middle,
                 _ => high = middle,
             }
         }
@@ -159,7 +160,7 @@ struct UploadedObject {
 /// The start of the restorable period. A moment within a gap of the uploaded log cannot be
 /// restored, so the period begins at the first base after the last gap.
 fn earliest_restorable_ms(inventory: &KnownObjects) -> Option<u64> {
-    let newest_index = inventory.newest.as_ref().map_or(0, |base| base.name.index);
+    let newest_index = inventory.newest.as_ref().map_or(Index::ZERO, |base| base.name.index);
     let mut bases = inventory.objects.bases().into_iter();
     let earliest = bases.find(|base| inventory.runs.end(base.checkpoint) >= newest_index.max(base.index))?;
     Some(earliest.timestamp_ms + 1)

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use crate::features::archive::table::ArchiveFile;
 use crate::features::replay::ReplayedState;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::remote::rows_in;
 
 /// Consecutive records of a stream that a restore lacks.
@@ -12,15 +13,16 @@ use crate::workers::archive::remote::rows_in;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct MissingRecords {
     pub stream: String,
-    pub offsets: Range<u64>,
+    pub offsets: Range<StreamOffset>,
 }
 
 /// The records that the streams of `later` have beyond their ends in `restored`.
 #[must_use]
 pub fn missing_since(restored: &ReplayedState, later: &ReplayedState) -> Vec<MissingRecords> {
     let missing = later.streams().list("", "").map(|stream| {
-        let restored_end = restored.streams().get(stream.info.id).map_or(0, |earlier| earlier.info.next_offset);
-        MissingRecords { stream: stream.info.name.clone(), offsets: restored_end..stream.info.next_offset }
+        let restored_end =
+            restored.streams().get(stream.info.id).map_or(StreamOffset::ZERO, |earlier| earlier.next_offset());
+        MissingRecords { stream: stream.info.name.clone(), offsets: restored_end..stream.next_offset() }
     });
     missing.filter(|records| !records.offsets.is_empty()).collect()
 }
@@ -32,9 +34,9 @@ pub struct Coverage(BTreeMap<u64, Vec<Run>>);
 
 #[derive(Debug)]
 struct Run {
-    offsets: Range<u64>,
-    /// The log position (offset plus one) of the stream's append before this run.
-    previous: u64,
+    offsets: Range<StreamOffset>,
+    /// The stream's append before this run.
+    previous: LogPosition,
 }
 
 impl Coverage {
@@ -59,11 +61,12 @@ impl Coverage {
         checkpoint: &ReplayedState,
         restored: &ReplayedState,
     ) -> Vec<MissingRecords> {
+        let is_lost = |offset: LogOffset| (lost.first_offset..lost.next_offset).contains(&offset);
         let mut missing = Vec::new();
         for stream in restored.streams().list("", "") {
             let Some(archived) = checkpoint.streams().get(stream.info.id) else { continue };
-            let end = archived.info.next_offset;
-            let in_log = Run { offsets: end..u64::MAX, previous: archived.newest() };
+            let end = archived.next_offset();
+            let in_log = Run { offsets: end..StreamOffset::MAX, previous: archived.newest() };
 
             let in_files = self.0.get(&stream.info.id).into_iter().flatten().filter(|run| run.offsets.start < end);
             let mut runs: Vec<&Run> = in_files.chain([&in_log]).collect();
@@ -71,7 +74,7 @@ impl Coverage {
 
             let mut next = stream.first_offset();
             for run in runs {
-                if next < run.offsets.start && lost.first_offset < run.previous && run.previous <= lost.next_offset {
+                if next < run.offsets.start && run.previous.offset().is_some_and(is_lost) {
                     missing.push(MissingRecords { stream: stream.info.name.clone(), offsets: next..run.offsets.start });
                 }
                 next = next.max(run.offsets.end);

@@ -21,9 +21,10 @@
 //!   `inspect.rs` and `repair.rs` (scrub and repair), `sweep.rs` (deletion); the replicated state
 //!   in `features/archive`. Elsewhere: `node/src/threads/bucket.rs`; the S3 client in
 //!   `node/src/bucket/client.rs`; simulated in `tests/src/sim/bucket.rs`.
-//! - **Restore from the bucket**: `restore.rs` (which objects are needed), `histories.rs` (which
-//!   positions of readers outlast a restore). Elsewhere: `node/src/bucket/restore.rs` fetches them
-//!   into a temporary backup; `bin/cli/src/restore/bucket.rs`.
+//! - **Restore from the bucket**: `restore.rs` (which objects are needed), and `histories.rs` at
+//!   the crate's root (which positions of readers outlast a restore). Elsewhere:
+//!   `node/src/bucket/restore.rs` fetches the objects into a temporary backup;
+//!   `bin/cli/src/restore/bucket.rs`.
 
 mod backoff;
 pub(crate) mod files;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_protocol::wire;
+use graven_raft::Index;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogReader;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use crate::codec::Fields;
 use crate::features::archive::encoding::{decode_command, encode_command};
 use crate::features::archive::object_names::{BaseName, LogName, Name};
 use crate::features::archive::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileList};
+use crate::offsets::LogOffset;
 use crate::workers::archive::packed::numbers::{Extent, put_numbers, read_numbers};
 
 const BASE_HEAD: &[u8] = b"GRVNBASE\x01\0\0\0";
@@ -31,7 +33,7 @@ pub struct Base {
     /// The object's name.
     pub name: BaseName,
     /// The log offset after the entry [`BaseName::index`].
-    pub next_offset: u64,
+    pub next_offset: LogOffset,
     /// `None` if the base needs the log from entry 1 on.
     pub(super) checkpoint: Option<BaseCheckpoint>,
     /// The ids of the named snapshots that were current or offered.
@@ -42,8 +44,8 @@ pub struct Base {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BaseCheckpoint {
-    pub(super) index: u64,
-    pub(super) next_offset: u64,
+    pub(super) index: Index,
+    pub(super) next_offset: LogOffset,
     pub(super) digest: u64,
 }
 
@@ -56,7 +58,7 @@ impl BaseCheckpoint {
 /// The stored form of a [`Base`]. The field order is part of the format.
 #[derive(Serialize, Deserialize)]
 struct StoredBase {
-    next_offset: u64,
+    next_offset: LogOffset,
     checkpoint: Option<BaseCheckpoint>,
     snapshots: Vec<u64>,
     /// The file list, encoded as an [`ArchiveCommand::Set`].
@@ -109,23 +111,23 @@ impl Base {
 
 /// Builds the log object that begins with the entry `first`, and ends with `last` or when it is
 /// full. `Err` has the index of an entry that cannot be read.
-pub(super) fn build_log(log: &LogReader, first: u64, last: u64) -> Result<(LogName, Bytes), u64> {
-    let mut name = LogName { first, last: first - 1, chain: 0 };
+pub(super) fn build_log(log: &LogReader, first: Index, last: Index) -> Result<(LogName, Bytes), Index> {
+    let mut name = LogName { first, last: first.previous(), chain: 0 };
     let mut out = LOG_HEAD.to_vec();
     let mut raw_bytes = 0;
     while name.last < last && raw_bytes < LOG_OBJECT_BYTES && out.len() < LOG_STORED_BYTES {
-        let frames = log.frames(name.last + 1, last, BLOCK_BYTES).unwrap_or_default();
+        let frames = log.frames(name.last.next().0, last.0, BLOCK_BYTES).unwrap_or_default();
         let mut raw = Vec::new();
         for frame in &frames {
-            frame.verify(None).map_err(|_| frame.header().index)?;
+            frame.verify(None).map_err(|_| Index(frame.header().index))?;
             raw.extend_from_slice(frame.head());
             for chunk in frame.body().chunks() {
                 raw.extend_from_slice(chunk);
             }
         }
 
-        let end = frames.last().ok_or(name.last + 1)?.header();
-        name.last = end.index;
+        let end = frames.last().ok_or(name.last.next())?.header();
+        name.last = Index(end.index);
         name.chain = end.chain.0;
         raw_bytes += raw.len() as u64;
 
@@ -152,7 +154,7 @@ fn decode_log(name: LogName, bytes: &[u8]) -> Option<Vec<Frame>> {
 
     let first = frames.first()?.header();
     let last = frames.last()?.header();
-    (LogName { first: first.index, last: last.index, chain: last.chain.0 } == name).then_some(frames)
+    (LogName { first: Index(first.index), last: Index(last.index), chain: last.chain.0 } == name).then_some(frames)
 }
 
 /// Verifies and decodes the bytes of a log object.

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use graven_raft::Index;
 use graven_wal::Disk;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -127,12 +128,12 @@ impl<D: Disk> BucketUploader<D> {
                 let file = list.files.iter().find(|file| file.id == id && list.home_of(file) == Some(task.cluster))?;
                 Some((name, assemble(&self.disk, file, |_, _| None).ok()?.into()))
             }
-            Name::Log(log) if self.log.base().index < log.first && log.last <= task.committed => {
+            Name::Log(log) if Index(self.log.base().index) < log.first && log.last <= task.committed => {
                 let (built, bytes) = build_log(&self.log, log.first, log.last).ok()?;
                 Some((Name::Log(built), bytes))
             }
             Name::Checkpoint { index, .. } => {
-                let bytes = graven_snapshot::load(&self.disk, index).ok()?.encode();
+                let bytes = graven_snapshot::load(&self.disk, index.0).ok()?.encode();
                 name.matches(&bytes).then(|| (name, bytes.into()))
             }
             // The leader writes a new base, and uploads current snapshots again.

@@ -5,6 +5,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_raft::Index;
 use graven_wal::LogBase;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -59,7 +60,7 @@ pub struct LogWalk<'a> {
     left: VecDeque<(LogName, u64)>,
     fetched: BTreeMap<LogName, Result<Bytes, BucketError>>,
     /// The entry of the newest base. A base is written only after the log up to its entry.
-    known_end: u64,
+    known_end: Index,
 }
 
 impl std::fmt::Debug for LogWalk<'_> {
@@ -73,7 +74,7 @@ impl<'a> LogWalk<'a> {
     #[must_use]
     pub fn new(store: &'a dyn Store, cluster: u128, listing: &Listing) -> LogWalk<'a> {
         let left = listing.logs().map(|log| (log, listing.0[&Name::Log(log)])).collect();
-        let known_end = listing.bases().last().map_or(0, |base| base.index);
+        let known_end = listing.bases().last().map_or(Index::ZERO, |base| base.index);
         LogWalk { store, cluster, left, fetched: BTreeMap::new(), known_end }
     }
 
@@ -83,7 +84,7 @@ impl<'a> LogWalk<'a> {
     /// [`BucketError::Missing`] or [`BucketError::Damaged`] if the log goes on, but no intact
     /// object has the next entry.
     pub async fn next(&mut self, at: &LogBase) -> Result<Vec<Frame>, BucketError> {
-        let next = at.index + 1;
+        let next = Index(at.index).next();
         let mut failure = None;
         // An overlapping object may stand in for a refused one.
         let mut refusal = None;
@@ -96,7 +97,7 @@ impl<'a> LogWalk<'a> {
 
             match bytes.and_then(|bytes| log_in(self.cluster, name, &bytes)) {
                 Ok(mut frames) => {
-                    frames.retain(|frame| frame.header().index >= next);
+                    frames.retain(|frame| Index(frame.header().index) >= next);
                     if frames.first().is_some_and(|frame| frame.verify(Some(at.chain)).is_ok()) {
                         return Ok(frames);
                     }
@@ -209,25 +210,26 @@ pub async fn verify_without(
     for (at, name) in bases.iter().enumerate() {
         let Some(base) = found.check(Base::read(store, cluster, *name).await)? else { continue };
         let Some(checkpoint) = found.check(base.read_checkpoint(store, cluster).await)? else { continue };
-        if state.as_ref().is_none_or(|state| state.at().index < name.checkpoint) {
+        if state.as_ref().is_none_or(|state| Index(state.at().index) < name.checkpoint) {
             state = ReplayedState::new(checkpoint.as_ref()).ok();
         }
         let Some(state) = &mut state else { continue };
 
         // A gap in the log between two bases counts as an outage of the uploads, not as a loss.
-        let until = bases.get(at + 1).map_or(u64::MAX, |next| runs.end(name.checkpoint).clamp(name.index, next.index));
+        let until =
+            bases.get(at + 1).map_or(Index::MAX, |next| runs.end(name.checkpoint).clamp(name.index, next.index));
         let mut walk = LogWalk::new(store, cluster, &listing);
-        while state.at().index < until {
+        while Index(state.at().index) < until {
             let frames = found.check(walk.next(state.at()).await)?.unwrap_or_default();
             if frames.is_empty() || frames.iter().any(|frame| state.push(frame).is_err()) {
                 break;
             }
         }
-        if state.at().index < name.index && found.losses.is_empty() {
-            found.losses.push(BucketError::Missing(log_keys(cluster, state.at().index + 1)));
+        if Index(state.at().index) < name.index && found.losses.is_empty() {
+            found.losses.push(BucketError::Missing(log_keys(cluster, Index(state.at().index).next())));
         }
 
-        let current = (until == u64::MAX).then(|| state.archive());
+        let current = (until == Index::MAX).then(|| state.archive());
         for list in std::iter::once(&base.list).chain(current) {
             for file in &list.files {
                 let home = list.home_of(file).map(|home| if listing.has_file(file) { cluster } else { home });

@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use graven_raft::Index;
 use graven_wal::Disk;
 
 use super::files::FileUploads;
@@ -199,7 +200,7 @@ impl Needs {
             base.timestamp_ms < horizon_ms || self.counted_ages_ms.get(base).is_some_and(|ms| *ms > settings.keep_ms)
         };
         let oldest_kept = self.complete.iter().rfind(|base| is_old(base) && !surplus.contains(base));
-        let log_begins = bases.iter().map(|base| base.checkpoint).min().unwrap_or(0);
+        let log_begins = bases.iter().map(|base| base.checkpoint).min().unwrap_or(Index::ZERO);
         let is_unneeded = |name: &Name| match *name {
             Name::Base(base) if self.is_bridged(&base, runs) => true,
             Name::Base(base) => surplus.contains(&base) || oldest_kept.is_some_and(|kept| base.index < kept.index),
@@ -290,10 +291,11 @@ impl<D: Disk> BucketUploader<D> {
     /// Finds an object that no node with this log can have written before `task` was created.
     fn foreign_in(&self, listing: &Listing, sweeps: &mut Sweeps, task: &BucketTask) -> Option<Name> {
         let base = self.log.base();
+        let base_index = Index(base.index);
         let contradicts = |log: &LogName| match log.last {
-            last if last == base.index => base.chain.0 != log.chain,
-            last if last < base.index || last > task.at.index => false,
-            last => self.log.header(last).is_ok_and(|header| header.chain.0 != log.chain),
+            last if last == base_index => base.chain.0 != log.chain,
+            last if last < base_index || last > task.at.index => false,
+            last => self.log.header(last.0).is_ok_and(|header| header.chain.0 != log.chain),
         };
         sweeps.contradiction = sweeps.contradiction.filter(|name| listing.0.contains_key(name));
         sweeps.contradiction = sweeps.contradiction.or_else(|| listing.logs().find(contradicts).map(Name::Log));
@@ -391,7 +393,7 @@ impl<D: Disk> BucketUploader<D> {
 
         // The next base may begin earlier than all others, if this node's log is longer.
         let begins =
-            uploads.planned().map_or(u64::MAX, |base| base.name.checkpoint).min(inventory.anchor(&self.log, task));
+            uploads.planned().map_or(Index::MAX, |base| base.name.checkpoint).min(inventory.anchor(&self.log, task));
         unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
         assert_spared(newest.as_ref(), &unneeded);
 
@@ -495,8 +497,8 @@ async fn read_bases(
 
         let has_files = base.list.files.iter().all(|file| sound.has_file(file));
         if !runs.reach(&name) {
-            let first = runs.end(name.checkpoint) + 1;
-            let last = sound.logs().find(|log| log.first > first).map_or(name.index, |log| log.first - 1);
+            let first = runs.end(name.checkpoint).next();
+            let last = sound.logs().find(|log| log.first > first).map_or(name.index, |log| log.first.previous());
             read.gaps.insert(LogName::gap(first, last.min(name.index)));
         } else if has_files && sound.lacks(&base, cluster).next().is_none() {
             read.needs.complete.push(name);
@@ -518,8 +520,8 @@ async fn first_inventory(
 
     let mut intact = BTreeSet::new();
     loop {
-        let firsts: BTreeSet<u64> = objects.logs().map(|log| log.first).collect();
-        let is_doubtful = |log: &LogName| !firsts.contains(&(log.last + 1)) && !intact.contains(log);
+        let firsts: BTreeSet<Index> = objects.logs().map(|log| log.first).collect();
+        let is_doubtful = |log: &LogName| !firsts.contains(&log.last.next()) && !intact.contains(log);
         let Some(last) = objects.logs().find(is_doubtful) else { break };
         match inspect(store, task.cluster, async || read_log(store, task.cluster, last).await).await? {
             Ok(_) => _ = intact.insert(last),

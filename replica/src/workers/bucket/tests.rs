@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use graven_raft::Index;
 use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 
@@ -27,6 +28,7 @@ use crate::features::archive::table::{FileId, FileList};
 use crate::features::archive::timing::Demand;
 use crate::features::archive::uploads::BucketCommand;
 use crate::features::bucket::task::{BucketTask, RepairTask};
+use crate::offsets::LogOffset;
 use crate::testing::{START, TestNode};
 use crate::workers::archive::archiver::{Archiver, Peers};
 use crate::workers::archive::file::assemble;
@@ -196,7 +198,7 @@ impl Leader {
     /// Appends more than a segment, and trims the whole log.
     fn turn_over(&mut self) {
         (0..40).for_each(|_| assert!(self.node.append()));
-        self.node.replica.trim(self.node.now, RequestId(2), self.node.replica.view().next_offset);
+        self.node.replica.trim(self.node.now, RequestId(2), LogOffset(self.node.replica.view().next_offset));
         self.node.settle();
     }
 
@@ -206,15 +208,15 @@ impl Leader {
         let (node, disk) = (&mut self.node, &self.keeper.disk);
         let records = node.replica.record_reader(node.wal.reader(), disk.clone());
         let mut keeper = Archiver::new(disk.clone(), records, 16 << 10);
-        let demand = Some(Demand { until: node.replica.view().next_offset, since_ms: 0 });
+        let demand = Some(Demand { until: LogOffset(node.replica.view().next_offset), since_ms: 0 });
         for _ in 0..100 {
-            let mut task = node.replica.archive_task(Some(u64::MAX));
+            let mut task = node.replica.archive_task(Some(LogOffset::MAX));
             task.timing.demand = demand;
             node.replica.archive_kept(node.now, keeper.round(&task, &mut Alone).report);
             node.settle();
         }
         let list = FileList::clone(node.replica.archive());
-        assert!(list.front == node.replica.view().next_offset && list.files.len() > 1, "{list:?}");
+        assert!(list.front == LogOffset(node.replica.view().next_offset) && list.files.len() > 1, "{list:?}");
         list
     }
 
@@ -281,7 +283,7 @@ fn a_sweep_notices_a_truncated_object_without_a_scrub() {
 fn a_new_leader_reads_the_log_objects_that_no_other_continues() {
     let (bucket, mut leader) = (Memory::default(), Leader::with(LASTING));
     leader.run(&bucket, 200);
-    let first = leader.task().0.at.index + 1;
+    let first = leader.task().0.at.index.next();
     (0..3).for_each(|_| assert!(leader.node.append()));
     // One leader left a damaged object, and the next one began with a later entry.
     let built = |first, last| objects::build_log(&leader.keeper.log, first, last).expect("in the log");
@@ -334,8 +336,8 @@ fn inherited_files_are_copied_to_the_own_folder_and_first_those_that_their_home_
         graven_wal::Disk::remove_unfinished(&leader.keeper.disk, &file.id.name()).expect("no fault");
     }
     let replaced = list.files.pop().expect("several files").id;
-    let name = BaseName { index: 1, timestamp_ms: 0, checkpoint: 0, digest: 0 };
-    let mut base = Base { name, next_offset: 0, checkpoint: None, snapshots: Vec::new(), list };
+    let name = BaseName { index: Index(1), timestamp_ms: 0, checkpoint: Index::ZERO, digest: 0 };
+    let mut base = Base { name, next_offset: LogOffset::ZERO, checkpoint: None, snapshots: Vec::new(), list };
     let bytes = base.seal();
     bucket.objects.borrow_mut().insert(Name::Base(base.name).key(HOME), bytes);
 
@@ -462,7 +464,7 @@ fn a_copy_of_the_cluster_neither_writes_nor_deletes() {
 #[test]
 fn the_log_is_held_for_its_upload_within_a_bound() {
     let mut leader = Leader::new();
-    leader.node.replica.hold_log(leader.node.now, 0, 3);
+    leader.node.replica.hold_log(leader.node.now, Index::ZERO, 3);
     leader.turn_over();
     assert_eq!(leader.node.wal.reader().base().index, 0);
     leader.turn_over();

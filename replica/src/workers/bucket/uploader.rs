@@ -6,6 +6,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use graven_raft::Index;
 use graven_wal::{Disk, LogReader};
 
 use super::backoff::Backoff;
@@ -60,7 +61,7 @@ pub struct Progress {
     /// A restore reaches every moment from this time up to the recovery point.
     pub earliest_ms: Option<u64>,
     /// The last entry of the log that needs no upload; `None` before the first listing.
-    pub uploaded: Option<u64>,
+    pub uploaded: Option<Index>,
     /// The size of the entries that are not uploaded, without compression.
     pub waiting_log_bytes: u64,
     /// The size of the archive files and snapshots that are not in this cluster's folder.
@@ -165,8 +166,8 @@ impl KnownObjects {
     pub(super) fn review(&mut self, task: &BucketTask) {
         let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
         let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
-        let begins = checkpoints.min().unwrap_or(0);
-        let is_covered = |log: &LogName| self.runs.end(begins.max(log.first.saturating_sub(1))) >= log.last;
+        let begins = checkpoints.min().unwrap_or(Index::ZERO);
+        let is_covered = |log: &LogName| self.runs.end(begins.max(log.first.previous())) >= log.last;
         self.findings.retain(|name, _| !matches!(name, Name::Log(log) if is_covered(log)));
         self.rechecks.retain(|name| self.findings.contains_key(name));
 
@@ -195,14 +196,14 @@ impl KnownObjects {
     /// The newest base, if log uploads can continue it without a gap. `None` if `log` has already
     /// deleted entries that are not uploaded.
     pub(super) fn continued(&self, log: &LogReader) -> Option<&Base> {
-        self.newest.as_ref().filter(|base| self.runs.end(base.name.checkpoint) >= log.base().index)
+        self.newest.as_ref().filter(|base| self.runs.end(base.name.checkpoint) >= Index(log.base().index))
     }
 
     /// The checkpoint after which the bucket needs the log; 0 for all of it.
-    pub(super) fn anchor(&self, log: &LogReader, task: &BucketTask) -> u64 {
-        match (self.continued(log), log.base().index) {
+    pub(super) fn anchor(&self, log: &LogReader, task: &BucketTask) -> Index {
+        match (self.continued(log), Index(log.base().index)) {
             (Some(base), _) => base.name.checkpoint,
-            (None, 0) => 0,
+            (None, Index::ZERO) => Index::ZERO,
             (None, begins) => task.checkpoint.unwrap_or(begins),
         }
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use graven_protocol::space::Hold;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::topics::split_partition;
-use graven_raft::NodeId;
+use graven_raft::{Index, NodeId};
 
 use self::reasons::{Overlap, Reason, unlisted};
 use crate::background::Deferred;
@@ -33,6 +33,7 @@ use crate::features::streams::table::Stream;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
 use crate::id_map::IdMap;
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::replica::Replica;
 use crate::workers::archive::footprint::{self, Dead, Piece, Place};
 use crate::workers::archive::live::{Keeper, LiveRecords};
@@ -55,9 +56,9 @@ pub struct HoldInputs {
     is_pressed: bool,
     pub(super) has_state_machine: bool,
     /// The name of each follower that is catching up, and the entry after which it needs the log.
-    followers: Vec<(String, u64)>,
+    followers: Vec<(String, Index)>,
     /// The entry after which the log may not be in the bucket; `None` without a bucket.
-    uploaded: Option<u64>,
+    uploaded: Option<Index>,
     /// The size of the archive's files that are on this disk.
     archive_bytes: u64,
     checkpoint_bytes: u64,
@@ -71,26 +72,26 @@ pub struct HoldSurvey {
     inputs: HoldInputs,
     streams: Vec<Arc<Stream>>,
     last_id: u64,
-    first_offset: u64,
-    expired_before: u64,
+    first_offset: LogOffset,
+    expired_before: LogOffset,
     list: Arc<FileList>,
     /// The size of the newest archive files that stay on the disk after their upload.
     local_bytes: u64,
     /// The slowest consumers of each stream that keeps its records until they are read.
     consumers: IdMap<Vec<Consumer>>,
     /// See [`next_stop`].
-    next_stop: Option<u64>,
+    next_stop: Option<LogOffset>,
     /// The name of each snapshot, and the size of its files.
     snapshots: Vec<(String, u64)>,
     /// The snapshot with the lowest offset, and that offset.
-    oldest_snapshot: Option<(String, u64)>,
+    oldest_snapshot: Option<(String, LogOffset)>,
     /// The oldest unfinished transaction, and its first entry.
-    transaction: Option<(String, u64)>,
+    transaction: Option<(String, Index)>,
 }
 
 #[derive(Debug)]
 struct Consumer {
-    offset: u64,
+    offset: StreamOffset,
     /// `None` if the consumer has no cursor in the stream yet.
     cursor: Option<String>,
 }
@@ -98,7 +99,7 @@ struct Consumer {
 impl Consumer {
     /// The slowest consumers of the stream `id`, the slowest first.
     fn slowest_of(id: u64, slowest: &Slowest<'_>, cursors: &StreamCursors) -> Vec<Consumer> {
-        let consumer = |offset: u64, name: Option<&str>| Consumer { offset, cursor: name.map(str::to_owned) };
+        let consumer = |offset: StreamOffset, name: Option<&str>| Consumer { offset, cursor: name.map(str::to_owned) };
         let mut consumers = Vec::from_iter(cursors.consumers(id).map(|(name, row)| consumer(row.offset(), Some(name))));
 
         let offset = slowest.of(id);
@@ -116,7 +117,7 @@ impl Replica {
     /// The inputs of a [`HoldSurvey`] that are not in the tables.
     #[must_use]
     pub fn hold_inputs(&self) -> HoldInputs {
-        let follower = |(node, index): (NodeId, u64)| Some((self.members()?.by_id(node.0)?.name.clone(), index));
+        let follower = |(node, index): (NodeId, Index)| Some((self.members()?.by_id(node.0)?.name.clone(), index));
         HoldInputs {
             retention_stop: self.retention_stop().cloned(),
             is_full: self.ctx.no_room() == Some(Rejection::DiskFull),
@@ -154,7 +155,7 @@ impl Replica {
         let survey = self.hold_survey();
         let mut sums = Sums::new(&survey);
         for stream in survey.streams.iter().filter(|stream| !stream.info.is_dropped) {
-            for reason in sums.reasons_in(stream, stream.info.next_offset) {
+            for reason in sums.reasons_in(stream, stream.next_offset()) {
                 sums.add(reason, stream.kept_bytes() as f64);
             }
         }
@@ -204,7 +205,7 @@ impl HoldSurvey {
     pub fn run(&self, records: &RecordReader) -> Vec<Hold> {
         let live = LiveRecords::returned_by(&self.streams, self.last_id)
             .trimmed(self.first_offset)
-            .keeping(self.oldest_snapshot.as_ref().map_or(u64::MAX, |(_, offset)| *offset))
+            .keeping(self.oldest_snapshot.as_ref().map_or(LogOffset::MAX, |(_, offset)| *offset))
             .expiring(self.expired_before);
 
         let mut sums = Sums::new(self);
@@ -370,7 +371,7 @@ impl<'a> Sums<'a> {
     }
 
     /// Why `stream` keeps the record before its offset `end`.
-    fn reasons_in(&self, stream: &'a Stream, end: u64) -> Vec<Reason<'a>> {
+    fn reasons_in(&self, stream: &'a Stream, end: StreamOffset) -> Vec<Reason<'a>> {
         if let Some(target) = target_of(&stream.info.name).and_then(|id| self.streams.get(&id)) {
             return vec![Reason::Scheduled { topic: self.topic_of(target) }];
         }

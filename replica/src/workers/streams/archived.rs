@@ -12,6 +12,7 @@ use super::directory::Entries;
 use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
 use crate::features::archive::table::FileId;
 use crate::features::streams::table::Limit;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::packed::{ArchivedBatch, PackedFile, Row};
 use crate::workers::archive::reader::RecordReadError;
 
@@ -31,9 +32,9 @@ pub(super) struct OpenRow {
     /// The index range of the unread appends in `block`.
     unread: Range<usize>,
     /// The stream offset after the index row's last record.
-    end: u64,
+    end: StreamOffset,
     /// The log position of the index row's last append.
-    last: u64,
+    last: LogPosition,
     limit: Limit,
     /// The archive file that contains the index row, for reporting damage.
     file: FileId,
@@ -52,7 +53,7 @@ impl RowPart {
         row: Row,
         file: Arc<PackedFile>,
         limit: Limit,
-        place: u64,
+        place: LogPosition,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let end = row.offsets.end.min(limit.next_offset());
@@ -73,7 +74,7 @@ impl RowPart {
         }
 
         let own = RowPart { row, file, limit };
-        if end < own.row.offsets.end || first <= first_offset {
+        if end < own.row.offsets.end || first < LogPosition::of(first_offset) {
             let (block, positions) = own.pieces(entries)?;
             let pieces = &block[positions];
             if let Some(piece) = pieces.last().filter(|_| end < own.row.offsets.end) {
@@ -82,8 +83,8 @@ impl RowPart {
             }
             if let Some(piece) = pieces.iter().rfind(|piece| piece.log_offset < first_offset) {
                 begins = piece.end().min(piece.number + (first_offset - piece.log_offset));
-                previous = 0;
-                jump = 0;
+                previous = LogPosition::NONE;
+                jump = LogPosition::NONE;
             }
         }
 
@@ -108,7 +109,7 @@ impl RowPart {
             return Ok((Arc::default(), 0..0));
         }
 
-        let damaged = || entries.reader.damaged(self.file.id, self.row.first - 1);
+        let damaged = || entries.reader.damaged(self.file.id, self.row.first.offset_or_zero());
         let block = self.file.block(entries.reader.cache(), &self.row.block).ok_or_else(damaged)?;
         let Range { start, end } = self.row.within(&block);
         let pieces = block.get(start..end).filter(|pieces| !pieces.is_empty()).ok_or_else(damaged)?;
@@ -118,12 +119,17 @@ impl RowPart {
 
     /// Reads the append at the log position `place`, and returns its stream offset and records. The
     /// stream must not be compacted.
-    pub(super) fn group_at(&self, entries: &Entries<'_>, place: u64) -> Result<Option<(u64, Group)>, RecordReadError> {
+    pub(super) fn group_at(
+        &self,
+        entries: &Entries<'_>,
+        place: LogPosition,
+    ) -> Result<Option<(StreamOffset, Group)>, RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
         let Ok(at) = pieces.binary_search_by_key(&place, ArchivedBatch::place) else { return Ok(None) };
         let Some((offset, bytes)) = pieces[at].groups().into_iter().next() else { return Ok(None) };
-        let group = Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file.id, place - 1))?;
+        let group = Group::parse(Body::from(bytes))
+            .map_err(|_| entries.reader.damaged(self.file.id, place.offset_or_zero()))?;
         Ok(Some((offset, group)))
     }
 
@@ -165,20 +171,27 @@ impl RowPart {
             });
         };
 
-        let within = from.log_offset.checked_sub(piece.place()).map(|later| piece.number + later + 1);
-        let next = within.unwrap_or(0).max(gap_begins);
-        let before = match next.checked_sub(piece.number + 1) {
-            Some(nth) => Before::Record(piece.log_offset + nth),
-            None => Before::end_of(piece.head().map_or(0, |head| head.previous), piece.previous_count().unwrap_or(0)),
+        let within = (from.log_offset > piece.log_offset).then(|| piece.number + (from.log_offset - piece.log_offset));
+        let next = within.unwrap_or(StreamOffset::ZERO).max(gap_begins);
+        let before = if next > piece.number {
+            Before::Record(piece.log_offset + (next - piece.number - 1))
+        } else {
+            let previous = piece.head().map_or(LogPosition::NONE, |head| LogPosition(head.previous));
+            Before::end_of(previous, piece.previous_count().unwrap_or(0))
         };
 
-        let log_offset = piece.log_offset + next.saturating_sub(piece.number);
+        let log_offset = piece.log_offset + next.since(piece.number);
         let reach = reach_of(piece, part.offsets.end);
         Ok(Found { next, place: piece.place(), log_offset, part_first: part.first, reach, before })
     }
 
     /// Opens the index row for reading from the stream offset `next` on.
-    pub(super) fn open(&self, entries: &Entries<'_>, part: &Part, next: u64) -> Result<OpenRow, RecordReadError> {
+    pub(super) fn open(
+        &self,
+        entries: &Entries<'_>,
+        part: &Part,
+        next: StreamOffset,
+    ) -> Result<OpenRow, RecordReadError> {
         self.file.read_ahead(entries.reader.cache(), &self.row);
         let (block, Range { start, end }) = self.pieces(entries)?;
         let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
@@ -186,14 +199,14 @@ impl RowPart {
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
-    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
+    /// returns the log position of the previous append, or none if no earlier record is wanted.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
         part: &Part,
-        place: u64,
-        floor: u64,
-    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        place: LogPosition,
+        floor: StreamOffset,
+    ) -> Result<(Vec<Run>, LogPosition), RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
         let floor = if part.begins > part.offsets.start { floor.max(part.begins) } else { floor };
@@ -205,29 +218,29 @@ impl RowPart {
         });
         let (end, before) =
             earlier.last().map_or((part.offsets.start, part.previous), |piece| (piece.end(), piece.place()));
-        Ok((runs.collect(), if end > floor { before } else { 0 }))
+        Ok((runs.collect(), if end > floor { before } else { LogPosition::NONE }))
     }
 }
 
 /// A run of consecutive records.
 pub(super) struct Run {
     /// The stream offsets of the records.
-    pub(super) offsets: Range<u64>,
+    pub(super) offsets: Range<StreamOffset>,
     /// The log offset after the last record.
-    pub(super) log_end: u64,
+    pub(super) log_end: LogOffset,
 }
 
 /// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
-fn reach_of(piece: &ArchivedBatch, end: u64) -> Reach {
+fn reach_of(piece: &ArchivedBatch, end: StreamOffset) -> Reach {
     let end = end.min(piece.end());
-    let log_end = piece.log_offset + end.saturating_sub(piece.number);
+    let log_end = piece.log_offset + end.since(piece.number);
     Reach { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
 }
 
 impl OpenRow {
     /// The log position of the next unread append; `None` if compaction removed all further appends
     /// of the index row.
-    pub(super) fn next_place(&self) -> Option<u64> {
+    pub(super) fn next_place(&self) -> Option<LogPosition> {
         self.block[self.unread.clone()].first().map(ArchivedBatch::place)
     }
 
@@ -237,14 +250,14 @@ impl OpenRow {
     pub(super) fn take(
         &mut self,
         entries: &Entries<'_>,
-        next: u64,
-        stream_end: u64,
+        next: StreamOffset,
+        stream_end: StreamOffset,
         out: &mut Vec<Append>,
-    ) -> Result<(u64, u64), RecordReadError> {
+    ) -> Result<(StreamOffset, LogPosition), RecordReadError> {
         let unread = &self.block[self.unread.clone()];
         let index = unread.first().map(|piece| piece.index);
 
-        let mut passed = 0;
+        let mut passed = LogPosition::NONE;
         for piece in unread.iter().take_while(|piece| Some(piece.index) == index && piece.number < stream_end) {
             for (offset, bytes) in piece.groups() {
                 let group =

@@ -16,11 +16,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use crc32fast::Hasher;
 use graven_frame::{Frame, Group, GroupHeader, Header};
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
+use graven_raft::Index;
 use graven_wal::ReadError;
 
 use super::archived::RowPart;
 use super::part::{Part, Reach};
 use crate::features::streams::table::{Limit, stream_of};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{InArchive, RecordReadError, RecordReader};
 
 /// Maximum size of the cached directories: about 230,000 appends.
@@ -42,12 +44,11 @@ pub(super) struct Directory {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Listed {
     pub(super) stream: u64,
-    /// The log offset of the first record, plus one.
-    pub(super) place: u64,
+    pub(super) place: LogPosition,
     /// The stream offset of the first record.
-    pub(super) number: u64,
-    pub(super) previous: u64,
-    pub(super) jump: u64,
+    pub(super) number: StreamOffset,
+    pub(super) previous: LogPosition,
+    pub(super) jump: LogPosition,
     /// The stream's highest timestamp up to this append. Falls back to the log entry's timestamp if
     /// the stream header has none.
     pub(super) highest_ms: i64,
@@ -61,9 +62,14 @@ pub(super) struct Listed {
 }
 
 impl Listed {
+    /// The log offset of the first record.
+    pub(super) fn log_offset(&self) -> LogOffset {
+        self.place.offset_or_zero()
+    }
+
     /// The log offsets of the records.
-    pub(super) fn log_offsets(&self) -> Range<u64> {
-        self.place - 1..self.place - 1 + u64::from(self.count)
+    pub(super) fn log_offsets(&self) -> Range<LogOffset> {
+        self.log_offset()..self.log_offset() + u64::from(self.count)
     }
 }
 
@@ -73,7 +79,7 @@ impl Directory {
         let header = *frame.header();
         let mut appends = Vec::new();
         let mut body_crc = Hasher::new();
-        let mut place = header.base_offset + 1;
+        let mut log_offset = LogOffset(header.base_offset);
         let mut at = 0;
 
         for group in frame.groups() {
@@ -89,10 +95,10 @@ impl Directory {
                 let previous_count = StreamHead::previous_count(&meta).unwrap_or(0);
                 appends.push(Listed {
                     stream,
-                    place,
-                    number,
-                    previous,
-                    jump,
+                    place: LogPosition::of(log_offset),
+                    number: StreamOffset(number),
+                    previous: LogPosition(previous),
+                    jump: LogPosition(jump),
                     highest_ms,
                     count,
                     previous_count,
@@ -101,7 +107,7 @@ impl Directory {
                     crc,
                 });
             }
-            place += u64::from(count);
+            log_offset += u64::from(count);
             at += len;
         }
 
@@ -123,8 +129,8 @@ impl Directory {
         self.archived.is_some()
     }
 
-    fn has(&self, offset: u64) -> bool {
-        (self.header.base_offset..self.header.next_offset()).contains(&offset)
+    fn has(&self, offset: LogOffset) -> bool {
+        (self.header.base_offset..self.header.next_offset()).contains(&offset.0)
     }
 
     fn bytes(&self) -> usize {
@@ -138,25 +144,26 @@ pub(crate) struct Directories(RwLock<Cached>);
 
 #[derive(Debug, Default)]
 struct Cached {
-    by_offset: BTreeMap<u64, Arc<Directory>>,
+    by_offset: BTreeMap<LogOffset, Arc<Directory>>,
     /// The keys of `by_offset`, oldest first.
-    added: VecDeque<u64>,
+    added: VecDeque<LogOffset>,
     bytes: usize,
 }
 
 impl Directories {
-    fn find(&self, offset: u64) -> Option<Arc<Directory>> {
+    fn find(&self, offset: LogOffset) -> Option<Arc<Directory>> {
         let cached = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let (_, directory) = cached.by_offset.range(..=offset).next_back()?;
         directory.has(offset).then(|| Arc::clone(directory))
     }
 
     fn add(&self, directory: &Arc<Directory>) {
+        let offset = LogOffset(directory.header.base_offset);
         let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if cached.by_offset.insert(directory.header.base_offset, Arc::clone(directory)).is_some() {
+        if cached.by_offset.insert(offset, Arc::clone(directory)).is_some() {
             return;
         }
-        cached.added.push_back(directory.header.base_offset);
+        cached.added.push_back(offset);
         cached.bytes += directory.bytes();
 
         while cached.bytes > CACHE_BYTES
@@ -173,9 +180,9 @@ impl Directories {
 pub struct Entries<'a> {
     pub(super) reader: &'a RecordReader,
     /// The log's first offset. A trim of the log has removed all earlier records.
-    pub(super) first_offset: u64,
+    pub(super) first_offset: LogOffset,
     /// The offset at which the oldest log segment begins. Earlier records are archived or deleted.
-    segments_begin: u64,
+    segments_begin: LogOffset,
     directory: Option<Arc<Directory>>,
     /// The entry last read from a log segment; not verified.
     frame: Option<Frame>,
@@ -186,20 +193,20 @@ pub struct Entries<'a> {
 impl<'a> Entries<'a> {
     /// Begins a read. Records before `first_offset` count as trimmed.
     #[must_use]
-    pub fn new(reader: &'a RecordReader, first_offset: u64) -> Entries<'a> {
-        let segments_begin = reader.log().base().next_offset;
+    pub fn new(reader: &'a RecordReader, first_offset: LogOffset) -> Entries<'a> {
+        let segments_begin = LogOffset(reader.log().base().next_offset);
         Entries { reader, first_offset, segments_begin, directory: None, frame: None, verified: 0 }
     }
 
     /// The log's first offset, as fixed at the start of this read.
     #[must_use]
-    pub fn first_offset(&self) -> u64 {
+    pub fn first_offset(&self) -> LogOffset {
         self.first_offset
     }
 
     /// The `Directory` of the log entry that contains the committed record at `offset`; `None` if
     /// that record is deleted.
-    pub(super) fn directory(&mut self, offset: u64) -> Result<Option<Arc<Directory>>, RecordReadError> {
+    pub(super) fn directory(&mut self, offset: LogOffset) -> Result<Option<Arc<Directory>>, RecordReadError> {
         match self.in_segments(offset)? {
             Some(found) => Ok(found),
             None => self.reader.frame_at(offset)?.map(|frame| self.archived(frame)).transpose(),
@@ -208,7 +215,7 @@ impl<'a> Entries<'a> {
 
     /// Whether the record at `offset` precedes the oldest log segment, so that only the archive can
     /// have it.
-    pub(super) fn is_archived(&self, offset: u64) -> bool {
+    pub(super) fn is_archived(&self, offset: LogOffset) -> bool {
         offset < self.segments_begin
     }
 
@@ -220,13 +227,13 @@ impl<'a> Entries<'a> {
     /// the append. The segment could return a deleted value whose tombstone was already removed.
     pub(super) fn part(
         &mut self,
-        place: u64,
+        place: LogPosition,
         limits: &[Limit],
         may_have_gaps: bool,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
-        let skips_segments = may_have_gaps && place <= self.reader.front();
-        let in_segments = if skips_segments { None } else { self.in_segments(place - 1)? };
+        let skips_segments = may_have_gaps && place < LogPosition::of(self.reader.front());
+        let in_segments = if skips_segments { None } else { self.in_segments(place.offset_or_zero())? };
         let directory = match in_segments {
             Some(found) => found,
             None => match self.reader.find(place, &mut limits.iter().map(|limit| limit.id))? {
@@ -242,7 +249,7 @@ impl<'a> Entries<'a> {
     }
 
     /// Like [`Entries::directory`], but returns `None` if the record precedes the oldest segment.
-    fn in_segments(&mut self, offset: u64) -> Result<Option<Option<Arc<Directory>>>, RecordReadError> {
+    fn in_segments(&mut self, offset: LogOffset) -> Result<Option<Option<Arc<Directory>>>, RecordReadError> {
         if let Some(last) = self.directory.as_ref().filter(|last| last.has(offset)) {
             return Ok(Some(Some(Arc::clone(last))));
         }
@@ -252,7 +259,7 @@ impl<'a> Entries<'a> {
                 return Ok(Some(Some(cached)));
             }
             let log = self.reader.log();
-            match log.index_of_offset(offset).and_then(|index| index.map(|index| log.frame(index)).transpose()) {
+            match log.index_of_offset(offset.0).and_then(|index| index.map(|index| log.frame(index)).transpose()) {
                 Ok(None) => return Ok(Some(None)),
                 Ok(Some(frame)) => {
                     let directory = Arc::new(self.verify(&frame)?);
@@ -274,7 +281,7 @@ impl<'a> Entries<'a> {
 
     fn verify(&mut self, frame: &Frame) -> Result<Directory, RecordReadError> {
         self.verified += 1;
-        Directory::of(frame).ok_or(RecordReadError::Damaged { index: frame.header().index })
+        Directory::of(frame).ok_or(RecordReadError::Damaged { index: Index(frame.header().index) })
     }
 
     /// Loads the log entry that `directory` describes. Returns `None` if the entry's segment was
@@ -289,9 +296,9 @@ impl<'a> Entries<'a> {
         if directory.archived.is_none() && self.frame.as_ref().is_none_or(|frame| frame.header().index != index) {
             match self.reader.log().frame(index) {
                 Ok(frame) if *frame.header() == directory.header => self.frame = Some(frame),
-                Ok(_) => return Err(RecordReadError::Damaged { index }),
+                Ok(_) => return Err(RecordReadError::Damaged { index: Index(index) }),
                 Err(ReadError::Trimmed { .. }) => {
-                    self.segments_begin = self.segments_begin.max(directory.header.next_offset());
+                    self.segments_begin = self.segments_begin.max(LogOffset(directory.header.next_offset()));
                     self.directory = None;
                     return Ok(None);
                 }
@@ -305,5 +312,5 @@ impl<'a> Entries<'a> {
 /// The verified bytes of an append in the entry `frame`.
 pub(super) fn group_of(frame: &Frame, append: &Listed) -> Result<Group, RecordReadError> {
     let body = frame.body().share(append.at as usize..(append.at + append.len) as usize);
-    Group::parse_checked(body, append.crc).map_err(|_| RecordReadError::Damaged { index: frame.header().index })
+    Group::parse_checked(body, append.crc).map_err(|_| RecordReadError::Damaged { index: Index(frame.header().index) })
 }

@@ -7,6 +7,7 @@ use super::directory::Entries;
 use super::part::Append;
 use super::reader::{Peeked, StreamCursor};
 use crate::features::streams::table::Stream;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
 /// The state of a merged read of several streams. The caller owns the cursors and identifies them
@@ -15,7 +16,7 @@ use crate::workers::archive::reader::RecordReadError;
 pub struct Merge {
     /// A min-heap of the cursors that may have records: a lower bound of the next record's log
     /// position, and the cursor's number.
-    waiting: BinaryHeap<Reverse<(u64, usize)>>,
+    waiting: BinaryHeap<Reverse<(LogPosition, usize)>>,
 }
 
 /// The result of [`Merge::step`].
@@ -25,14 +26,14 @@ pub enum Merged {
     /// `from`. If the cursor skipped any offsets, compaction has removed their records.
     Read {
         /// The stream offset of the first record that the cursor had not read before.
-        from: u64,
+        from: StreamOffset,
     },
     /// The cursor has moved past the trimmed records `from..to`.
     Trimmed {
         /// The first trimmed offset.
-        from: u64,
+        from: StreamOffset,
         /// The first offset that still exists.
-        to: u64,
+        to: StreamOffset,
     },
     /// Nothing was read: the cursor is at its end, or another cursor comes first in the log.
     Nothing,
@@ -41,15 +42,15 @@ pub enum Merged {
 impl Merge {
     /// Adds a cursor, or adds it again after [`Merged::Read`] or [`Merged::Trimmed`].
     pub fn add(&mut self, number: usize, cursor: &StreamCursor, stream: &Stream) {
-        if cursor.next_offset() < stream.info.next_offset {
+        if cursor.next_offset() < stream.next_offset() {
             self.waiting.push(Reverse((cursor.found, number)));
         }
     }
 
     /// A lower bound of the log offset of the next merged record; `None` if no cursor is queued.
     #[must_use]
-    pub fn next_log_offset(&self) -> Option<u64> {
-        self.waiting.peek().map(|Reverse((place, _))| place.saturating_sub(1))
+    pub fn next_log_offset(&self) -> Option<LogOffset> {
+        self.waiting.peek().map(|Reverse((place, _))| place.offset_or_zero())
     }
 
     /// Removes the cursor that is next in log order. Returns its number, and the argument for
@@ -93,6 +94,6 @@ impl Merge {
 /// [`Merge::step`].
 #[derive(Debug)]
 pub struct Turn {
-    place: u64,
+    place: LogPosition,
     number: usize,
 }

@@ -9,10 +9,12 @@ use bytes::Bytes;
 use crc32fast::Hasher;
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef};
 use graven_protocol::streams::StreamHeadRef;
+use graven_raft::Index;
 
 use super::archived::{RowPart, Run};
 use super::directory::{Directory, Entries, Listed, group_of};
 use crate::features::streams::table::Limit;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
 /// Describes one stream's appends within one log entry or one index row of the archive. It does not
@@ -21,17 +23,17 @@ use crate::workers::archive::reader::RecordReadError;
 pub(super) struct Part {
     pub(super) records: Records,
     /// The stream offsets of the records.
-    pub(super) offsets: Range<u64>,
+    pub(super) offsets: Range<StreamOffset>,
     /// The stream offset of the part's first record that survives all trims of the whole log.
-    pub(super) begins: u64,
-    /// The log position of the part's first append: its log offset plus one.
-    pub(super) first: u64,
+    pub(super) begins: StreamOffset,
+    /// The log position of the part's first append.
+    pub(super) first: LogPosition,
     /// The log position of the part's last append.
-    pub(super) last: u64,
+    pub(super) last: LogPosition,
     /// The log position of the stream's last append before this part. `jump` is a skip-list link to
     /// an even earlier append.
-    pub(super) previous: u64,
-    pub(super) jump: u64,
+    pub(super) previous: LogPosition,
+    pub(super) jump: LogPosition,
     pub(super) reach: Reach,
 }
 
@@ -51,7 +53,7 @@ pub(super) struct EntryPart {
     /// inside the last append. See [`Limit::end`].
     limit: Limit,
     /// The stream offset after the last record.
-    end: u64,
+    end: StreamOffset,
 }
 
 /// The offsets and timestamps at the end of a run of appends. All fields are monotonic along a
@@ -59,8 +61,8 @@ pub(super) struct EntryPart {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reach {
     /// The stream offset and the log offset after the last record.
-    pub(super) end: u64,
-    pub(super) log_end: u64,
+    pub(super) end: StreamOffset,
+    pub(super) log_end: LogOffset,
     /// The timestamp of the log entry with the last append, and that append's
     /// [`Listed::highest_ms`].
     pub(super) last_ms: u64,
@@ -71,20 +73,27 @@ pub(super) struct Reach {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Start {
     /// An offset within the stream.
-    pub(super) offset: u64,
-    pub(super) log_offset: u64,
+    pub(super) offset: StreamOffset,
+    pub(super) log_offset: LogOffset,
+}
+
+impl Start {
+    /// A start that only the stream offset limits.
+    pub(super) fn at(offset: StreamOffset) -> Start {
+        Start { offset, log_offset: LogOffset::ZERO }
+    }
 }
 
 /// The result of a search in a stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found {
     /// The stream offset of the record found, and the log position of its append.
-    pub(super) next: u64,
-    pub(super) place: u64,
+    pub(super) next: StreamOffset,
+    pub(super) place: LogPosition,
     /// The log offset of the record found; an upper bound if compaction has removed that record.
-    pub(super) log_offset: u64,
+    pub(super) log_offset: LogOffset,
     /// The log position of the first append of the [`Part`] that has the record.
-    pub(super) part_first: u64,
+    pub(super) part_first: LogPosition,
     pub(super) reach: Reach,
     pub(super) before: Before,
 }
@@ -93,15 +102,15 @@ pub(super) struct Found {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Before {
     /// The preceding record is at this log offset.
-    Record(u64),
-    /// The preceding record is in the append at this log position; 0 if there is no such record.
-    Append(u64),
+    Record(LogOffset),
+    /// The preceding record is in the append at this log position; none if there is no such record.
+    Append(LogPosition),
 }
 
 impl Before {
     /// The last record of the append at `place`, which has `count` records; 0 if that is unknown.
-    pub(super) fn end_of(place: u64, count: u32) -> Before {
-        match place.checked_sub(1).zip(count.checked_sub(1)) {
+    pub(super) fn end_of(place: LogPosition, count: u32) -> Before {
+        match place.offset().zip(count.checked_sub(1)) {
             Some((first, later)) => Before::Record(first + u64::from(later)),
             None => Before::Append(place),
         }
@@ -112,7 +121,12 @@ impl Part {
     /// Selects the appends in `directory` that belong to the same stream as the append at `place`.
     /// Omits records that a fork does not inherit according to `limits`, and appends that end
     /// before the log's `first_offset`.
-    pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
+    pub(super) fn of(
+        directory: Arc<Directory>,
+        place: LogPosition,
+        limits: &[Limit],
+        first_offset: LogOffset,
+    ) -> Option<Part> {
         let (all, limit) = limits.iter().find_map(|limit| {
             let all = directory.of_stream(limit.id);
             let found = directory.appends[all.clone()].binary_search_by_key(&place, |append| append.place);
@@ -135,12 +149,13 @@ impl Part {
 
         // Use the longest link of all appends. The first append alone rarely has a long one, so a
         // search would visit nearly every entry of a stream with concurrent writers.
-        let jump = kept.iter().map(|append| append.jump).filter(|jump| (1..first).contains(jump)).min().unwrap_or(0);
+        let jumps = kept.iter().map(|append| append.jump).filter(|jump| jump.is_some() && *jump < first);
+        let jump = jumps.min().unwrap_or(LogPosition::NONE);
         // Clear the back links if earlier appends are trimmed; following the links could lead back
         // to this same entry.
-        let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
+        let (previous, jump) = if trimmed > 0 { (LogPosition::NONE, LogPosition::NONE) } else { (previous, jump) };
 
-        let begins = number + first_offset.saturating_sub(first - 1);
+        let begins = number + first_offset.since(first.offset_or_zero());
         // A trim of the log may end inside an append, and remove all records that the fork inherits
         // from that append.
         if begins >= offsets.end {
@@ -148,7 +163,7 @@ impl Part {
         }
 
         let appends = all.start + trimmed..all.start + trimmed + kept.len();
-        let log_end = last - 1 + (offsets.end - last_number);
+        let log_end = last.offset_or_zero() + (offsets.end - last_number);
         let reach = Reach { end: offsets.end, log_end, last_ms: directory.header.timestamp_ms, highest_ms };
         let records = Records::Entry(EntryPart { directory, appends, limit: *limit, end: offsets.end });
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
@@ -181,25 +196,26 @@ impl Part {
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
-    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
+    /// returns the log position of the previous append, or none if no earlier record is wanted.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
-        place: u64,
-        floor: u64,
-    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        place: LogPosition,
+        floor: StreamOffset,
+    ) -> Result<(Vec<Run>, LogPosition), RecordReadError> {
         let entry = match &self.records {
             Records::Entry(entry) => entry,
             Records::Row(row) => return row.append_at(entries, self, place, floor),
         };
 
-        let begins = entry.offset_at(place - 1);
+        let begins = entry.offset_at(place.offset_or_zero());
         let end = entry.end_of(place);
         let from = begins.max(self.begins).max(floor);
-        let runs =
-            Vec::from_iter((from < end).then(|| Run { offsets: from..end, log_end: entry.log_offset_of(end - 1) + 1 }));
+        let runs = Vec::from_iter(
+            (from < end).then(|| Run { offsets: from..end, log_end: entry.log_offset_of(end - 1).next() }),
+        );
         if from > begins || begins <= floor {
-            return Ok((runs, 0));
+            return Ok((runs, LogPosition::NONE));
         }
         Ok((runs, if place > self.first { entry.place_of(begins - 1) } else { self.previous }))
     }
@@ -217,35 +233,34 @@ impl EntryPart {
 
     /// The append that contains the stream offset `offset`; the first append if `offset` precedes
     /// this part.
-    fn append_of(&self, offset: u64) -> &Listed {
+    fn append_of(&self, offset: StreamOffset) -> &Listed {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
 
     /// The log position of [the append](EntryPart::append_of) that contains the stream offset
     /// `offset`.
-    fn place_of(&self, offset: u64) -> u64 {
+    fn place_of(&self, offset: StreamOffset) -> LogPosition {
         self.append_of(offset).place
     }
 
-    /// The stream offset just after the last record of one append. `place` identifies the append:
-    /// it is the log offset of the append's first record, plus one.
-    fn end_of(&self, place: u64) -> u64 {
+    /// The stream offset just after the last record of the append at `place`.
+    fn end_of(&self, place: LogPosition) -> StreamOffset {
         let later = self.listed().iter().find(|append| append.place > place);
         later.map_or(self.end, |append| append.number)
     }
 
     /// The log offset of the part's record at the stream offset `offset`.
-    fn log_offset_of(&self, offset: u64) -> u64 {
+    fn log_offset_of(&self, offset: StreamOffset) -> LogOffset {
         let append = self.append_of(offset);
-        append.place - 1 + offset.saturating_sub(append.number)
+        append.log_offset() + offset.since(append.number)
     }
 
     /// The stream offset of the first record at or after `log_offset`; the part's end if there is
     /// none.
-    fn offset_at(&self, log_offset: u64) -> u64 {
+    fn offset_at(&self, log_offset: LogOffset) -> StreamOffset {
         let append = self.listed().get(self.listed().partition_point(|append| append.log_offsets().end <= log_offset));
-        let offset = append.map(|append| append.number + log_offset.saturating_sub(append.place - 1));
-        offset.unwrap_or(u64::MAX).min(self.end)
+        let offset = append.map(|append| append.number + log_offset.since(append.log_offset()));
+        offset.unwrap_or(StreamOffset::MAX).min(self.end)
     }
 
     /// The stream offset and the verified records of the append at the log position `place`. `None`
@@ -253,8 +268,8 @@ impl EntryPart {
     pub(super) fn group_at(
         &self,
         entries: &mut Entries<'_>,
-        place: u64,
-    ) -> Result<Option<(u64, Group)>, RecordReadError> {
+        place: LogPosition,
+    ) -> Result<Option<(StreamOffset, Group)>, RecordReadError> {
         let Ok(at) = self.listed().binary_search_by_key(&place, |append| append.place) else { return Ok(None) };
         let listed = &self.listed()[at];
         entries.load(&self.directory)?.map(|frame| Ok((listed.number, group_of(frame, listed)?))).transpose()
@@ -264,9 +279,17 @@ impl EntryPart {
     pub(super) fn read(&self, entries: &mut Entries<'_>, out: &mut Vec<Append>) -> Result<bool, RecordReadError> {
         let Some(frame) = entries.load(&self.directory)? else { return Ok(false) };
         let Header { term, index, timestamp_ms, .. } = *frame.header();
+        let index = Index(index);
         for listed in self.listed() {
             let group = up_to(group_of(frame, listed)?, listed.number, self.limit);
-            out.push(Append { log_offset: listed.place - 1, offset: listed.number, timestamp_ms, term, index, group });
+            out.push(Append {
+                log_offset: listed.log_offset(),
+                offset: listed.number,
+                timestamp_ms,
+                term,
+                index,
+                group,
+            });
         }
         Ok(true)
     }
@@ -274,14 +297,15 @@ impl EntryPart {
 
 /// Truncates an append at `limit`, where a fork branched off. `number` is the stream offset of the
 /// append's first record, which must be before the cut.
-pub(super) fn up_to(group: Group, number: u64, limit: Limit) -> Group {
+pub(super) fn up_to(group: Group, number: StreamOffset, limit: Limit) -> Group {
     let (offset, bytes) = limit.end;
     if number + u64::from(group.header().count) <= offset {
         return group;
     }
 
     let mut builder = GroupBuilder::new();
-    for (at, record) in (number..offset + u64::from(bytes > 0)).zip(group.records()) {
+    let end = offset + u64::from(bytes > 0);
+    for (at, record) in (number.0..end.0).map(StreamOffset).zip(group.records()) {
         let payload = record.payload();
         let kept = if at < offset { payload.len() } else { (bytes as usize).min(payload.len()) };
         // Cannot fail: the result is smaller than the original group.
@@ -294,13 +318,13 @@ pub(super) fn up_to(group: Group, number: u64, limit: Limit) -> Group {
 #[derive(Debug, Clone)]
 pub struct Append {
     /// The log offset of the first record.
-    pub log_offset: u64,
+    pub log_offset: LogOffset,
     /// The stream offset of the first record.
-    pub offset: u64,
+    pub offset: StreamOffset,
     /// The time of the log entry.
     pub timestamp_ms: u64,
     pub(super) term: u64,
-    pub(super) index: u64,
+    pub(super) index: Index,
     /// The append's records. The first record's metadata begins with the stream header.
     pub(super) group: Group,
 }
@@ -308,7 +332,7 @@ pub struct Append {
 impl Append {
     /// The stream offset after the last record.
     #[must_use]
-    pub fn end(&self) -> u64 {
+    pub fn end(&self) -> StreamOffset {
         self.offset + u64::from(self.group.header().count)
     }
 
@@ -319,15 +343,15 @@ impl Append {
     }
 
     /// The user's metadata and the payload of each record from the stream offset `from` on.
-    pub fn records_from(&self, from: u64) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
-        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+    pub fn records_from(&self, from: StreamOffset) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
+        let skipped = usize::try_from(from.since(self.offset)).unwrap_or(usize::MAX);
         let records = self.group.records().enumerate().skip(skipped);
         records.map(|(nth, record)| (if nth == 0 { own_meta(record) } else { record.meta() }, record.payload()))
     }
 
     /// Like [`Append::records_from`], but borrows the bytes, which saves reference counting.
-    pub fn borrowed_records_from(&self, from: u64) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
-        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+    pub fn borrowed_records_from(&self, from: StreamOffset) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+        let skipped = usize::try_from(from.since(self.offset)).unwrap_or(usize::MAX);
         self.group.records().enumerate().skip(skipped).map(|(nth, record)| {
             let meta = match record.borrowed_meta() {
                 meta if nth > 0 => meta,
@@ -343,7 +367,7 @@ impl Append {
     }
 
     /// Builds a frame from `groups`, with this append's entry header and `base_offset` as its first
-    /// offset.
+    /// offset: a log offset for the reader of a set, a stream offset for the reader of one stream.
     pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
         let mut count = 0;
         let mut chunks = Vec::new();
@@ -355,7 +379,7 @@ impl Append {
         }
 
         let Append { term, index, timestamp_ms, .. } = *self;
-        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
+        let spec = HeaderSpec { kind: Kind::Records, term, index: index.0, base_offset, count, timestamp_ms };
         Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc.finalize())
     }
 }
@@ -375,5 +399,5 @@ fn head_len(meta: &[u8]) -> usize {
 /// stream headers. `None` if `appends` is empty.
 pub(super) fn frame_of(appends: &[Append]) -> Option<Frame> {
     let plain = |append: &Append| Some(append.group.with_first_meta(&own_meta(append.group.records().next()?), None));
-    appends.first().map(|first| first.seal(first.offset, appends.iter().filter_map(plain)))
+    appends.first().map(|first| first.seal(first.offset.0, appends.iter().filter_map(plain)))
 }

@@ -10,6 +10,7 @@ use super::reader::{StreamCursor, StreamStep};
 use crate::features::streams::front::{Mark, Reading, age_ms};
 use crate::features::streams::table::Stream;
 use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims, has_expired};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
 use crate::workers::archive::remote::ObjectFault;
 
@@ -31,19 +32,19 @@ impl PlannedTrims {
     pub(crate) fn recounting<'a>(
         reader: &RecordReader,
         streams: impl Iterator<Item = &'a Stream>,
-        log_first: u64,
+        log_first: LogOffset,
     ) -> PlannedTrims {
         let recount = |stream: &Stream| {
             let entries = &mut Entries::new(reader, log_first);
             let old = stream.mark();
             let (mut cursor, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
-            let place = cursor.next_place().filter(|_| begins == old.offset)?.max(log_first + 1);
+            let place = cursor.next_place().filter(|_| begins == old.offset)?.max(LogPosition::of(log_first));
             let bytes_before = stream.info.bytes.saturating_sub(cursor.count_bytes(entries, stream).ok()??);
             let mark = Mark { bytes_before, place, ..old };
             (mark != old).then_some(PlannedTrim {
                 id: stream.info.id,
                 retention: stream.retention(),
-                read: 0,
+                read: StreamOffset::ZERO,
                 mark,
                 needs_sample: false,
             })
@@ -82,7 +83,7 @@ impl DueStreams {
     }
 
     fn reading(&self, stream: &Stream) -> Reading {
-        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.replay_ms)
+        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(StreamOffset::ZERO), self.replay_ms)
     }
 
     fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
@@ -103,7 +104,7 @@ impl DueStreams {
         &self,
         reader: &RecordReader,
         stream: &Stream,
-        from: u64,
+        from: StreamOffset,
         budget: &mut u64,
     ) -> Result<Option<Mark>, RecordReadError> {
         let old = stream.mark();
@@ -113,7 +114,7 @@ impl DueStreams {
         let (cursor, begins) = open(from)?;
 
         // A fork's size does not include the records of its source.
-        let own = stream.info.source.map_or(0, |source| source.next_offset());
+        let own = stream.info.source.map_or(StreamOffset::ZERO, |source| StreamOffset(source.next_offset()));
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let mut bytes_before = old.bytes_before;
         let mut is_whole = true;
@@ -142,7 +143,7 @@ impl DueStreams {
             floor = floor.max(first_unexpired);
         }
 
-        let mut mark = Mark { offset: stream.info.next_offset, ..Mark::default() };
+        let mut mark = Mark { offset: stream.next_offset(), ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
@@ -163,26 +164,27 @@ impl DueStreams {
         })?;
 
         let (cursor, _) = open(mark.offset)?;
-        let place = cursor.next_place().unwrap_or(stream.newest());
-        let trimmed_end = self.trimmed_end(reader, stream, mark.offset).unwrap_or(0);
-        Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), trimmed_end, ..mark }))
+        let place = cursor.next_place().unwrap_or(stream.newest()).max(LogPosition::of(self.log_first));
+        let trimmed_end = self.trimmed_end(reader, stream, mark.offset).unwrap_or(LogOffset::ZERO);
+        Ok(is_whole.then_some(Mark { bytes_before, place, trimmed_end, ..mark }))
     }
 
     /// The [`Mark::trimmed_end`] of a trim up to the offset `first`. Best effort: without it, a
     /// reader may be told of a loss that it has not had, which must not hold up the trim.
-    fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: u64) -> Option<u64> {
+    fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: StreamOffset) -> Option<LogOffset> {
         if !stream.may_have_gaps() || first == stream.mark().offset {
             return Some(stream.mark().trimmed_end);
         }
-        if first == stream.info.next_offset {
+        if first == stream.next_offset() {
             return stream.log_end();
         }
 
-        let last = Start { offset: first.checked_sub(1)?, log_offset: 0 };
-        let (_, found) = StreamCursor::open_at(&mut Entries::new(reader, self.log_first), stream, last, 0).ok()?;
+        let last = Start::at(first.checked_sub(1)?);
+        let entries = &mut Entries::new(reader, self.log_first);
+        let (_, found) = StreamCursor::open_at(entries, stream, last, LogOffset::ZERO).ok()?;
         let found = found?;
         if found.next == last.offset {
-            return Some(found.log_offset + 1);
+            return Some(found.log_offset.next());
         }
         // The record is gone already, but it preceded the first one that is left.
         Some(found.log_offset)
@@ -199,7 +201,7 @@ impl DueStreams {
     ) -> Result<bool, RecordReadError> {
         let mut max_bytes = 1;
         let mut gap_begins = cursor.next_offset();
-        while cursor.next_offset() < stream.info.next_offset {
+        while cursor.next_offset() < stream.next_offset() {
             let from = cursor.next_offset();
             let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, max_bytes)? {
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
@@ -208,7 +210,7 @@ impl DueStreams {
             };
 
             for frame in frames {
-                let mut offset = frame.header().base_offset;
+                let mut offset = StreamOffset(frame.header().base_offset);
                 let timestamp_ms = frame.header().timestamp_ms;
                 for group in frame.groups().map_while(Result::ok) {
                     for record in group.records() {
@@ -228,10 +230,10 @@ impl DueStreams {
 }
 
 struct Record {
-    offset: u64,
+    offset: StreamOffset,
     /// The stream offset after the previous surviving record. Compaction has removed all records
     /// between that offset and this record.
-    gap_begins: u64,
+    gap_begins: StreamOffset,
     timestamp_ms: u64,
     bytes: u64,
 }

@@ -5,7 +5,7 @@
 //! the newest append to the first unread append. It remembers the positions that it passes, because
 //! it will read those appends next. In the archive, one index row covers many appends.
 //!
-//! A *place* is the log offset of an append's first record plus one; 0 means none.
+//! A *place* is the [`LogPosition`] of an append.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,6 +18,7 @@ use super::archived::OpenRow;
 use super::directory::Entries;
 use super::part::{Append, Found, Part, Reach, Records, Start, frame_of};
 use crate::features::streams::table::{Limit, Stream};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
 
 /// A reader's position in a stream. It finds the stream's records in the log by following the links
@@ -28,14 +29,14 @@ pub struct StreamCursor {
     /// ancestor, up to the position where it was forked.
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
-    next: u64,
-    /// The log position of the last append that was returned or skipped; 0 if none.
-    passed: u64,
+    next: StreamOffset,
+    /// The log position of the last append that was returned or skipped, if any.
+    passed: LogPosition,
     /// Stack of the log positions of appends still to be read. The next one is on top.
-    ahead: Vec<u64>,
-    /// The log position of the next unread append, as found by [`StreamCursor::peek`]; 0 if
+    ahead: Vec<LogPosition>,
+    /// The log position of the next unread append, as found by [`StreamCursor::peek`]; none if
     /// unknown.
-    pub(super) found: u64,
+    pub(super) found: LogPosition,
     /// A cache of the `Part`s most recently read from format 1 archive files. The node's shared
     /// cache does not cover those files, and a search usually reads the same part more than once.
     recent: VecDeque<Part>,
@@ -55,14 +56,14 @@ pub enum StreamStep {
         /// The records that compaction has not removed, if any.
         frames: Vec<Frame>,
         /// The cursor's new offset.
-        to: u64,
+        to: StreamOffset,
     },
     /// The records `from..to` were trimmed.
     Trimmed {
         /// The first trimmed offset.
-        from: u64,
+        from: StreamOffset,
         /// The first offset that still exists.
-        to: u64,
+        to: StreamOffset,
     },
 }
 
@@ -72,7 +73,7 @@ pub(super) enum Peeked {
     /// `open_row`.
     Part(Option<Part>),
     /// The records before this offset were trimmed.
-    Trimmed(u64),
+    Trimmed(StreamOffset),
     End,
 }
 
@@ -80,15 +81,15 @@ pub(super) enum Peeked {
 const RECENT: usize = 8;
 
 impl StreamCursor {
-    pub(super) fn new(stream: &Stream, next: u64) -> StreamCursor {
-        let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
+    pub(super) fn new(stream: &Stream, next: StreamOffset) -> StreamCursor {
+        let own = Limit { id: stream.info.id, end: (StreamOffset::MAX, 0) };
         let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
         StreamCursor {
             limits,
             next,
-            passed: 0,
+            passed: LogPosition::NONE,
             ahead: Vec::new(),
-            found: 0,
+            found: LogPosition::NONE,
             recent: VecDeque::new(),
             open_row: None,
             may_have_gaps: stream.may_have_gaps(),
@@ -103,9 +104,9 @@ impl StreamCursor {
     pub fn open(
         reader: &RecordReader,
         stream: &Stream,
-        first_offset: u64,
+        first_offset: LogOffset,
         start: StreamStart,
-    ) -> Result<(StreamCursor, u64), RecordReadError> {
+    ) -> Result<(StreamCursor, StreamOffset), RecordReadError> {
         StreamCursor::open_in(&mut Entries::new(reader, first_offset), stream, start)
     }
 
@@ -117,7 +118,7 @@ impl StreamCursor {
         entries: &mut Entries<'_>,
         stream: &Stream,
         start: StreamStart,
-    ) -> Result<(StreamCursor, u64), RecordReadError> {
+    ) -> Result<(StreamCursor, StreamOffset), RecordReadError> {
         StreamCursor::open_from(entries, stream, stream.first_offset(), start)
     }
 
@@ -126,22 +127,21 @@ impl StreamCursor {
     pub(crate) fn open_from(
         entries: &mut Entries<'_>,
         stream: &Stream,
-        floor: u64,
+        floor: StreamOffset,
         start: StreamStart,
-    ) -> Result<(StreamCursor, u64), RecordReadError> {
-        let end = stream.info.next_offset;
+    ) -> Result<(StreamCursor, StreamOffset), RecordReadError> {
+        let end = stream.next_offset();
         let (from, since) = match start {
-            StreamStart::Beginning => (0, 0),
+            StreamStart::Beginning => (StreamOffset::ZERO, 0),
             StreamStart::End => (end, 0),
-            StreamStart::Offset(offset) => (offset, 0),
+            StreamStart::Offset(offset) => (StreamOffset(offset), 0),
             StreamStart::Last(count) => (end.saturating_sub(count), 0),
-            StreamStart::Time(ms) => (0, ms),
+            StreamStart::Time(ms) => (StreamOffset::ZERO, ms),
         };
 
         let mut cursor = StreamCursor::new(stream, from);
         let from = from.max(floor);
-        let found =
-            cursor.seek(entries, stream, Start { offset: from, log_offset: 0 }, 0, &|reach| reach.last_ms >= since)?;
+        let found = cursor.seek(entries, stream, Start::at(from), LogOffset::ZERO, &|reach| reach.last_ms >= since)?;
         let begins = found.map_or(end.max(from), |found| found.next);
         if !matches!(start, StreamStart::Offset(_)) {
             cursor.next = begins;
@@ -155,9 +155,9 @@ impl StreamCursor {
         entries: &mut Entries<'_>,
         stream: &Stream,
         from: Start,
-        entry_begins: u64,
+        entry_begins: LogOffset,
     ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
-        let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from.offset));
+        let mut cursor = StreamCursor::new(stream, stream.next_offset().max(from.offset));
         let found = cursor.seek(entries, stream, from, entry_begins, &|_| true)?;
         cursor.next = found.map_or(cursor.next, |found| found.next);
         Ok((cursor, found))
@@ -170,9 +170,9 @@ impl StreamCursor {
         stream: &Stream,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
-        let mut cursor = StreamCursor::new(stream, stream.info.next_offset);
-        let from = Start { offset: stream.first_offset(), log_offset: 0 };
-        let found = cursor.seek(entries, stream, from, 0, is_wanted)?;
+        let mut cursor = StreamCursor::new(stream, stream.next_offset());
+        let from = Start::at(stream.first_offset());
+        let found = cursor.seek(entries, stream, from, LogOffset::ZERO, is_wanted)?;
         cursor.next = found.map_or(cursor.next, |found| found.next);
         Ok((cursor, found))
     }
@@ -185,12 +185,12 @@ impl StreamCursor {
     pub fn offset_at(
         reader: &RecordReader,
         stream: &Stream,
-        first_offset: u64,
-        log_offset: u64,
-    ) -> Result<u64, RecordReadError> {
+        first_offset: LogOffset,
+        log_offset: LogOffset,
+    ) -> Result<StreamOffset, RecordReadError> {
         let entries = &mut Entries::new(reader, first_offset);
         let from = Start { offset: stream.first_offset(), log_offset: log_offset.max(first_offset) };
-        let (cursor, _) = StreamCursor::open_at(entries, stream, from, 0)?;
+        let (cursor, _) = StreamCursor::open_at(entries, stream, from, LogOffset::ZERO)?;
         Ok(cursor.next)
     }
 
@@ -199,61 +199,63 @@ impl StreamCursor {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn first_offset(entries: &mut Entries<'_>, stream: &Stream) -> Result<u64, RecordReadError> {
+    pub fn first_offset(entries: &mut Entries<'_>, stream: &Stream) -> Result<StreamOffset, RecordReadError> {
         let from = stream.first_offset();
-        if entries.first_offset == 0 {
+        if entries.first_offset == LogOffset::ZERO {
             return Ok(from);
         }
 
-        let end = stream.info.next_offset;
-        let part = StreamCursor::new(stream, from).seek_part(entries, stream, from, 0, &|reach| reach.end > from)?;
+        let end = stream.next_offset();
+        let part = StreamCursor::new(stream, from)
+            .seek_part(entries, stream, from, LogOffset::ZERO, &|reach| reach.end > from)?;
         Ok(part.map_or(end, |part| part.begins.min(end)).max(from))
     }
 
     /// The log position of the append with the next record, if any. Valid only before the first
     /// read.
     #[must_use]
-    pub fn next_place(&self) -> Option<u64> {
+    pub fn next_place(&self) -> Option<LogPosition> {
         self.ahead.last().copied()
     }
 
     /// The stream offset of the next record to return.
     #[must_use]
-    pub fn next_offset(&self) -> u64 {
+    pub fn next_offset(&self) -> StreamOffset {
         self.next
     }
 
     /// A lower bound of the log offsets that this cursor will read.
     #[must_use]
-    pub fn reads_from(&self) -> u64 {
-        self.passed.max(self.found).saturating_sub(1)
+    pub fn reads_from(&self) -> LogOffset {
+        self.passed.max(self.found).offset_or_zero()
     }
 
     /// Whether all unread records are in the log's newest segment, so that they can be read from
     /// memory.
     #[must_use]
     pub fn is_near_end(&self, reader: &RecordReader) -> bool {
-        self.passed > reader.front() && reader.log().age_at(self.passed - 1) == Age::Current
+        let Some(passed) = self.passed.offset() else { return false };
+        passed >= reader.front() && reader.log().age_at(passed.0) == Age::Current
     }
 
     /// Follows the links between appends backwards, to the earliest append that satisfies the
     /// monotonic predicate `is_wanted`. Pushes each visited log position onto the stack `ahead`,
-    /// the earliest on top. Ignores records before `from`, and appends at log positions up to
-    /// `after`.
+    /// the earliest on top. Ignores records before `from`, and appends that begin before
+    /// `entry_begins`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
         from: Start,
-        after: u64,
+        entry_begins: LogOffset,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Found>, RecordReadError> {
         let is_wanted = |reach: &Reach| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
-        let Some(at) = self.seek_part(entries, stream, from.offset, after, &is_wanted)? else { return Ok(None) };
+        let Some(at) = self.seek_part(entries, stream, from.offset, entry_begins, &is_wanted)? else { return Ok(None) };
         let found = at.find(entries, from, &is_wanted)?;
         // An index row of the archive may cover appends that are newer than this snapshot of the
         // stream.
-        if found.next >= stream.info.next_offset {
+        if found.next >= stream.next_offset() {
             return Ok(None);
         }
 
@@ -268,16 +270,20 @@ impl StreamCursor {
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        from: u64,
-        after: u64,
+        from: StreamOffset,
+        entry_begins: LogOffset,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
-        let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
-            if place > after { cursor.wanted_part(entries, place, is_wanted) } else { Ok(None) }
+        let mut wanted_at = |cursor: &mut StreamCursor, place: LogPosition| {
+            if place >= LogPosition::of(entry_begins) {
+                cursor.wanted_part(entries, place, is_wanted)
+            } else {
+                Ok(None)
+            }
         };
 
         self.passed = stream.newest();
-        if from >= stream.info.next_offset {
+        if from >= stream.next_offset() {
             return Ok(None);
         }
 
@@ -308,7 +314,7 @@ impl StreamCursor {
         &mut self,
         reader: &RecordReader,
         stream: &Stream,
-        first_offset: u64,
+        first_offset: LogOffset,
         max_bytes: usize,
     ) -> Result<StreamStep, RecordReadError> {
         let entries = &mut Entries::new(reader, first_offset);
@@ -323,7 +329,7 @@ impl StreamCursor {
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-    ) -> Result<Option<Range<u64>>, RecordReadError> {
+    ) -> Result<Option<Range<StreamOffset>>, RecordReadError> {
         let from = self.next;
         if from >= stream.first_offset() {
             return Ok(None);
@@ -351,7 +357,8 @@ impl StreamCursor {
                 Peeked::Part(part) => {
                     self.take(entries, stream, part.as_ref(), &mut appends)?;
                     for frame in appends.chunk_by(|one, next| one.end() == next.offset).filter_map(frame_of) {
-                        count += frame.next_offset().saturating_sub(frame.header().base_offset.max(from));
+                        let first = StreamOffset(frame.header().base_offset).max(from);
+                        count += StreamOffset(frame.next_offset()).since(first);
                         bytes += frame.encoded_len();
                         frames.push(frame);
                     }
@@ -385,7 +392,7 @@ impl StreamCursor {
             let from = self.next;
             match self.next_part(entries, stream)? {
                 Peeked::Part(Some(Part { records: Records::Row(row), offsets, last, .. }))
-                    if offsets.start == from && offsets.end <= stream.info.next_offset =>
+                    if offsets.start == from && offsets.end <= stream.next_offset() =>
                 {
                     bytes += row.record_bytes();
                     self.passed = last;
@@ -421,9 +428,9 @@ impl StreamCursor {
 
     /// Finds the `Part` that contains the next record, without reading any record.
     fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
-        self.found = 0;
+        self.found = LogPosition::NONE;
         self.may_have_gaps = stream.may_have_gaps();
-        if self.next >= stream.info.next_offset {
+        if self.next >= stream.next_offset() {
             self.open_row = None;
             self.recent.clear();
             return Ok(Peeked::End);
@@ -431,7 +438,8 @@ impl StreamCursor {
 
         // Keep reading the archive's open index row. If a trim of the log has removed the row's
         // next append, look the row up again.
-        match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
+        let log_first = LogPosition::of(entries.first_offset);
+        match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place >= log_first) {
             Some(place) => {
                 self.found = place;
                 return Ok(Peeked::Part(None));
@@ -449,7 +457,7 @@ impl StreamCursor {
 
             let Some(place) = self.ahead.last().copied() else {
                 self.recent.clear();
-                return Ok(Peeked::Trimmed(stream.info.next_offset));
+                return Ok(Peeked::Trimmed(stream.next_offset()));
             };
             let Some(part) = self.part(entries, place)? else {
                 // A trim of the log removed this append after the cursor had stored the append's
@@ -461,7 +469,7 @@ impl StreamCursor {
             if let Some(earlier) = self.before(entries, &part)? {
                 self.ahead.push(earlier);
             } else if part.begins > self.next {
-                return Ok(Peeked::Trimmed(part.begins.min(stream.info.next_offset)));
+                return Ok(Peeked::Trimmed(part.begins.min(stream.next_offset())));
             } else if part.offsets.end <= self.next {
                 self.passed = part.last;
             } else {
@@ -472,7 +480,7 @@ impl StreamCursor {
     }
 
     /// Moves past trimmed records to the offset `to`. Returns the first offset that was skipped.
-    pub(super) fn skip_to(&mut self, to: u64) -> u64 {
+    pub(super) fn skip_to(&mut self, to: StreamOffset) -> StreamOffset {
         std::mem::replace(&mut self.next, to)
     }
 
@@ -487,7 +495,7 @@ impl StreamCursor {
         part: Option<&Part>,
         out: &mut Vec<Append>,
     ) -> Result<(), RecordReadError> {
-        self.found = 0;
+        self.found = LogPosition::NONE;
         match part.map(|part| (part, &part.records)) {
             Some((part, Records::Row(row))) => self.open_row = Some(row.open(entries, part, self.next)?),
             Some((part, Records::Entry(entry))) if entry.read(entries, out)? => {
@@ -498,7 +506,7 @@ impl StreamCursor {
         }
 
         if let Some(open) = &mut self.open_row {
-            let (next, passed) = open.take(entries, self.next, stream.info.next_offset, out)?;
+            let (next, passed) = open.take(entries, self.next, stream.next_offset(), out)?;
             self.next = next;
             self.passed = passed.max(self.passed);
             self.open_row.take_if(|open| open.next_place().is_none());
@@ -513,7 +521,7 @@ impl StreamCursor {
 
     /// Follows the back links of `part`. Returns the log position of an earlier append that still
     /// has to be read, if there is one.
-    fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<u64>, RecordReadError> {
+    fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<LogPosition>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(entries, place)?.is_some() {
                 return Ok(Some(place));
@@ -523,8 +531,12 @@ impl StreamCursor {
     }
 
     /// Looks up the stream's [`Part`] at the log position `place`; `None` if it is trimmed, or
-    /// `place` is 0.
-    pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
+    /// `place` is [`LogPosition::NONE`].
+    pub(super) fn part(
+        &mut self,
+        entries: &mut Entries<'_>,
+        place: LogPosition,
+    ) -> Result<Option<Part>, RecordReadError> {
         self.wanted_part(entries, place, &|_| true)
     }
 
@@ -532,10 +544,10 @@ impl StreamCursor {
     fn wanted_part(
         &mut self,
         entries: &mut Entries<'_>,
-        place: u64,
+        place: LogPosition,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
-        let Some(offset) = place.checked_sub(1) else { return Ok(None) };
+        let Some(offset) = place.offset() else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
         if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
             return Ok(is_wanted(&part.reach).then(|| part.clone()));
@@ -602,10 +614,10 @@ mod tests {
             for offset in (0..stream.info.next_offset).step_by(211) {
                 // A new reader has an empty cache.
                 let reader = RecordReader::without_archive(node.wal.reader());
-                let entries = &mut Entries::new(&reader, 0);
+                let entries = &mut Entries::new(&reader, LogOffset::ZERO);
                 let (mut cursor, _) =
                     StreamCursor::open_in(entries, stream, StreamStart::Offset(offset)).expect("readable");
-                assert_eq!(cursor.next_place(), Some(offset + 1));
+                assert_eq!(cursor.next_place(), Some(LogPosition(offset + 1)));
                 cursor.read_on(entries, stream, 1).expect("readable");
 
                 let verified = entries.verified;
@@ -623,13 +635,14 @@ mod tests {
 
         let reader = RecordReader::without_archive(node.wal.reader());
         let source = node.replica.streams().named("source").expect("created");
-        let (last, _) = StreamCursor::open(&reader, source, 0, StreamStart::Offset(2)).expect("readable");
-        assert_eq!(last.next_place(), Some(3), "a new fork links to the append at its fork point");
+        let (last, _) = StreamCursor::open(&reader, source, LogOffset::ZERO, StreamStart::Offset(2)).expect("readable");
+        assert_eq!(last.next_place(), Some(LogPosition(3)), "a new fork links to the append at its fork point");
         let fork = node.replica.streams().named("fork").expect("created");
         for first in 0..3 {
-            let (mut cursor, _) = StreamCursor::open(&reader, fork, first, StreamStart::Beginning).expect("readable");
-            assert_eq!(cursor.next_place(), Some(first + 1));
-            let step = cursor.read(&reader, fork, first, 1024).expect("readable");
+            let (mut cursor, _) =
+                StreamCursor::open(&reader, fork, LogOffset(first), StreamStart::Beginning).expect("readable");
+            assert_eq!(cursor.next_place(), Some(LogPosition(first + 1)));
+            let step = cursor.read(&reader, fork, LogOffset(first), 1024).expect("readable");
             let StreamStep::Frames(frames) = step else { panic!("{step:?} from {first}") };
             let offsets: Vec<u64> = frames.iter().flat_map(Frame::records).flatten().map(|(at, _)| at).collect();
             assert_eq!(offsets, Vec::from_iter(first..3));

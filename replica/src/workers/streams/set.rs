@@ -27,6 +27,7 @@ use super::merge::{Merge, Merged};
 use super::part::Append;
 use super::reader::StreamCursor;
 use crate::features::streams::table::Stream;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
 /// Minimum number of bytes that one read covers for each stream with unread records. Every read
@@ -39,7 +40,7 @@ const APPENDS_A_STEP: usize = 256;
 #[derive(Debug)]
 pub struct SetCursor {
     /// The log offset before which all records were returned.
-    next: u64,
+    next: LogOffset,
     /// The streams that may have unread records.
     members: Vec<Member>,
     /// Ranges of records that were trimmed or dropped before the reader got them, and that are not
@@ -53,7 +54,7 @@ pub struct Joined {
     /// The stream's current state.
     pub stream: Arc<Stream>,
     /// The first stream offset that the reader wants.
-    pub floor: u64,
+    pub floor: StreamOffset,
     /// Which of the stream's already trimmed records are reported to the reader as lost.
     pub misses: Misses,
 }
@@ -78,7 +79,7 @@ struct Member {
 
 impl Member {
     fn has_more(&self) -> bool {
-        self.cursor.as_ref().is_none_or(|cursor| cursor.next_offset() < self.joined.stream.info.next_offset)
+        self.cursor.as_ref().is_none_or(|cursor| cursor.next_offset() < self.joined.stream.next_offset())
     }
 }
 
@@ -88,19 +89,19 @@ pub struct Loss {
     /// The stream's name.
     pub stream: String,
     /// The stream offset after the lost records.
-    pub to: u64,
+    pub to: StreamOffset,
 }
 
 impl SetCursor {
     /// A cursor at the log offset `next`, whose set of streams is still empty.
     #[must_use]
-    pub fn new(next: u64) -> SetCursor {
+    pub fn new(next: LogOffset) -> SetCursor {
         SetCursor { next, members: Vec::new(), losses: VecDeque::new() }
     }
 
     /// The log offset before which all records were returned.
     #[must_use]
-    pub fn next_offset(&self) -> u64 {
+    pub fn next_offset(&self) -> LogOffset {
         self.next
     }
 
@@ -112,20 +113,20 @@ impl SetCursor {
 
     /// Adds streams to the set, or updates their state. `horizon` is a log offset before which the
     /// caller has reported every append; it may lag behind the latest such offset.
-    pub fn update(&mut self, streams: Vec<Joined>, horizon: u64) {
+    pub fn update(&mut self, streams: Vec<Joined>, horizon: LogOffset) {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
         for joined in streams {
             let id = joined.stream.info.id;
             match self.members[..known].binary_search_by_key(&id, |member| member.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
-                Err(_) if joined.floor >= joined.stream.info.next_offset => {}
+                Err(_) if joined.floor >= joined.stream.next_offset() => {}
                 // Skip a new stream that has nothing to read. This is safe only if the cursor has
                 // reached `horizon`; otherwise the cursor may be in the middle of the stream's
                 // newest append.
                 Err(_)
                     if self.next == horizon
-                        && joined.stream.newest() <= horizon
+                        && joined.stream.newest() < LogPosition::of(horizon)
                         && joined.misses != Misses::FromFloor => {}
                 Err(_) => self.members.push(Member { joined, cursor: None }),
             }
@@ -137,8 +138,8 @@ impl SetCursor {
     pub fn remove(&mut self, is_dropped: impl Fn(u64) -> bool) {
         for member in self.members.extract_if(.., |member| is_dropped(member.joined.stream.info.id)) {
             let stream = &member.joined.stream;
-            if member.cursor.is_some() || stream.newest() > self.next {
-                self.losses.push_back(Loss { stream: stream.info.name.clone(), to: stream.info.next_offset });
+            if member.cursor.is_some() || stream.newest() >= LogPosition::of(self.next) {
+                self.losses.push_back(Loss { stream: stream.info.name.clone(), to: stream.next_offset() });
             }
         }
     }
@@ -171,7 +172,7 @@ impl SetCursor {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn open(&mut self, entries: &mut Entries<'_>, horizon: u64) -> Result<(), RecordReadError> {
+    pub fn open(&mut self, entries: &mut Entries<'_>, horizon: LogOffset) -> Result<(), RecordReadError> {
         if self.next > horizon || self.members.iter().all(|member| member.cursor.is_some()) {
             return Ok(());
         }
@@ -195,7 +196,7 @@ impl SetCursor {
     pub fn read(
         &mut self,
         entries: &mut Entries<'_>,
-        horizon: u64,
+        horizon: LogOffset,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, RecordReadError> {
         self.open(entries, horizon)?;
@@ -216,7 +217,7 @@ impl SetCursor {
         let mut bytes = 0;
         // The log offset after the last record that was read. Appends of other streams may lie
         // before `end`, and must be returned too.
-        let mut end = 0;
+        let mut end = LogOffset::ZERO;
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
             && let Some((number, turn)) = merge.pop()
             && let Member { joined: Joined { stream, .. }, cursor: Some(cursor) } = &mut self.members[number]
@@ -240,18 +241,18 @@ impl SetCursor {
 
         found.sort_unstable_by_key(|append| append.log_offset);
         let runs = found.chunk_by(|one, next| log_end(one) == next.log_offset && one.shares_entry(next));
-        Ok(runs.map(|run| run[0].seal(run[0].log_offset, run.iter().map(|append| append.group.clone()))).collect())
+        Ok(runs.map(|run| run[0].seal(run[0].log_offset.0, run.iter().map(|append| append.group.clone()))).collect())
     }
 }
 
-fn log_end(append: &Append) -> u64 {
+fn log_end(append: &Append) -> LogOffset {
     append.log_offset + (append.end() - append.offset)
 }
 
 /// Copies the records of `append` from the stream offset `from` on, and writes the name of `stream`
 /// into their stream header. A fork's name is used even for records that it inherited. `None` if
 /// there are no such records.
-fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
+fn labelled(mut append: Append, stream: &Stream, from: StreamOffset) -> Option<Append> {
     let fence = Some(STREAM_BIT | stream.info.id);
     if from <= append.offset && append.group.header().fence == fence {
         return Some(append);
@@ -262,7 +263,7 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
         let mut builder = GroupBuilder::new();
         let mut records = append.records_from(number);
         let (meta, payload) = records.next()?;
-        let head = StreamHead { name: name.to_owned(), number, ..StreamHead::default() };
+        let head = StreamHead { name: name.to_owned(), number: number.0, ..StreamHead::default() };
         builder.push(&[&head.encode(), &meta[..]].concat(), &payload).ok()?;
         records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
         Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
@@ -282,20 +283,22 @@ pub struct LastRecords {
     streams: Vec<(Joined, StreamCursor)>,
     /// For each stream: the log position of its newest uncounted append, and the stream's index in
     /// the set.
-    newest: BinaryHeap<(u64, usize)>,
+    newest: BinaryHeap<(LogPosition, usize)>,
     /// The number of records that are still to be counted.
     left: u64,
-    horizon: u64,
-    found: u64,
+    horizon: LogOffset,
+    found: LogOffset,
 }
 
 impl LastRecords {
     /// Starts a search for the last `count` records before the log offset `horizon`.
     #[must_use]
-    pub fn new(streams: Vec<Joined>, count: u64, horizon: u64) -> LastRecords {
+    pub fn new(streams: Vec<Joined>, count: u64, horizon: LogOffset) -> LastRecords {
         let newest = streams.iter().enumerate().map(|(at, joined)| (joined.stream.newest(), at)).collect();
-        let streams =
-            streams.into_iter().map(|joined| (joined.clone(), StreamCursor::new(&joined.stream, 0))).collect();
+        let streams = streams
+            .into_iter()
+            .map(|joined| (joined.clone(), StreamCursor::new(&joined.stream, StreamOffset::ZERO)))
+            .collect();
         LastRecords { streams, newest, left: count, horizon, found: horizon }
     }
 
@@ -304,25 +307,25 @@ impl LastRecords {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub fn step(&mut self, entries: &mut Entries<'_>) -> Result<Option<u64>, RecordReadError> {
+    pub fn step(&mut self, entries: &mut Entries<'_>) -> Result<Option<LogOffset>, RecordReadError> {
         for _ in 0..APPENDS_A_STEP {
             let Some((place, at)) = self.newest.pop().filter(|_| self.left > 0) else { return Ok(Some(self.found)) };
             let (Joined { stream, floor, .. }, cursor) = &mut self.streams[at];
             let floor = stream.first_offset().max(*floor);
-            if floor >= stream.info.next_offset {
+            if floor >= stream.next_offset() {
                 continue;
             }
 
             let Some(part) = cursor.part(entries, place)? else { continue };
             let (runs, earlier) = part.append_at(entries, place, floor)?;
-            for Run { offsets, log_end } in runs.into_iter().rev().filter(|_| place <= self.horizon) {
-                let counted = self.left.min(offsets.end.saturating_sub(offsets.start));
+            for Run { offsets, log_end } in runs.into_iter().rev().filter(|_| place < LogPosition::of(self.horizon)) {
+                let counted = self.left.min(offsets.end.since(offsets.start));
                 if counted > 0 {
                     self.found = log_end - counted;
                     self.left -= counted;
                 }
             }
-            if earlier > 0 {
+            if earlier.is_some() {
                 self.newest.push((earlier, at));
             }
         }

@@ -6,14 +6,14 @@ use super::directory::Entries;
 use super::part::Records;
 use super::reader::{Peeked, StreamCursor};
 use crate::features::streams::table::{Limit, Stream};
+use crate::offsets::{LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
 /// A verified append, with its stream header.
 pub(crate) struct Stored {
-    /// The log offset of the first record, plus one.
-    pub(crate) place: u64,
+    pub(crate) place: LogPosition,
     /// The stream offset of the first record.
-    pub(crate) offset: u64,
+    pub(crate) offset: StreamOffset,
     pub(crate) group: Group,
 }
 
@@ -29,13 +29,19 @@ impl StreamCursor {
         let mut appends = Vec::new();
         match self.peek(entries, stream)? {
             Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
-            Peeked::Trimmed(to) if stream.mark().place <= entries.first_offset => drop(self.skip_to(to)),
+            Peeked::Trimmed(to) if stream.mark().place < LogPosition::of(entries.first_offset) => {
+                self.skip_to(to);
+            }
             Peeked::Trimmed(_) | Peeked::End => return Err(RecordReadError::Missing { offset: self.reads_from() }),
         }
 
         let unread = appends.into_iter().filter(|append| append.offset >= from);
         Ok(unread
-            .map(|append| Stored { place: append.log_offset + 1, offset: append.offset, group: append.group })
+            .map(|append| Stored {
+                place: LogPosition::of(append.log_offset),
+                offset: append.offset,
+                group: append.group,
+            })
             .collect())
     }
 }
@@ -43,13 +49,13 @@ impl StreamCursor {
 impl Entries<'_> {
     /// The append of the stream `id` at the log position `place`; `None` if a trim of the log has
     /// removed it.
-    pub(crate) fn stored_at(&mut self, id: u64, place: u64) -> Result<Option<Stored>, RecordReadError> {
-        if place <= self.first_offset {
+    pub(crate) fn stored_at(&mut self, id: u64, place: LogPosition) -> Result<Option<Stored>, RecordReadError> {
+        if place < LogPosition::of(self.first_offset) {
             return Ok(None);
         }
 
-        let missing = || RecordReadError::Missing { offset: place - 1 };
-        let limits = [Limit { id, end: (u64::MAX, 0) }];
+        let missing = || RecordReadError::Missing { offset: place.offset_or_zero() };
+        let limits = [Limit { id, end: (StreamOffset::MAX, 0) }];
         // Retry once: if the segment is deleted during the first lookup, the append is in the
         // archive.
         for _ in 0..2 {

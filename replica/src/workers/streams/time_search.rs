@@ -16,6 +16,7 @@ use super::directory::Entries;
 use super::part::{Append, Reach};
 use super::reader::{Peeked, StreamCursor};
 use crate::features::streams::table::Stream;
+use crate::offsets::StreamOffset;
 use crate::workers::archive::reader::RecordReadError;
 
 /// A search by timestamp in a snapshot of a stream. It runs in steps, because a scan may be long.
@@ -26,7 +27,7 @@ pub struct TimeSearch {
     goal: Goal,
     cursor: StreamCursor,
     /// The stream offset at which the current scan ends.
-    end: u64,
+    end: StreamOffset,
     found: Option<TimedOffset>,
 }
 
@@ -43,7 +44,7 @@ pub enum TimeQuery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimedOffset {
     /// The record's stream offset.
-    pub offset: u64,
+    pub offset: StreamOffset,
     /// The record's timestamp.
     pub timestamp_ms: i64,
 }
@@ -55,7 +56,7 @@ enum Goal {
     /// stream. The scan began at the offset `from`.
     Bound {
         bound: i64,
-        from: u64,
+        from: StreamOffset,
     },
     /// No untrimmed record has the stream's highest timestamp, so a second scan checks the earlier
     /// records.
@@ -67,7 +68,7 @@ enum Goal {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OldRecords {
     /// The stream offset at which the scan of old appends continues.
-    next: u64,
+    next: StreamOffset,
     highest_ms: i64,
     /// The largest amount by which a record's timestamp exceeds the time of its entry.
     lead_ms: i64,
@@ -78,7 +79,7 @@ impl OldRecords {
     /// Whether all old records of `stream` have been scanned.
     #[must_use]
     pub fn is_complete(&self, stream: &Stream) -> bool {
-        self.has_met_bound || self.next >= stream.info.next_offset
+        self.has_met_bound || self.next >= stream.next_offset()
     }
 
     /// Whether the scan has found an old record with a timestamp.
@@ -98,7 +99,7 @@ impl OldRecords {
         max_bytes: usize,
     ) -> Result<(), RecordReadError> {
         self.next = self.next.max(StreamCursor::first_offset(entries, stream)?);
-        let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(self.next))?;
+        let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(self.next.0))?;
         let mut appends = Vec::new();
         let mut bytes = 0;
 
@@ -106,7 +107,7 @@ impl OldRecords {
             match cursor.peek(entries, stream)? {
                 Peeked::Part(part) => cursor.take(entries, stream, part.as_ref(), &mut appends)?,
                 Peeked::Trimmed(to) => drop(cursor.skip_to(to)),
-                Peeked::End => self.next = stream.info.next_offset,
+                Peeked::End => self.next = stream.next_offset(),
             }
             for append in appends.drain(..) {
                 bytes += append.encoded_len();
@@ -162,7 +163,7 @@ impl TimeSearch {
         old: OldRecords,
     ) -> Result<TimeSearch, RecordReadError> {
         let old = if clock == Clock::Producer { old } else { OldRecords::default() };
-        let end = stream.info.next_offset;
+        let end = stream.next_offset();
         let (goal, cursor) = match query {
             TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, old.lowest_bound(since))?),
             TimeQuery::Highest => {
@@ -220,8 +221,9 @@ impl TimeSearch {
 
     /// Checks the timestamps in `append`, from the stream offset `from` on. Returns whether the
     /// wanted record was found.
-    fn scan(&mut self, append: &Append, from: u64) -> bool {
-        for (offset, (meta, _)) in (from.max(append.offset)..).zip(append.records_from(from)) {
+    fn scan(&mut self, append: &Append, from: StreamOffset) -> bool {
+        let offsets = (from.max(append.offset).0..).map(StreamOffset);
+        for (offset, (meta, _)) in offsets.zip(append.records_from(from)) {
             let timestamp_ms = self.clock.timestamp_of(&meta, append.timestamp_ms);
             let is_highest = match self.found {
                 Some(best) => {
@@ -273,22 +275,23 @@ mod tests {
     use super::*;
     use crate::effect::{Now, RequestId};
     use crate::features::streams::table::{NewStream, StreamCommand};
+    use crate::offsets::LogOffset;
     use crate::testing::{START, TestNode};
     use crate::workers::archive::reader::RecordReader;
 
     /// A record's log offset, and its timestamps by the producer's clock and by that of the append.
-    type Written = (u64, [i64; 2]);
+    type Written = (LogOffset, [i64; 2]);
 
     struct Log {
         node: TestNode,
         reader: RecordReader,
-        end: u64,
+        end: LogOffset,
     }
 
     impl Log {
         fn at_level(level: u32) -> Log {
             let node = TestNode::start_at_level(&SimDisk::new(1), 1, Now { wall_ms: 100, ..START }, level);
-            let mut log = Log { reader: RecordReader::without_archive(node.wal.reader()), node, end: 0 };
+            let mut log = Log { reader: RecordReader::without_archive(node.wal.reader()), node, end: LogOffset::ZERO };
             log.create("a", None);
             log
         }
@@ -327,13 +330,19 @@ mod tests {
             self.node.pass(10);
             let appended = self.node.written.last().expect("an entry").timestamp_ms.cast_signed();
             let both = appends.concat().into_iter().map(|ms| [if ms == 0 { appended } else { ms }, appended]);
-            let written: Vec<Written> = (self.end..).zip(both).collect();
+            let written: Vec<Written> = (self.end.0..).map(LogOffset).zip(both).collect();
             self.end += written.len() as u64;
             written
         }
 
         /// Runs a search. Also returns the number of entries that were scanned without a match.
-        fn find(&self, row: &Stream, log_first: u64, clock: Clock, query: TimeQuery) -> (Option<TimedOffset>, usize) {
+        fn find(
+            &self,
+            row: &Stream,
+            log_first: LogOffset,
+            clock: Clock,
+            query: TimeQuery,
+        ) -> (Option<TimedOffset>, usize) {
             let entries = &mut Entries::new(&self.reader, log_first);
             let mut old = OldRecords::default();
             while !old.is_complete(row) {
@@ -347,12 +356,14 @@ mod tests {
 
         /// Compares searches with `written`, after each trim of the stream and of the log.
         fn check(&self, name: &str, written: &[Written]) {
-            let own_trims = (0..=written.len() as u64).map(|first| (first, 0));
-            for (first, log_first) in own_trims.chain((1..=self.end).map(|log_first| (0, log_first))) {
+            let own_trims = (0..=written.len() as u64).map(|first| (StreamOffset(first), LogOffset::ZERO));
+            let log_trims = (1..=self.end.0).map(|log_first| (StreamOffset::ZERO, LogOffset(log_first)));
+            for (first, log_first) in own_trims.chain(log_trims) {
                 let mut row = Stream::clone(&self.row(name));
                 row.trim(first);
                 for (nth, clock) in [Clock::Producer, Clock::Append].into_iter().enumerate() {
-                    let kept = (0..).zip(written).filter(|(own, (at, _))| *own >= first && *at >= log_first);
+                    let numbered = (0..).map(StreamOffset).zip(written);
+                    let kept = numbered.filter(|(own, (at, _))| *own >= first && *at >= log_first);
                     let kept = kept.map(|(offset, (_, times))| TimedOffset { offset, timestamp_ms: times[nth] });
                     let since = |ms: i64| kept.clone().find(|it| it.timestamp_ms >= ms.max(0));
                     let highest = kept.clone().map(|it| it.timestamp_ms).max().and_then(since);
@@ -376,8 +387,9 @@ mod tests {
         log.check("a", &written);
         for (name, offset) in [("early", 2), ("before the highest", 8)] {
             let last = StreamStart::Offset(offset - 1);
-            let (cursor, _) = StreamCursor::open(&log.reader, &log.row("a"), 0, last).expect("readable");
-            log.create(name, Some(StreamSource { id: 1, offset, bytes: 0, place: cursor.next_place().expect("kept") }));
+            let (cursor, _) = StreamCursor::open(&log.reader, &log.row("a"), LogOffset::ZERO, last).expect("readable");
+            let place = cursor.next_place().expect("kept");
+            log.create(name, Some(StreamSource { id: 1, offset, bytes: 0, place: place.0 }));
             let mut inherited = written[..offset as usize].to_vec();
             log.check(name, &inherited);
             inherited.extend([7, 8, 35].into_iter().flat_map(|ms| log.append(name, &[&[ms]])));
@@ -405,11 +417,11 @@ mod tests {
     fn a_search_scans_one_entry_also_after_a_wrong_timestamp_was_trimmed_with_all_records() {
         let mut log = Log::at_level(RECORD_TIME_LEVEL);
         log.append("a", &[&[i64::MAX]]);
-        log.submit(StreamCommand::Trim { id: 1, before: 1 });
+        log.submit(StreamCommand::Trim { id: 1, before: StreamOffset(1) });
         (1..=20).for_each(|ms| drop(log.append("a", &[&[ms]])));
         for (query, offset) in [(TimeQuery::Since(13), 13), (TimeQuery::Highest, 20)] {
-            let expected = TimedOffset { offset, timestamp_ms: offset.cast_signed() };
-            assert_eq!(log.find(&log.row("a"), 0, Clock::Producer, query), (Some(expected), 0));
+            let expected = TimedOffset { offset: StreamOffset(offset), timestamp_ms: offset.cast_signed() };
+            assert_eq!(log.find(&log.row("a"), LogOffset::ZERO, Clock::Producer, query), (Some(expected), 0));
         }
     }
 }

@@ -12,6 +12,7 @@ use graven_protocol::work::is_dead_letter_stream;
 use super::directory::Entries;
 use super::reader::{StreamCursor, StreamStep};
 use crate::features::streams::table::{Stream, Streams};
+use crate::offsets::{LogOffset, StreamOffset};
 use crate::workers::archive::footprint::{self, Piece};
 use crate::workers::archive::live::{Keeper, LiveRecords};
 use crate::workers::archive::reader::RecordReader;
@@ -26,7 +27,7 @@ use crate::workers::archive::reader::RecordReader;
 pub struct Tally {
     counted: u64,
     uncertain: Vec<Uncertain>,
-    log_first: u64,
+    log_first: LogOffset,
     streams: Vec<Arc<Stream>>,
     last_id: u64,
     /// The part of `counted` that scheduled records take or will take.
@@ -38,7 +39,7 @@ pub struct Tally {
 struct Uncertain {
     /// A stream through which at least some of the records can be read.
     stream: Arc<Stream>,
-    offsets: Range<u64>,
+    offsets: Range<StreamOffset>,
     bytes_max: u64,
 }
 
@@ -49,7 +50,7 @@ impl Tally {
         streams: &Streams,
         own: impl Iterator<Item = &'a Arc<Stream>>,
         record_bytes_max: u64,
-        log_first: u64,
+        log_first: LogOffset,
     ) -> Tally {
         let mut tally = Tally { log_first, last_id: streams.last_id(), ..Tally::default() };
         let mut inherited = HashMap::<u64, Uncertain>::new();
@@ -85,10 +86,10 @@ impl Tally {
 
     fn add_own(&mut self, stream: &Arc<Stream>) {
         self.streams.push(Arc::clone(stream));
-        let offsets = stream.first_offset().max(own_first(stream))..stream.info.next_offset;
+        let offsets = stream.first_offset().max(own_first(stream))..stream.next_offset();
         let bytes_max = with_headers(stream, offsets.clone(), |_| stream.kept_bytes());
 
-        if stream.mark().place.saturating_sub(1) >= self.log_first {
+        if stream.mark().place.offset_or_zero() >= self.log_first {
             self.counted += bytes_max;
         } else {
             self.uncertain.push(Uncertain { stream: Arc::clone(stream), offsets, bytes_max });
@@ -157,18 +158,18 @@ impl Uncertain {
 
         let (_, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
         let first = begins.max(offsets.start);
-        let width = offsets.end.saturating_sub(first).div_ceil(STRATA).max(1);
+        let width = offsets.end.since(first).div_ceil(STRATA).max(1);
 
         let mut bytes = 0;
-        for from in (first..offsets.end).step_by(width as usize) {
-            let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(from)).ok()?;
+        for from in (first.0..offsets.end.0).step_by(width as usize).map(StreamOffset) {
+            let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(from.0)).ok()?;
             let frames = match cursor.read_on(entries, stream, 1).ok()? {
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
                 StreamStep::Trimmed { .. } => continue,
             };
 
             let read: u64 = frames.iter().map(|frame| frame.body().len() as u64).sum();
-            let covered = cursor.next_offset().saturating_sub(frames.first()?.header().base_offset.min(from));
+            let covered = cursor.next_offset().since(StreamOffset(frames.first()?.header().base_offset).min(from));
             bytes += read * width.min(offsets.end - from) / covered.max(1);
         }
         Some(bytes)
@@ -177,12 +178,12 @@ impl Uncertain {
 
 /// The [upper bound](Tally::bytes_max) of the disk space of the streams in `own`.
 pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
-    Tally::of(streams, own, record_bytes_max, 0).bytes_max()
+    Tally::of(streams, own, record_bytes_max, LogOffset::ZERO).bytes_max()
 }
 
 /// The offset of the first record that `stream` has not inherited.
-fn own_first(stream: &Stream) -> u64 {
-    stream.info.source.map_or(0, |source| source.next_offset())
+fn own_first(stream: &Stream) -> StreamOffset {
+    stream.info.source.map_or(StreamOffset::ZERO, |source| StreamOffset(source.next_offset()))
 }
 
 /// Together with [`STRATA`], this limits one estimate to about a thousand reads.
@@ -196,17 +197,17 @@ pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
     let letters = streams.all().filter(is_charged).filter(|stream| is_dead_letter_stream(&stream.info.name));
     letters
-        .map(|stream| with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes()))
+        .map(|stream| with_headers(stream, stream.first_offset()..stream.next_offset(), |_| stream.kept_bytes()))
         .sum()
 }
 
 /// Estimates the size, including headers, of the records in `offsets`. Records that `stream`
 /// inherited as a fork are not counted. `payload` returns the size of a given number of records
 /// without headers.
-fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
+fn with_headers(stream: &Stream, offsets: Range<StreamOffset>, payload: impl Fn(u64) -> u64) -> u64 {
     let own_first = own_first(stream);
-    let records = offsets.end.saturating_sub(offsets.start.max(own_first));
-    let all = stream.info.next_offset.saturating_sub(own_first).max(1);
+    let records = offsets.end.since(offsets.start.max(own_first));
+    let all = stream.next_offset().since(own_first).max(1);
     // Assume that this range has the same average number of records per append as the whole stream.
     let appends = u128::from(stream.appends()) * u128::from(records) / u128::from(all);
     let append_bytes = u64::try_from(appends).unwrap_or(records) * (GROUP_HEADER_BYTES + stream.info.name.len()) as u64;
@@ -217,6 +218,7 @@ fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u
 mod tests {
     use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
     use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
+    use graven_raft::Index;
 
     use super::*;
     use crate::features::streams::table::{NewStream, StreamCommand, encode_commands};
@@ -235,7 +237,7 @@ mod tests {
         let (head, mut builder) = (StreamHead { name: name.to_owned(), ..StreamHead::default() }, GroupBuilder::new());
         builder.push(&head.encode(), &vec![0; size]).expect("small");
         let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | id), ..GroupHeaderSpec::default() });
-        (0..10).for_each(|at| drop(streams.lead_append(2, &group, at)));
+        (0..10).for_each(|at| drop(streams.lead_append(Index(2), &group, LogOffset(at))));
     }
 
     /// Returns the disk usage of the stream `name` in this scenario: `source` gets ten records of
@@ -249,7 +251,7 @@ mod tests {
         fill(&mut streams, (1, "source"), size);
         let fork = create("fork", Some(StreamSource { id: 1, offset: 5, bytes: 0, place: 5 }));
         run(&mut streams, 3, &[&[fork], commands].concat());
-        streams.pass(3);
+        streams.pass(Index(3));
         kept_by(&streams, streams.named(name).into_iter(), 1000)
     }
 
@@ -260,7 +262,7 @@ mod tests {
         let create = |(name, owner): (&str, _)| NewStream { name: name.to_owned(), owner, ..NewStream::default() };
         run(&mut streams, 1, &named.map(create).map(StreamCommand::Create));
         (1..).zip(named).for_each(|(id, (name, _))| fill(&mut streams, (id, name), 1000));
-        streams.pass(2);
+        streams.pass(Index(2));
         let beside = |name| dead_letters_beside(&streams, streams.named(name).expect("created")) / 10_000;
         assert_eq!(["jobs", "own"].map(beside), [1, 0]);
     }
@@ -268,7 +270,8 @@ mod tests {
     #[test]
     fn a_fork_pays_for_the_records_that_only_it_keeps() {
         let headers = (RECORD_HEADER_BYTES + GROUP_HEADER_BYTES + "source".len()) as u64;
-        let (drop, trim) = (StreamCommand::Drop(1), |id, before| StreamCommand::Trim { id, before });
+        let (drop, trim) =
+            (StreamCommand::Drop(1), |id, before| StreamCommand::Trim { id, before: StreamOffset(before) });
         assert_eq!(kept("fork", 1000, &[]), 0);
         assert_eq!(kept("fork", 1000, std::slice::from_ref(&drop)), 5 * (1000 + headers));
         assert_eq!(kept("fork", 1000, &[trim(1, 10)]), 5 * (1000 + headers));

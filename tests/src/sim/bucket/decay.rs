@@ -91,7 +91,7 @@ impl Cluster {
         // Files of format 1 hold back the next base, and the recovery point then stays behind.
         let can_catch_up = leader.replica.archive().files.iter().all(|file| file.packed.is_some());
         let is_whole =
-            |base| at_once(self.restore((bucket, &listing), base, uploaded)).is_ok_and(|end| end >= uploaded);
+            |base| at_once(self.restore((bucket, &listing), base, uploaded.0)).is_ok_and(|end| end >= uploaded.0);
         if is_quiet && can_catch_up && !early.any(is_whole) {
             return Err(format!("nothing is reported, but no base restores all of {progress:?}"));
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::Frame;
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
+use graven_replica::StreamOffset;
 use graven_replica::append::idempotency_keys::KEY_MS;
 use graven_replica::transactions::entry::{Stamp, effects_of};
 use graven_replica::transactions::{Step, Transacted};
@@ -49,9 +50,9 @@ pub fn number_in(value: &[u8]) -> Option<i64> {
 pub struct Bank {
     transfers: BTreeMap<u64, Transfer>,
     /// The offset of the cursor that transfers move.
-    cursor: u64,
+    cursor: StreamOffset,
     /// Stream id and offset of the records that transfers have acknowledged.
-    acknowledged: BTreeSet<(u64, u64)>,
+    acknowledged: BTreeSet<(u64, StreamOffset)>,
 }
 
 #[derive(Debug, Default)]
@@ -109,7 +110,7 @@ impl Bank {
         }
         for step in &transfer.steps {
             let holds = match step {
-                Step::Stream { id, next_offset } => first_in(frame, *id) == *next_offset,
+                Step::Stream { id, next_offset } => first_in(frame, *id).map(StreamOffset) == *next_offset,
                 Step::Advance { offset, expected, .. } => {
                     Some(std::mem::replace(&mut self.cursor, *offset)) == *expected
                 }
@@ -143,7 +144,7 @@ impl Bank {
             Transacted::Committed(effects) => {
                 Stamp::of(frame).and_then(|stamp| effects_of(frame, stamp.attempt)).as_ref() == Some(effects)
             }
-            Transacted::Repeated(index) => *index == frame.header().index,
+            Transacted::Repeated(index) => index.0 == frame.header().index,
             Transacted::Cancelled => false,
         });
         let detail = format!("transfer {id} was answered with {answer:?}, and its entry is {committed:?}");

@@ -29,7 +29,7 @@ pub fn kept(node: u64, before: bool, after: bool, jobs: &[DiskJob]) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use graven_raft::{HardState, Term};
+    use graven_raft::{HardState, Index, Term};
 
     use super::super::testing::{frame, group};
     use super::*;
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn records_that_take_the_reserve_are_seen() {
         let frames = vec![frame(None, 1, &[group(9, 1, &["a"])])];
-        let records = DiskJob { sequence: 1, commit: 0, hard_state: None, frames, chore: None };
+        let records = DiskJob { sequence: 1, commit: Index::ZERO, hard_state: None, frames, chore: None };
         let vote = DiskJob { hard_state: Some(HardState { term: Term(2), vote: None }), ..records.clone() };
         kept(1, true, true, std::slice::from_ref(&records)).expect("reserve exists");
         kept(1, false, false, std::slice::from_ref(&records)).expect("reserve was missing before");

@@ -13,6 +13,7 @@ use graven_protocol::record_meta::RecordMeta;
 use graven_protocol::record_time::Clock;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
+use graven_replica::StreamOffset;
 use graven_replica::streams::reader::StreamStep;
 use graven_replica::streams::table::Stream;
 use graven_replica::streams::time_search::{TimeQuery, TimedOffset};
@@ -406,12 +407,12 @@ impl Streams {
                 let later: usize =
                     records.iter().skip(it.inherited.max(at + 1)).map(|it| it.meta.len() + it.payload.len()).sum();
                 let age = Duration::from_millis(due.time_ms.unwrap_or(0).saturating_sub(record.timestamp_ms));
-                let is_gone = (*at as u64) < stream.first_offset() || record.offset < due.log_first;
+                let is_gone = (*at as u64) < stream.first_offset().0 || record.offset < due.log_first.0;
                 is_gone
                     || matches!(keep, Keep::For(most) if age > most)
                     || keep_bytes.is_some_and(|keep| later as u64 >= keep)
             };
-            let expected = records.iter().enumerate().take_while(goes).count() as u64;
+            let expected = StreamOffset(records.iter().enumerate().take_while(goes).count() as u64);
             // Compacted records do not count for the size, and their gaps are not trimmed.
             if planned > expected || (planned < expected && !it.has_asked_to_compact) {
                 return violated("retention", format!("stream {id} is to begin at {planned}, not at {expected}"));
@@ -439,11 +440,14 @@ impl Streams {
     ) -> Checked {
         let id = stream.info.id;
         let records = self.streams.get(&id).map(|it| &it.records[..]).unwrap_or_default();
-        let kept = (0..stream.info.next_offset).zip(records).skip(stream.first_offset() as usize);
+        let kept = (0..stream.info.next_offset).zip(records).skip(stream.first_offset().0 as usize);
         let kept = kept.filter(|(_, record)| record.offset >= log_first);
-        let is_there = |offset| found.is_some_and(|found| found.offset == offset) || !self.may_lack(id, offset);
+        let is_there = |offset| found.is_some_and(|found| found.offset.0 == offset) || !self.may_lack(id, offset);
         let kept = kept.filter(|(offset, _)| is_there(*offset));
-        let mut kept = kept.map(|(offset, record)| TimedOffset { offset, timestamp_ms: record.timestamp(clock) });
+        let mut kept = kept.map(|(offset, record)| TimedOffset {
+            offset: StreamOffset(offset),
+            timestamp_ms: record.timestamp(clock),
+        });
         let since = match query {
             TimeQuery::Since(since) => since,
             TimeQuery::Highest => kept.clone().map(|it| it.timestamp_ms).fold(0, i64::max),
@@ -478,7 +482,7 @@ impl Streams {
         let records = self.streams.get(&id).map(|it| &it.records[..]).unwrap_or_default();
         let at = |number: u64| records.get(number as usize);
         match step {
-            StreamStep::Trimmed { from, to } => {
+            StreamStep::Trimmed { from: StreamOffset(from), to: StreamOffset(to) } => {
                 let is_true = *from == next
                     && *to >= floor.max(next + 1)
                     && to.checked_sub(1).and_then(at).is_some_and(|last| *to == floor || last.offset < first_offset)
@@ -488,7 +492,7 @@ impl Streams {
             _ if next < floor => Err(wrong(format!("records before {floor} are trimmed"))),
             StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => {
                 let (mut next, end) =
-                    (next, if let StreamStep::Compacted { to, .. } = step { Some(*to) } else { None });
+                    (next, if let StreamStep::Compacted { to, .. } = step { Some(to.0) } else { None });
                 let is_gap = |from: u64, to: u64| (from..to).all(|at| end.is_some() && self.may_lack(id, at));
                 for (number, record) in frames.iter().flat_map(Frame::records).flatten() {
                     if !is_gap(next, number) || at(number).is_none_or(|known| known.payload != record.payload()) {

@@ -27,11 +27,11 @@ impl Trims {
     pub fn committed(&mut self, frame: &Frame) -> Checked {
         match ArchiveCommand::of(frame) {
             Some(ArchiveCommand::Offer(step)) if step.serial == self.steps.len() as u64 + 1 => {
-                self.archived = self.archived.max(if step.files().next().is_none() { step.replaces.end } else { 0 });
+                self.archived = self.archived.max(if step.files().next().is_none() { step.replaces.end.0 } else { 0 });
                 self.steps.push(step);
             }
             Some(ArchiveCommand::Complete(serial)) if serial == self.steps.len() as u64 => {
-                self.archived = self.archived.max(self.steps.last().map_or(0, |step| step.replaces.end));
+                self.archived = self.archived.max(self.steps.last().map_or(0, |step| step.replaces.end.0));
             }
             _ => {}
         }

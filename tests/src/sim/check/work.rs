@@ -6,6 +6,7 @@ pub mod order;
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_protocol::work::{Finished, Report};
+use graven_replica::StreamOffset;
 use graven_replica::work::queue::{State, WorkQueue};
 use graven_replica::work::table::Applied;
 
@@ -65,7 +66,7 @@ impl Work {
     /// Another worker's lease of one of the records has not ended.
     pub fn taken(&mut self, stream: u64, applied: &Applied, until_ms: u64) -> Checked {
         if !applied.taken.is_empty() {
-            let until_ms = applied.taken.iter().map(|(offset, _)| (*offset, until_ms)).collect();
+            let until_ms = applied.taken.iter().map(|(offset, _)| (offset.0, until_ms)).collect();
             let hold = Hold { taken_ms: applied.time_ms, until_ms, is_given_up: false };
             if self.holds.insert((stream, applied.hold), hold).is_some() {
                 return violated("work", format!("two takes of stream {stream} have the hold {}", applied.hold));
@@ -123,13 +124,14 @@ impl Work {
     /// # Errors
     /// It has passed a record that nobody has acknowledged, or has broken its order.
     pub fn shows(&self, node: u64, stream: u64, queue: &WorkQueue) -> Checked {
-        let is_unfinished = |offset: u64| {
+        let is_unfinished = |offset: StreamOffset| {
             queue.unfinished.range(..=offset).next_back().is_some_and(|(first, it)| match it.state {
-                State::Failed { records, .. } => offset < first + records,
+                State::Failed { records, .. } => offset < *first + records,
                 _ => offset == *first,
             })
         };
-        match (0..queue.next).find(|offset| !is_unfinished(*offset) && !self.is_acknowledged(stream, *offset)) {
+        let is_lost = |offset: &u64| !is_unfinished(StreamOffset(*offset)) && !self.is_acknowledged(stream, *offset);
+        match (0..queue.next.0).find(is_lost) {
             Some(lost) => {
                 violated("work", format!("the queue of stream {stream} on node {node} has lost record {lost}"))
             }

@@ -8,6 +8,7 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::topics::Settings;
 use graven_protocol::transactions::PackedRecords;
+use graven_raft::Index;
 use graven_replica::groups::table::{GroupChange, GroupCommand};
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
@@ -18,7 +19,7 @@ use graven_replica::streams::table::{NewStream, StreamCommand};
 use graven_replica::topics::commands::TopicCommand;
 use graven_replica::transactions::{Step, Transaction};
 use graven_replica::work::table::{CursorChange, CursorCommand};
-use graven_replica::{Command, Rejection, Replica};
+use graven_replica::{Command, Rejection, Replica, StreamOffset};
 
 use super::{Reply, Urgency};
 use crate::check::{Checked, Violation, violated};
@@ -102,7 +103,7 @@ impl Cluster {
 
         let end = self.await_leader("the queue", |replica| Some(replica.streams().get(id)?.info.next_offset))?;
         for offset in [end - records.min(end) / 2, end] {
-            let advance = CursorChange::Advance { offset, expected: None, by_admin: false };
+            let advance = CursorChange::Advance { offset: StreamOffset(offset), expected: None, by_admin: false };
             accepted(self.command(Urgency::Vital, &CursorCommand::new(id, "reader".to_owned(), advance))?)?;
         }
         Ok(records + self.append_many(Load::Queue, Urgency::Patient, 1)?)
@@ -169,7 +170,7 @@ impl Cluster {
                 (view.readable_index == view.last_index)
                     .then(|| (replica.id().0, replica.progress_of(TRANSACTION), is_copying))
             })?;
-            if from.begun == 0 {
+            if from.begun == Index::ZERO {
                 return Ok(());
             }
 

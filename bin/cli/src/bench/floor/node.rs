@@ -15,6 +15,7 @@ use graven_net::raw::{Lane, RawListener};
 use graven_net::tls::TlsIdentity;
 use graven_node::internals::log_thread;
 use graven_node::internals::log_thread::{LogInput, LogMeasures, LogReport};
+use graven_raft::Index;
 use graven_replica::DiskJob;
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 use tokio::sync::{mpsc, watch};
@@ -218,7 +219,7 @@ async fn write(
             && let Some((frame, calls)) = frames.next()
         {
             let sequence = frame.header().index;
-            let job = DiskJob { sequence, commit: 0, hard_state: None, frames: vec![frame], chore: None };
+            let job = DiskJob { sequence, commit: Index::ZERO, hard_state: None, frames: vec![frame], chore: None };
             jobs.try_send(LogInput::Job(job, Instant::now())).map_err(Failure::internal)?;
             writing = Some((sequence, calls));
         }

@@ -11,6 +11,7 @@ use crate::features::streams::entry::{Topic, put_text, read_name, read_text};
 use crate::features::streams::front::Front;
 use crate::features::streams::removals::Removals;
 use crate::features::streams::schedule::Schedule;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::shares::Owner;
 
 /// Checkpoint flag: the stream's encoding includes its highest timestamp.
@@ -31,7 +32,7 @@ impl Stream {
         let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
         let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
         let newest_count = Some(self.newest_count).filter(|count| *count > 0);
-        let trimmed_end = Some(self.mark().trimmed_end).filter(|end| *end > 0);
+        let trimmed_end = Some(self.mark().trimmed_end.0).filter(|end| *end > 0);
         let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
             | compaction.map_or(0, |_| HAS_COMPACTION)
             | self.removals().map_or(0, |_| HAS_REMOVALS)
@@ -61,9 +62,9 @@ impl Stream {
             put_varint(out, number);
         }
 
-        let mut later = 0;
+        let mut later = LogPosition::NONE;
         for (_, place) in places.iter().rev().filter(|(number, _)| *number > 0) {
-            put_varint(out, place.abs_diff(later));
+            put_varint(out, place.0.abs_diff(later.0));
             later = *place;
         }
 
@@ -81,7 +82,7 @@ impl Stream {
         if let Some(source) = info.source {
             put_varint(out, sources.len() as u64);
             for Limit { id, end: (offset, bytes) } in sources {
-                for number in [*id, *offset, (*bytes).into()] {
+                for number in [*id, offset.0, (*bytes).into()] {
                     put_varint(out, number);
                 }
             }
@@ -106,7 +107,7 @@ impl Stream {
         }
         out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
         if let Some(Compaction { is_on, since, removals }) = compaction {
-            put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
+            put_varint(out, u128::from(since.0) << 1 | u128::from(*is_on));
             if let Some(removals) = removals {
                 removals.encode(out);
             }
@@ -144,15 +145,15 @@ impl Stream {
         if is_fork {
             for _ in 0..from.varint_u64().filter(|count| (1..=SOURCES_MAX as u64).contains(count))? {
                 let id = from.varint_u64()?;
-                let offset = from.varint_u64()?;
+                let offset = StreamOffset(from.varint_u64()?);
                 sources.push(Limit { id, end: (offset, from.varint_u64()?.try_into().ok()?) });
             }
             let Limit { id, end: (offset, bytes) } = *sources.first()?;
-            let place = from.varint_u64()?;
-            if place > 0 {
+            let place = LogPosition(from.varint_u64()?);
+            if place.is_some() {
                 places.push((0, place));
             }
-            source = Some(StreamSource { id, offset, bytes, place });
+            source = Some(StreamSource { id, offset: offset.0, bytes, place: place.0 });
         }
         places.reverse();
 
@@ -165,7 +166,7 @@ impl Stream {
         let name = info.name.as_str().into();
 
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
-        let mut front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
+        let mut front = if has_front { Some(Box::new(Front::decode(from, StreamOffset(next_offset))?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
         let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
         let schedule = schedule.filter(|schedule| schedule.records > 0).map(Arc::new);
@@ -175,11 +176,12 @@ impl Stream {
         let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
         let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
         let removals = if extensions & HAS_REMOVALS > 0 { Some(compaction.and(Removals::decode(from))?) } else { None };
-        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1, removals });
+        let compaction =
+            compaction.map(|both| Compaction { is_on: both & 1 > 0, since: LogPosition(both >> 1), removals });
 
         let newest_count = if extensions & HAS_NEWEST_COUNT > 0 { read_positive(from)?.try_into().ok()? } else { 0 };
         if extensions & HAS_TRIMMED_END > 0 {
-            front.as_mut()?.mark.trimmed_end = read_positive(from)?;
+            front.as_mut()?.mark.trimmed_end = LogOffset(read_positive(from)?);
         }
 
         let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
@@ -197,14 +199,14 @@ fn read_positive(from: &mut Fields<'_>) -> Option<u64> {
 ///
 /// Only the log positions are stored. The serial numbers are implied: clearing the lowest set bit
 /// of one number gives the next.
-fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, u64)>> {
+fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, LogPosition)>> {
     let mut places = Vec::new();
     let mut number = groups;
     let mut place = 0u64;
     while number > 0 {
         let delta = from.varint_u64()?;
         place = if places.is_empty() { delta } else { place.checked_sub(delta)? };
-        places.push((number, place));
+        places.push((number, LogPosition(place)));
         number &= number - 1;
     }
     Some(places)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
 use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
 use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef, TRIMMED_END_LEVEL};
+use graven_raft::Index;
 
 use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
 use crate::effect::Rejection;
@@ -14,6 +15,7 @@ use crate::features::locks::table::Locks;
 use crate::features::streams::partitions::check_single;
 use crate::features::streams::row::AppendSize;
 use crate::features::streams::schedule::check_close;
+use crate::offsets::LogOffset;
 
 /// A decoded append to a stream, without its records.
 #[derive(Debug, Clone, Copy)]
@@ -67,8 +69,11 @@ impl<'a> StreamAppend<'a> {
 }
 
 /// Calls `visit` for each append to a stream in an entry, with the log offset of its first record.
-pub(crate) fn each_append(frame: &Frame, visit: &mut dyn FnMut(u64, &StreamAppend<'_>)) -> Result<(), FrameError> {
-    let mut at = frame.header().base_offset;
+pub(crate) fn each_append(
+    frame: &Frame,
+    visit: &mut dyn FnMut(LogOffset, &StreamAppend<'_>),
+) -> Result<(), FrameError> {
+    let mut at = LogOffset(frame.header().base_offset);
     for start in frame.group_starts() {
         let (header, first) = start?;
         if stream_of(header.fence).is_some()
@@ -125,7 +130,9 @@ impl Streams {
         }
 
         head.number = stream.info.next_offset;
-        (head.previous, head.jump) = stream.next_places();
+        let (previous, jump) = stream.next_places();
+        head.previous = previous.0;
+        head.jump = jump.0;
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
         head.encode(&mut meta);
         append.highest_ms =
@@ -143,7 +150,7 @@ impl Streams {
 
     /// Applies an append to its stream. `index` is the index of the append's log entry, and `at` is
     /// the log offset of the append's first record.
-    pub(crate) fn append(&mut self, index: u64, append: &StreamAppend<'_>, at: u64, now_ms: u64) {
+    pub(crate) fn append(&mut self, index: Index, append: &StreamAppend<'_>, at: LogOffset, now_ms: u64) {
         self.noted = self.noted.max(index);
         let id = append.id;
         let Some(row) = self.latest.by_id.get_mut(&id) else { return };
@@ -166,12 +173,12 @@ impl Streams {
     /// Validates and applies an append as a leader does, using `index` as both log index and time.
     /// Returns the group to log.
     #[cfg(test)]
-    pub(crate) fn lead_append(&mut self, index: u64, group: &Group, at: u64) -> Group {
+    pub(crate) fn lead_append(&mut self, index: Index, group: &Group, at: LogOffset) -> Group {
         let first = group.first_record();
         let meta = first.borrowed_meta();
         let mut append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
-        let placed = self.admit(&mut append, group, &Locks::default(), RECORD_TIME_LEVEL, index).expect("valid");
-        self.append(index, &append, at, index);
+        let placed = self.admit(&mut append, group, &Locks::default(), RECORD_TIME_LEVEL, index.0).expect("valid");
+        self.append(index, &append, at, index.0);
         placed
     }
 }

@@ -3,8 +3,11 @@
 
 use std::sync::Arc;
 
+use graven_raft::Index;
+
 use super::{Stream, Streams};
 use crate::features::streams::schedule::hidden_name;
+use crate::offsets::LogPosition;
 use crate::shared_map::SharedSet;
 use crate::shares::Usage;
 
@@ -20,7 +23,7 @@ pub(crate) struct Schedules {
     /// stream's id.
     waiting: SharedSet<(u64, u64)>,
     /// The same streams, by the place of their oldest record in the log.
-    by_place: SharedSet<(u64, u64)>,
+    by_place: SharedSet<(LogPosition, u64)>,
 }
 
 impl Schedules {
@@ -79,7 +82,7 @@ impl Streams {
 
     /// Marks the log entry `index` as not applied yet, so that a further command of the same entry
     /// can be applied.
-    pub(crate) fn reopen(&mut self, index: u64) {
-        self.noted = self.noted.min(index.saturating_sub(1));
+    pub(crate) fn reopen(&mut self, index: Index) {
+        self.noted = self.noted.min(index.previous());
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use graven_protocol::topics::split_partition;
+use graven_raft::Index;
 
 use super::{Stream, Streams};
 use crate::features::idle_time::parts::{OutagePart, Position};
@@ -11,7 +12,7 @@ use crate::features::streams::partitions::expiring_partitions;
 
 impl Streams {
     /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.
-    pub(super) fn exclude_idle_time(&mut self, index: u64, ms: u64, now_ms: u64) {
+    pub(super) fn exclude_idle_time(&mut self, index: Index, ms: u64, now_ms: u64) {
         // An idle leader logs the time as an outage of no length.
         if ms == 0 {
             return;
@@ -26,7 +27,7 @@ impl Streams {
     /// Applies the second entry of an outage, which covers what [`Streams::exclude_idle_time`] does
     /// not: replays, and the other partitions of topics with a time to live. A topic's expiry
     /// compares the last use of all its partitions.
-    pub(super) fn extend_replays(&mut self, index: u64, ms: u64, now_ms: u64) {
+    pub(super) fn extend_replays(&mut self, index: Index, ms: u64, now_ms: u64) {
         for id in Vec::from_iter(self.summary.replays.iter().map(|(_, id)| *id)) {
             self.update(index, id, |row| row.extend_replays(ms, now_ms));
         }
@@ -44,7 +45,7 @@ impl Streams {
     }
 
     /// Does the work of both entries of an outage, for the streams that `part` covers.
-    pub(super) fn exclude_part(&mut self, index: u64, part: &OutagePart) {
+    pub(super) fn exclude_part(&mut self, index: Index, part: &OutagePart) {
         for row in Vec::from_iter(self.rows_in(part).cloned()) {
             if row.replay_end_ms().is_some() {
                 self.update(index, row.info.id, |row| row.extend_replays(part.outage.ms, part.now_ms));

@@ -47,7 +47,7 @@ fn groups_are_numbered_and_lead_to_each_other_on_leader_and_follower() {
     let mut places = vec![0];
     for number in 1..=20u64 {
         let (index, at) = (number + 1, number * 10);
-        let placed = leader.lead_append(index, &group(1, &named("a")), at);
+        let placed = leader.lead_append(Index(index), &group(1, &named("a")), LogOffset(at));
         let (head, _) = StreamHead::decode(&placed.first_record().meta()).expect("a header");
         assert_eq!(head.number, 2 * (number - 1));
         assert_eq!(head.previous, places[number as usize - 1]);
@@ -59,8 +59,8 @@ fn groups_are_numbered_and_lead_to_each_other_on_leader_and_follower() {
         places.push(at + 1);
     }
     for streams in [&mut leader, &mut follower] {
-        streams.pass(21);
-        assert_eq!(streams.named("a").map(|row| (row.info.next_offset, row.newest())), Some((40, 201)));
+        streams.pass(Index(21));
+        assert_eq!(streams.named("a").map(|row| (row.info.next_offset, row.newest())), Some((40, LogPosition(201))));
     }
     assert_eq!(leader.section(), follower.section());
     assert_eq!(leader.take_changed(), Some(HashSet::from([1, 2])));
@@ -70,15 +70,15 @@ fn groups_are_numbered_and_lead_to_each_other_on_leader_and_follower() {
 fn what_a_truncation_takes_out_of_the_log_never_was() {
     let mut streams = Streams::default();
     streams.note(&control(1, &[create("a")])).expect("good");
-    streams.pass(1);
+    streams.pass(Index(1));
     let before = streams.section();
-    let placed = streams.lead_append(2, &group(1, &named("a")), 0);
+    let placed = streams.lead_append(Index(2), &group(1, &named("a")), LogOffset::ZERO);
     streams.note(&control(3, &[StreamCommand::Close { id: 1, producer: None }, create("b")])).expect("good");
     streams.note(&control(4, &[StreamCommand::Drop(1)])).expect("good");
     assert_eq!(streams.latest_named("a"), None);
-    streams.undo_from(4);
+    streams.undo_from(Index(4));
     assert!(streams.latest(1).is_some_and(|row| row.info.is_closed && row.info.next_offset == 2));
-    streams.undo_from(2);
+    streams.undo_from(Index(2));
     assert_eq!((streams.section(), streams.latest(1).map(|row| row.info.next_offset)), (before, Some(0)));
     assert_eq!((streams.latest_named("b"), streams.last_id()), (None, 1));
     streams.note(&entry(2, 0, &[placed])).expect("good");
@@ -100,8 +100,8 @@ fn a_table_comes_back_from_its_bytes_and_from_no_others() {
     streams.note(&control(1, &[create("a"), short])).expect("good");
     let producer = Some(Producer { id: "p".to_owned(), epoch: 1, sequence: 0 });
     let head = StreamHead { producer, closes: true, order: "x".to_owned(), ..named("a") };
-    streams.lead_append(2, &group(1, &head), 0);
-    streams.pass(2);
+    streams.lead_append(Index(2), &group(1, &head), LogOffset::ZERO);
+    streams.pass(Index(2));
     let (tag, bytes) = streams.section().expect("there is one");
     let mut again = Streams::default();
     again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");
@@ -120,14 +120,14 @@ fn a_dropped_source_lasts_as_long_as_its_forks() {
         StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
     };
     streams.note(&control(1, &[create("a")])).expect("good");
-    streams.lead_append(2, &group(1, &named("a")), 0);
+    streams.lead_append(Index(2), &group(1, &named("a")), LogOffset::ZERO);
     streams.note(&control(3, &[fork("b", 1), fork("c", 2), fork("d", 7)])).expect("good");
     assert_eq!(streams.latest_named("d"), None, "there is no stream 7");
     let forked = streams.latest_named("c").map(|row| (row.info.next_offset, row.newest(), row.sources().len()));
-    assert_eq!(forked, Some((2, 1, 2)));
+    assert_eq!(forked, Some((2, LogPosition(1), 2)));
     streams.note(&control(4, &[StreamCommand::Drop(1), StreamCommand::Drop(2), create("a")])).expect("good");
     assert!([1, 2].into_iter().all(|id| streams.latest(id).is_some_and(|row| row.info.is_dropped)));
-    streams.pass(4);
+    streams.pass(Index(4));
     let (tag, bytes) = streams.section().expect("there is one");
     let mut again = Streams::default();
     again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");

@@ -12,6 +12,7 @@ use crate::features::transactions::{Step, Transaction};
 use crate::features::work::order::OrderedTake;
 use crate::features::work::table::{Applied, CursorChange, CursorCommand, StreamCursors};
 use crate::features::work::topic::TopicChange;
+use crate::offsets::StreamOffset;
 use crate::tables::table::Table as _;
 use crate::testing::{START, TestNode};
 use crate::{Command, Rejection, RequestId};
@@ -21,7 +22,8 @@ fn terms(max: u32) -> Terms {
 }
 
 fn from_stream(id: u64, max: u32) -> CursorCommand {
-    CursorCommand::new(id, "billing".to_owned(), CursorChange::Take { terms: terms(max), first: 0, end: 0 })
+    let take = CursorChange::Take { terms: terms(max), first: StreamOffset::ZERO, end: StreamOffset::ZERO };
+    CursorCommand::new(id, "billing".to_owned(), take)
 }
 
 fn from_topic(max: u32) -> OrderedTake {
@@ -36,15 +38,16 @@ impl Cluster {
     /// The hold and the offsets of an ordered take from partition 0.
     fn next(&mut self, max: u32) -> (u64, Vec<u64>) {
         let queue = self.node.replica.stream_cursors().get(&(1, "billing".to_owned())).expect("a cursor");
-        let is_announced = queue.has_work(5, self.node.now.wall_ms);
+        let is_announced = queue.has_work(StreamOffset(5), self.node.now.wall_ms);
         let Applied { hold, taken, .. } = self.submit(OrderedTake::Stream(from_stream(1, max))).typed().expect("taken");
         assert!(is_announced || taken.is_empty(), "a waiting worker would have missed {taken:?}");
-        (hold, taken.into_iter().map(|(offset, _)| offset).collect())
+        (hold, taken.into_iter().map(|(offset, _)| offset.0).collect())
     }
 
     /// Reports on records of partition 0, and returns the refused ones.
     fn report(&mut self, hold: u64, offsets: &[u64], report: Report) -> Vec<u64> {
-        self.cursor(1, "billing", CursorChange::Report { hold, offsets: offsets.to_vec(), report }).finished.foreign
+        let offsets = offsets.iter().copied().map(StreamOffset).collect();
+        self.cursor(1, "billing", CursorChange::Report { hold, offsets, report }).finished.foreign
     }
 
     /// The detail `ordered` of a take's conflict; `None` if the take is accepted.
@@ -82,7 +85,7 @@ fn the_records_of_a_batch_are_finished_in_order() {
     let mut cluster = Cluster::with_partitions(1);
     let (hold, _) = cluster.next(4);
     assert_eq!(cluster.report(hold, &[2, 0], Report::Ack), [2]);
-    let ack = Step::Ack { cursor: (1, "billing".to_owned()), hold, offsets: vec![2] };
+    let ack = Step::Ack { cursor: (1, "billing".to_owned()), hold, offsets: vec![StreamOffset(2)] };
     cluster.node.replica.transact(1, RequestId(1), "".into(), Transaction::new(vec![(1, ack)], None));
     cluster.node.replica.flush(cluster.node.now);
     cluster.node.settle();
@@ -129,10 +132,10 @@ fn a_failing_record_holds_up_only_its_partition_until_it_is_a_dead_letter() {
 #[test]
 fn trimmed_records_hold_up_nothing_and_a_set_cursor_stays_ordered() {
     let mut cluster = Cluster::with_partitions(1);
-    cluster.submit(StreamCommand::Trim { id: 1, before: 2 });
+    cluster.submit(StreamCommand::Trim { id: 1, before: StreamOffset(2) });
     let (void, offsets) = cluster.next(1);
     assert_eq!(offsets, [2]);
-    cluster.change(TopicChange::Set(vec![2]));
+    cluster.change(TopicChange::Set(vec![StreamOffset(2)]));
     assert_eq!((cluster.next(1).1, cluster.next(1).1), (vec![2], vec![]));
     assert_eq!(cluster.report(void, &[2], Report::Ack), [2]);
 }
@@ -151,13 +154,13 @@ fn large_batches_that_wait_do_not_hold_up_other_partitions() {
 #[test]
 fn the_first_take_decides_for_all_partitions_even_if_it_gets_nothing() {
     let mut cluster = Cluster::with_partitions(2);
-    cluster.change(TopicChange::Set(vec![5, 5]));
+    cluster.change(TopicChange::Set(vec![StreamOffset(5); 2]));
     assert_eq!(cluster.conflict(from_stream(2, 1)), None);
     assert_eq!(cluster.conflict(from_topic(1)), Some(0));
     assert_eq!(cluster.conflict(OrderedTake::Stream(from_stream(1, 1))), Some(0));
 
     cluster.change(TopicChange::Drop);
-    cluster.change(TopicChange::Create(vec![5, 5]));
+    cluster.change(TopicChange::Create(vec![StreamOffset(5); 2]));
     assert_eq!(cluster.conflict(from_topic(1)), None);
     let mut cluster = cluster.stop_for(0);
     cluster.grow(3);
@@ -173,7 +176,8 @@ fn takes_of_both_kinds_in_one_entry_conflict() {
     let mut cluster = Cluster::with_partitions(2);
     // The first command is written at once, and the takes share the next entry.
     let (replica, now) = (&mut cluster.node.replica, cluster.node.now);
-    replica.submit(now, RequestId(1), "", CursorCommand::new(1, "other".to_owned(), CursorChange::Create(0)));
+    let create = CursorCommand::new(1, "other".to_owned(), CursorChange::Create(StreamOffset(0)));
+    replica.submit(now, RequestId(1), "", create);
     replica.submit(now, RequestId(2), "", from_topic(1));
     replica.submit(now, RequestId(3), "", take(&terms(1)));
     cluster.node.settle();

@@ -7,6 +7,7 @@ use super::Cluster;
 use crate::features::work::queue::State;
 use crate::features::work::table::CursorChange;
 use crate::features::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
+use crate::offsets::StreamOffset;
 use crate::{Answer, RequestId};
 
 fn command(change: TopicChange) -> TopicCursorCommand {
@@ -20,7 +21,7 @@ pub(super) fn take(terms: &Terms) -> TopicCursorCommand {
 /// The partition and the first offset of a take, and its hold.
 pub(super) fn leased(answer: &Answer) -> Option<((u32, u64), u64)> {
     let (partition, _, applied) = answer.typed::<TakenFrom>().expect("a take's answer").leased?;
-    Some(((partition, applied.taken[0].0), applied.hold))
+    Some(((partition, applied.taken[0].0.0), applied.hold))
 }
 
 impl Cluster {
@@ -34,7 +35,8 @@ impl Cluster {
     }
 
     pub(super) fn change(&mut self, change: TopicChange) -> Vec<Option<u64>> {
-        self.submit(command(change)).typed::<Offsets>().expect("offsets").by_partition
+        let Offsets { by_partition, .. } = self.submit(command(change)).typed().expect("offsets");
+        by_partition.into_iter().map(|offset| offset.map(|offset| offset.0)).collect()
     }
 
     fn is_refused(&mut self, command: TopicCursorCommand) -> bool {
@@ -52,13 +54,13 @@ impl Cluster {
 #[test]
 fn partitions_take_turns_and_a_later_one_starts_at_its_beginning() {
     let mut cluster = Cluster::with_partitions(2);
-    cluster.change(TopicChange::Set(vec![1, 4]));
+    cluster.change(TopicChange::Set(vec![StreamOffset(1), StreamOffset(4)]));
     cluster.create("between", Keep::Forever);
     cluster.grow(3);
     assert_eq!(cluster.available(), Some(10));
     let taken = (0..6).map(|_| leased(&cluster.submit(take(&Terms::default()))).expect("a record").0);
     assert_eq!(Vec::from_iter(taken), [(0, 1), (1, 4), (2, 0), (0, 2), (2, 1), (0, 3)]);
-    assert_eq!(cluster.change(TopicChange::Create(vec![5, 5, 5])), [Some(1), Some(4), Some(0)]);
+    assert_eq!(cluster.change(TopicChange::Create(vec![StreamOffset(5); 3])), [Some(1), Some(4), Some(0)]);
 }
 
 #[test]
@@ -80,7 +82,8 @@ fn a_repeated_take_finds_its_partition_even_before_it_is_committed() {
 #[test]
 fn a_change_reaches_all_partitions_or_none() {
     let mut cluster = Cluster::with_partitions(2);
-    assert!(cluster.is_refused(command(TopicChange::Set(vec![3, 6]))), "beyond the end of partition 1");
+    let set = TopicChange::Set(vec![StreamOffset(3), StreamOffset(6)]);
+    assert!(cluster.is_refused(command(set)), "beyond the end of partition 1");
     assert!(cluster.is_refused(TopicCursorCommand { partitions_max: 1, ..command(TopicChange::Drop) }));
     assert_eq!(cluster.change(TopicChange::Drop), [Some(0), Some(0)]);
     assert!(cluster.is_refused(take(&Terms::default())) && cluster.available().is_none());
@@ -122,7 +125,7 @@ fn a_record_that_kills_its_worker_makes_no_dead_letter_in_another_partition() {
             queue
                 .unfinished
                 .iter()
-                .map(|(offset, it)| ((*id as u32 - 1, *offset), matches!(it.state, State::Failed { .. })))
+                .map(|(offset, it)| ((*id as u32 - 1, offset.0), matches!(it.state, State::Failed { .. })))
         });
         assert_eq!((Vec::from_iter(left), cluster.available()), (vec![(POISON, true)], Some(0)), "{terms:?}");
     }
@@ -141,8 +144,8 @@ fn the_limit_of_unfinished_records_holds_for_all_partitions_together() {
     cluster.cursor(
         2,
         "billing",
-        CursorChange::Report { hold: holds[1].1, offsets: vec![7], report: Report::Release(0) },
+        CursorChange::Report { hold: holds[1].1, offsets: vec![StreamOffset(7)], report: Report::Release(0) },
     );
     let again = cluster.submit(take(&terms)).typed::<TakenFrom>().expect("a take's answer").leased;
-    assert_eq!(again.map(|(partition, _, applied)| (partition, applied.taken)), Some((1, vec![(7, 1)])));
+    assert_eq!(again.map(|(partition, _, applied)| (partition, applied.taken)), Some((1, vec![(StreamOffset(7), 1)])));
 }

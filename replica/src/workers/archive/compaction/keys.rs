@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, RandomState};
 
 use crate::id_map::IdHasher;
+use crate::offsets::StreamOffset;
 
 /// The key map is sharded, so that growing it copies one shard at a time instead of the whole map.
 const SHARDS: u64 = 64;
@@ -15,7 +16,7 @@ type Digest = (u64, u64);
 #[derive(Default)]
 pub(super) struct Keys {
     hashers: [RandomState; 2],
-    shards: Vec<HashMap<Digest, u64, BuildHasherDefault<IdHasher>>>,
+    shards: Vec<HashMap<Digest, StreamOffset, BuildHasherDefault<IdHasher>>>,
     len: usize,
 }
 
@@ -30,7 +31,7 @@ impl Keys {
         self.len
     }
 
-    pub(super) fn insert(&mut self, stream: u64, key: &[u8], offset: u64) {
+    pub(super) fn insert(&mut self, stream: u64, key: &[u8], offset: StreamOffset) {
         let digest = self.digest(stream, key);
         self.shards.resize_with(SHARDS as usize, HashMap::default);
         let shard = &mut self.shards[(digest.0 % SHARDS) as usize];
@@ -41,7 +42,7 @@ impl Keys {
     }
 
     /// Whether a record with the same key exists at a higher offset than `offset`.
-    pub(super) fn is_replaced(&self, stream: u64, key: &[u8], offset: u64) -> bool {
+    pub(super) fn is_replaced(&self, stream: u64, key: &[u8], offset: StreamOffset) -> bool {
         let digest = self.digest(stream, key);
         let last = self.shards.get((digest.0 % SHARDS) as usize).and_then(|shard| shard.get(&digest));
         last.is_some_and(|last| *last > offset)

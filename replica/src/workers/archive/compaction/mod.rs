@@ -38,6 +38,7 @@ use crate::features::archive::timing::{Demand, Timing};
 use crate::features::streams::removals::Removals;
 use crate::features::streams::trim::PlannedTrims;
 use crate::id_map::IdMap;
+use crate::offsets::{LogOffset, StreamOffset};
 
 /// Limit on the bytes of indexes and blocks that one round of compaction reads.
 const ROUND_BYTES: u64 = 32 << 20;
@@ -80,7 +81,7 @@ struct Pass {
     is_thorough: bool,
     demand: Option<Demand>,
     /// Appends that end after this log offset are not compacted. It never increases during a pass.
-    limit: u64,
+    limit: LogOffset,
     /// The streams that this pass compacts. No stream can join a running pass, because the pass
     /// would have skipped that stream's earlier files.
     members: IdMap<Member>,
@@ -93,11 +94,11 @@ struct Pass {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     class: FileClass,
-    offset: u64,
+    offset: LogOffset,
 }
 
 impl Position {
-    const START: Position = Position { class: FileClass::Main, offset: 0 };
+    const START: Position = Position { class: FileClass::Main, offset: LogOffset::ZERO };
 
     fn after(file: &ArchiveFile) -> Position {
         Position { class: file.class(), offset: file.next_offset }
@@ -130,12 +131,12 @@ struct Member {
     /// Whether the stream's maximum compaction lag is exceeded, which forces a pass.
     is_overdue: bool,
     /// The stream offset after its last archived record.
-    archived_end: u64,
+    archived_end: StreamOffset,
     /// The stream offset up to which the keys of uncompacted appends have been read into the key
     /// map.
-    horizon: u64,
+    horizon: StreamOffset,
     /// The log offset that corresponds to `horizon`.
-    log_horizon: u64,
+    log_horizon: LogOffset,
     /// Whether the pass has reached an append of this stream that is too new to compact, so that
     /// `horizon` no longer moves.
     is_mapped: bool,
@@ -275,12 +276,12 @@ impl Pass {
 
     /// The next archive file that the compaction pass processes in its current phase. Files of the
     /// main class come first, because they hold a stream's older records.
-    fn next_file<'a>(&self, list: &'a FileList, main_class_end: u64) -> Option<&'a ArchiveFile> {
+    fn next_file<'a>(&self, list: &'a FileList, main_class_end: LogOffset) -> Option<&'a ArchiveFile> {
         if self.phase == Phase::Mapping && self.is_partial {
             return None;
         }
 
-        let next = |class: FileClass, end: u64| {
+        let next = |class: FileClass, end: LogOffset| {
             let files = list.files_of(class);
             let done = files.partition_point(|file| Position::after(file) <= self.position);
             files.get(done).filter(|file| file.first_offset < end)
@@ -323,7 +324,7 @@ impl Pass {
         let member = self.members.entry(row.stream).or_default();
         member.archived_end = member.archived_end.max(row.offsets.end);
         member.clean_bytes += row.stored_bytes.saturating_sub(row.dirty_bytes);
-        if row.first > self.limit {
+        if row.first.offset_or_zero() >= self.limit {
             return;
         }
 
@@ -420,21 +421,22 @@ impl Pass {
             let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
             // Keep a tombstone that is the stream's last archived record. Otherwise a consumer
             // would never reach the stream's end.
-            let is_removable = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
+            let is_removable = record.offset < policy.slowest && record.offset.next() < member.archived_end;
             let is_replaced = key.is_some_and(|key| self.keys.is_replaced(batch.stream, &key, record.offset));
 
             if is_replaced || (is_tombstone && has_expired && is_removable) {
                 let archived_end = member.archived_end.max(member.horizon);
-                assert!(record.offset + 1 < archived_end, "no archived record follows offset {}", record.offset);
+                assert!(record.offset.next() < archived_end, "no archived record follows offset {}", record.offset);
                 assert!(is_replaced || record.offset < policy.slowest, "a cursor has not read this tombstone");
 
                 has_removed = true;
                 if is_replaced {
-                    removed.in_stream.end = member.horizon;
-                    removed.in_log.end = member.log_horizon;
+                    removed.in_stream.end = member.horizon.0;
+                    removed.in_log.end = member.log_horizon.0;
                 } else {
-                    removed.in_stream.tombstones_end = record.offset + 1;
-                    removed.in_log.tombstones_end = batch.log_end() - (batch.end() - record.offset - 1);
+                    let later_records = batch.end() - record.offset.next();
+                    removed.in_stream.tombstones_end = record.offset.next().0;
+                    removed.in_log.tombstones_end = (batch.log_end() - later_records).0;
                 }
             } else {
                 has_tombstones |= is_tombstone;

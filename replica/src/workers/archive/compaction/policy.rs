@@ -8,6 +8,7 @@ use graven_protocol::topics::{HAS_GROWN, split_partition};
 use crate::features::archive::holders::PlanInput;
 use crate::features::streams::table::Stream;
 use crate::id_map::IdMap;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::plan::DAY_MS;
 
 /// The compaction settings of one stream.
@@ -21,7 +22,7 @@ pub(super) struct Policy<'a> {
     /// How long a tombstone is kept after compaction has removed the older records of its key.
     pub(super) tombstone_ms: u64,
     /// The offset of the stream's slowest cursor. All cursors have passed the records before it.
-    pub(super) slowest: u64,
+    pub(super) slowest: StreamOffset,
 }
 
 impl Policy<'_> {
@@ -61,7 +62,7 @@ impl<'a> Policies<'a> {
                 } else {
                     setting("delete.retention.ms").unwrap_or(DAY_MS)
                 },
-                slowest: input.slowest.get(&stream.info.id).copied().unwrap_or(u64::MAX),
+                slowest: input.slowest.get(&stream.info.id).copied().unwrap_or(StreamOffset::MAX),
             };
             (stream.info.id, policy)
         };
@@ -74,14 +75,15 @@ impl<'a> Policies<'a> {
 
     /// The smallest `max.compaction.lag.ms` among the compacted streams that have records at or
     /// after the log offset `from`.
-    pub(crate) fn lag_ms_max(&self, from: u64) -> u64 {
-        let waiting = self.by_stream.values().filter(|policy| policy.stream.newest() > from);
+    pub(crate) fn lag_ms_max(&self, from: LogOffset) -> u64 {
+        let waiting = self.by_stream.values().filter(|policy| policy.stream.newest() >= LogPosition::of(from));
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset after which the main class has no records of compacted streams. Their later
-    /// records are all archived in the compacted class.
-    pub(super) fn main_class_end(&self) -> u64 {
-        self.by_stream.values().map(|policy| policy.stream.compacted_since()).max().unwrap_or(0)
+    /// The log offset from which no append of a compacted stream begins in the main class. Their
+    /// later appends are all archived in the compacted class.
+    pub(super) fn main_class_end(&self) -> LogOffset {
+        let last_append = self.by_stream.values().filter_map(|policy| policy.stream.compacted_since().offset()).max();
+        last_append.map_or(LogOffset::ZERO, LogOffset::next)
     }
 }

@@ -5,9 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use graven_frame::{GROUP_HEADER_BYTES, Group, Header, MAX_INDEX, RECORD_HEADER_BYTES};
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
+use graven_raft::Index;
 
 use super::numbers::{put_numbers, read_numbers};
 use crate::codec::{Fields, put_varint};
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
 /// The pseudo stream id for records outside of streams. These records' stream offsets equal their
 /// log offsets.
@@ -17,17 +19,22 @@ pub(crate) const DIRTY: u64 = 0;
 /// The value of [`ArchivedBatch::cleaned_ms`] for a compacted append without tombstones.
 pub(crate) const CLEAN: u64 = 1;
 
+/// The offset in the pseudo stream [`PLAIN`] of the record at `log_offset`.
+pub(crate) fn plain_offset(log_offset: LogOffset) -> StreamOffset {
+    StreamOffset(log_offset.0)
+}
+
 /// An archived append. Compaction may have removed some of its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ArchivedBatch {
     pub(crate) stream: u64,
     /// The log offset and the stream offset of the append's first record, even if compaction has
     /// removed that record.
-    pub(crate) log_offset: u64,
-    pub(crate) number: u64,
+    pub(crate) log_offset: LogOffset,
+    pub(crate) number: StreamOffset,
     /// The append's original number of records, before compaction.
     pub(crate) count: u64,
-    pub(crate) index: u64,
+    pub(crate) index: Index,
     pub(crate) term: u64,
     pub(crate) timestamp_ms: u64,
     /// The compaction state: [`DIRTY`], [`CLEAN`], or a timestamp. A compacted append with
@@ -44,7 +51,7 @@ pub(crate) struct ArchivedBatch {
 /// A record of a [`ArchivedBatch`] that compaction has not removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Record<'a> {
-    pub(crate) offset: u64,
+    pub(crate) offset: StreamOffset,
     /// The record's metadata, without the stream header.
     pub(crate) meta: &'a [u8],
     pub(crate) payload: &'a [u8],
@@ -53,15 +60,20 @@ pub(crate) struct Record<'a> {
 impl ArchivedBatch {
     /// Creates a batch from the append `group`, found at `log_offset` in `entry`. `place` is its
     /// stream id and stream offset, if it belongs to a stream.
-    pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> ArchivedBatch {
-        let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, log_offset));
+    pub(crate) fn of(
+        entry: &Header,
+        log_offset: LogOffset,
+        place: Option<(u64, StreamOffset)>,
+        group: &Group,
+    ) -> ArchivedBatch {
+        let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, plain_offset(log_offset)));
         let Header { index, term, timestamp_ms, .. } = *entry;
         ArchivedBatch {
             stream,
             log_offset,
             number,
             count: group.header().count.into(),
-            index,
+            index: Index(index),
             term,
             timestamp_ms,
             cleaned_ms: DIRTY,
@@ -70,17 +82,17 @@ impl ArchivedBatch {
         }
     }
 
-    pub(crate) fn place(&self) -> u64 {
-        self.log_offset + 1
+    pub(crate) fn place(&self) -> LogPosition {
+        LogPosition::of(self.log_offset)
     }
 
     /// The stream offset after the append's last record.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> StreamOffset {
         self.number.saturating_add(self.count)
     }
 
     /// The log offset after the append's last record.
-    pub(crate) fn log_end(&self) -> u64 {
+    pub(crate) fn log_end(&self) -> LogOffset {
         self.log_offset + self.count
     }
 
@@ -119,7 +131,7 @@ impl ArchivedBatch {
     }
 
     /// The stream offset range of each run of consecutive records that compaction has not removed.
-    pub(crate) fn runs(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
+    pub(crate) fn runs(&self) -> impl DoubleEndedIterator<Item = Range<StreamOffset>> {
         let runs = self.runs.iter().cloned().chain(self.runs.is_empty().then_some(0..self.count));
         runs.map(|run| self.number.saturating_add(run.start)..self.number.saturating_add(run.end))
     }
@@ -127,7 +139,7 @@ impl ArchivedBatch {
     pub(crate) fn records(&self) -> impl Iterator<Item = Record<'_>> {
         let mut from = Fields::new(self.bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default());
         let mut head_bytes = self.head().map_or(0, |head| head.len);
-        self.runs().flatten().map_while(move |offset| {
+        self.runs().flat_map(|run| run.start.0..run.end.0).map(StreamOffset).map_while(move |offset| {
             let payload_len = from.u32()?;
             let meta_len = from.u32()?;
             let meta = from.bytes(meta_len as usize)?.get(std::mem::take(&mut head_bytes)..)?;
@@ -137,7 +149,7 @@ impl ArchivedBatch {
 
     /// A copy of this append that has only `records`, a non-empty subset of its records.
     pub(crate) fn with_only(&self, records: &[Record<'_>]) -> ArchivedBatch {
-        let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
+        let runs = records.chunk_by(|one, next| one.offset.next() == next.offset);
         let runs = runs.map(|run| run[0].offset - self.number..run[0].offset - self.number + run.len() as u64);
         let runs = if records.len() as u64 == self.count { Vec::new() } else { runs.collect() };
         ArchivedBatch { runs, bytes: self.group_of(self.number, records), ..*self }
@@ -145,21 +157,21 @@ impl ArchivedBatch {
 
     /// Splits the append into one group per run of consecutive records. Each group comes with the
     /// stream offset of its first record.
-    pub(crate) fn groups(&self) -> Vec<(u64, Bytes)> {
+    pub(crate) fn groups(&self) -> Vec<(StreamOffset, Bytes)> {
         if !self.is_partial() {
             return vec![(self.number, self.bytes.clone())];
         }
         let records: Vec<Record<'_>> = self.records().collect();
-        let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
+        let runs = records.chunk_by(|one, next| one.offset.next() == next.offset);
         runs.map(|run| (run[0].offset, self.group_of(run[0].offset, run))).collect()
     }
 
     /// Encodes `records` as a group with this append's options, starting at the stream offset
     /// `number`.
-    fn group_of(&self, number: u64, records: &[Record<'_>]) -> Bytes {
+    fn group_of(&self, number: StreamOffset, records: &[Record<'_>]) -> Bytes {
         let mut head = Vec::new();
         if let Some(own) = self.head() {
-            StreamHeadRef { number, ..own }.encode(&mut head);
+            StreamHeadRef { number: number.0, ..own }.encode(&mut head);
             if let Some(highest_ms) = first_meta(&self.bytes).and_then(StreamHead::highest_timestamp) {
                 StreamHead::set_highest_timestamp(&mut head, highest_ms);
             }
@@ -194,7 +206,7 @@ impl ArchivedBatch {
     /// Appends this batch's encoding to `out`. The numeric fields are delta-encoded against `base`,
     /// which holds the fields of the stream's previous batch.
     pub(super) fn encode(&self, base: &mut [u64; 5], out: &mut Vec<u8>) {
-        let numbers = [self.log_offset, self.index, self.term, self.timestamp_ms, self.cleaned_ms];
+        let numbers = [self.log_offset.0, self.index.0, self.term, self.timestamp_ms, self.cleaned_ms];
         put_numbers(out, numbers, std::mem::replace(base, numbers));
 
         put_varint(out, self.runs.len() as u64);
@@ -213,6 +225,8 @@ impl ArchivedBatch {
     fn decode(block: &Bytes, from: &mut Fields<'_>, stream: u64, base: &mut [u64; 5]) -> Option<ArchivedBatch> {
         *base = read_numbers(from, *base)?;
         let [log_offset, index, term, timestamp_ms, cleaned_ms] = *base;
+        let log_offset = LogOffset(log_offset);
+        let index = Index(index);
 
         let read_count = |from: &mut Fields<'_>| from.varint_u64().filter(|number| *number <= u32::MAX.into());
         let mut runs = Vec::new();
@@ -230,13 +244,14 @@ impl ArchivedBatch {
         let bytes = block.slice_ref(from.bytes(len)?);
         let count = count.unwrap_or(records.into());
         let meta = first_meta(&bytes)?;
-        let number = if stream == PLAIN { log_offset } else { StreamHeadRef::decode(meta)?.number };
+        let number =
+            if stream == PLAIN { plain_offset(log_offset) } else { StreamOffset(StreamHeadRef::decode(meta)?.number) };
         let batch =
             ArchivedBatch { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
 
         // Readers build frames from these numbers.
-        let is_valid = log_offset.max(number).checked_add(count)? <= MAX_INDEX
-            && (1..=MAX_INDEX).contains(&index)
+        let is_valid = log_offset.0.max(number.0).checked_add(count)? <= MAX_INDEX
+            && (1..=MAX_INDEX).contains(&index.0)
             && term > 0
             && batch.runs().all(|run| !run.is_empty())
             && batch.runs().map(|run| run.end - run.start).sum::<u64>() == u64::from(records)

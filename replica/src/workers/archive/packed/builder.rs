@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use graven_frame::Chain;
+use graven_raft::Index;
 
 use super::batch::{ArchivedBatch, PLAIN};
 use super::numbers::{Extent, put_numbers};
@@ -27,7 +28,7 @@ const ENTRY_BYTES: u64 = 16;
 pub(crate) struct Builder {
     block_bytes: usize,
     streams: BTreeMap<u64, Section>,
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<Index, Entry>,
     /// Estimated file size so far, with unsealed blocks counted uncompressed.
     size_bound: u64,
     raw_bytes: u64,
@@ -44,7 +45,7 @@ struct Section {
     /// The baseline for delta-encoding the next append.
     base: [u64; 5],
     /// Log index of the last append that was added to this section.
-    index: u64,
+    index: Index,
 }
 
 /// A compressed block with its index rows.
@@ -95,7 +96,7 @@ impl Builder {
 
     /// Adds a stream's next index row with the row's appends. `chain_of` returns the hash chain
     /// value of the log entry with a given index.
-    pub(crate) fn add(&mut self, row: Row, batches: &[ArchivedBatch], chain_of: &dyn Fn(u64) -> Chain) {
+    pub(crate) fn add(&mut self, row: Row, batches: &[ArchivedBatch], chain_of: &dyn Fn(Index) -> Chain) {
         let row = row.summing(batches);
         let section = self.streams.entry(row.stream).or_default();
 
@@ -141,7 +142,7 @@ impl Builder {
     pub(crate) fn finish(mut self, serial: u64, class: FileClass) -> Option<(ArchiveFile, Vec<u8>)> {
         let mut out = HEAD.to_vec();
         let rows = self.write_blocks(&mut out);
-        let first_offset = rows.iter().map(|row| row.first - 1).min()?;
+        let first_offset = rows.iter().map(|row| row.first.offset_or_zero()).min()?;
         let entries = self.write_entries(&mut out);
 
         let index_at = out.len();
@@ -208,7 +209,7 @@ impl Builder {
             let mut raw = Vec::new();
             let mut base = [0; 3];
             for entry in entries {
-                let numbers = [entry.index, entry.log_offset, entry.timestamp_ms];
+                let numbers = [entry.index.0, entry.log_offset.0, entry.timestamp_ms];
                 put_numbers(&mut raw, numbers, base);
                 raw.extend(entry.chain.0.to_le_bytes());
                 base = numbers;

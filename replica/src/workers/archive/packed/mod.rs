@@ -21,22 +21,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::Chain;
+use graven_raft::Index;
 use graven_wal::{Disk, DiskFile};
 
-pub(crate) use self::batch::{ArchivedBatch, CLEAN, DIRTY, PLAIN, Record};
+pub(crate) use self::batch::{ArchivedBatch, CLEAN, DIRTY, PLAIN, Record, plain_offset};
 pub(crate) use self::builder::Builder;
 pub(crate) use self::cache::Cache;
 use self::numbers::{Extent, put_numbers, read_numbers};
 pub(crate) use self::row::Row;
 use crate::codec::{Fields, put_varint};
 use crate::features::archive::table::{ArchiveFile, FileId};
+use crate::offsets::{LogOffset, LogPosition};
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x02\0\0\0\0\0\0\0";
 
 /// A packed file that is open for reading. Its methods return `None` if the file is damaged.
 pub(crate) struct PackedFile {
     pub(crate) id: FileId,
-    pub(crate) first_offset: u64,
+    pub(crate) first_offset: LogOffset,
     bytes: u64,
     read: Box<Read>,
     /// For a file in the bucket: announces a range that a reader will probably need.
@@ -59,7 +61,7 @@ struct Root {
 /// The location of a block of log entry metadata.
 #[derive(Debug, Clone, Copy)]
 struct EntryBlock {
-    first_index: u64,
+    first_index: Index,
     last_ms: u64,
     extent: Extent,
 }
@@ -68,16 +70,16 @@ struct EntryBlock {
 #[derive(Debug, Clone, Copy)]
 struct Page {
     stream: u64,
-    first_place: u64,
+    first_place: LogPosition,
     extent: Extent,
 }
 
 /// Metadata of a log entry that has appends in this file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entry {
-    pub(crate) index: u64,
+    pub(crate) index: Index,
     /// Log offset of the entry's first append in this file.
-    log_offset: u64,
+    log_offset: LogOffset,
     timestamp_ms: u64,
     pub(crate) chain: Chain,
 }
@@ -87,13 +89,13 @@ impl Root {
         let mut out = Vec::new();
         put_varint(&mut out, self.entries.len() as u64);
         for block in &self.entries {
-            put_numbers(&mut out, [block.first_index, block.last_ms], [0; 2]);
+            put_numbers(&mut out, [block.first_index.0, block.last_ms], [0; 2]);
             put_numbers(&mut out, block.extent.numbers(), [0; 4]);
         }
 
         put_varint(&mut out, self.pages.len() as u64);
         for page in &self.pages {
-            put_numbers(&mut out, [page.stream, page.first_place], [0; 2]);
+            put_numbers(&mut out, [page.stream, page.first_place.0], [0; 2]);
             put_numbers(&mut out, page.extent.numbers(), [0; 4]);
         }
 
@@ -108,13 +110,15 @@ impl Root {
         let mut entries = Vec::new();
         for _ in 0..from.varint_u64()? {
             let [first_index, last_ms] = read_numbers(from, [0; 2])?;
-            entries.push(EntryBlock { first_index, last_ms, extent: Extent::of(read_numbers(from, [0; 4])?) });
+            let extent = Extent::of(read_numbers(from, [0; 4])?);
+            entries.push(EntryBlock { first_index: Index(first_index), last_ms, extent });
         }
 
         let mut pages = Vec::new();
         for _ in 0..from.varint_u64()? {
             let [stream, first_place] = read_numbers(from, [0; 2])?;
-            pages.push(Page { stream, first_place, extent: Extent::of(read_numbers(from, [0; 4])?) });
+            let extent = Extent::of(read_numbers(from, [0; 4])?);
+            pages.push(Page { stream, first_place: LogPosition(first_place), extent });
         }
 
         let checksums = (0..from.varint_u64()?).map(|_| from.u32()).collect::<Option<_>>()?;
@@ -180,21 +184,21 @@ impl PackedFile {
     }
 
     /// The index row of `stream` that covers the log position `place`, if any.
-    pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
+    pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: LogPosition) -> Option<Option<Row>> {
         Some(self.row_before(cache, stream, place)?.filter(|row| place <= row.last))
     }
 
     /// Starts a read-ahead of the stream's blocks, which are contiguous, from `row` on.
     pub(crate) fn read_ahead(&self, cache: &Cache, row: &Row) {
         if let Some(announce) = self.announce.as_ref().filter(|_| row.records > 0)
-            && let Some(Some(last)) = self.row_before(cache, row.stream, u64::MAX)
+            && let Some(Some(last)) = self.row_before(cache, row.stream, LogPosition::MAX)
         {
             announce(row.block.at..last.block.range().end.min(self.bytes));
         }
     }
 
     /// The last index row of `stream` that begins at or before the log position `place`.
-    fn row_before(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
+    fn row_before(&self, cache: &Cache, stream: u64, place: LogPosition) -> Option<Option<Row>> {
         let pages = &self.root.pages;
         let Some(page) =
             pages[..pages.partition_point(|page| (page.stream, page.first_place) <= (stream, place))].last()
@@ -228,7 +232,8 @@ impl PackedFile {
         while !from.rest().is_empty() {
             numbers = read_numbers(&mut from, numbers)?;
             let [index, log_offset, timestamp_ms] = numbers;
-            entries.push(Entry { index, log_offset, timestamp_ms, chain: Chain(from.u64()?) });
+            let chain = Chain(from.u64()?);
+            entries.push(Entry { index: Index(index), log_offset: LogOffset(log_offset), timestamp_ms, chain });
         }
         Some(entries)
     }
@@ -243,7 +248,7 @@ impl PackedFile {
         cache.items((self.id, block.extent.at), 0, || self.entries_in(&block.extent))
     }
 
-    fn chain_of(&self, cache: &Cache, index: u64) -> Option<Chain> {
+    fn chain_of(&self, cache: &Cache, index: Index) -> Option<Chain> {
         let blocks = &self.root.entries;
         let block = blocks[..blocks.partition_point(|block| block.first_index <= index)].last()?;
         let entries = self.cached_entries(cache, block)?;
@@ -251,7 +256,7 @@ impl PackedFile {
     }
 
     /// The log offset of the first append with at least this timestamp, if there is one.
-    pub(crate) fn offset_of_time(&self, cache: &Cache, ms: u64) -> Option<Option<u64>> {
+    pub(crate) fn offset_of_time(&self, cache: &Cache, ms: u64) -> Option<Option<LogOffset>> {
         let blocks = &self.root.entries;
         let Some(block) = blocks.get(blocks.partition_point(|block| block.last_ms < ms)) else { return Some(None) };
         let entries = self.cached_entries(cache, block)?;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::batch::{ArchivedBatch, CLEAN, DIRTY, PLAIN};
 use super::numbers::{Extent, put_numbers, read_numbers};
 use crate::codec::Fields;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 
 /// An index row: describes consecutive appends of one stream that are stored in one block.
 ///
@@ -15,17 +16,17 @@ use crate::codec::Fields;
 pub(crate) struct Row {
     pub(crate) stream: u64,
     /// The stream offsets that this row covers, including those of records removed by compaction.
-    pub(crate) offsets: Range<u64>,
-    /// Log positions (offset plus one) of the first and the last append. If the first append was
-    /// removed, `first` is only a lower bound.
-    pub(crate) first: u64,
-    pub(crate) last: u64,
+    pub(crate) offsets: Range<StreamOffset>,
+    /// The first and the last append. If the first append was removed, `first` is only a lower
+    /// bound.
+    pub(crate) first: LogPosition,
+    pub(crate) last: LogPosition,
     /// The log offset after the last append.
-    pub(crate) log_end: u64,
-    /// Back links, as log positions: the append just before this row, and the oldest append that
-    /// any of the row's appends links to.
-    pub(crate) previous: u64,
-    pub(crate) jump: u64,
+    pub(crate) log_end: LogOffset,
+    /// Back links: the append just before this row, and the oldest append that any of the row's
+    /// appends links to.
+    pub(crate) previous: LogPosition,
+    pub(crate) jump: LogPosition,
     /// The timestamp of the log entry with the row's last append, and that append's
     /// [`ArchivedBatch::highest_ms`].
     pub(crate) last_ms: u64,
@@ -55,8 +56,8 @@ impl Row {
             first: batch.place(),
             last: batch.place(),
             log_end: batch.log_end(),
-            previous,
-            jump,
+            previous: LogPosition(previous),
+            jump: LogPosition(jump),
             last_ms: batch.timestamp_ms,
             highest_ms: batch.highest_ms(),
             ..Row::default()
@@ -70,13 +71,14 @@ impl Row {
 
     /// Whether compaction has removed any record.
     pub(crate) fn has_gaps(&self) -> bool {
-        self.stream != PLAIN && self.records < self.offsets.end.saturating_sub(self.offsets.start)
+        self.stream != PLAIN && self.records < self.offsets.end.since(self.offsets.start)
     }
 
     /// The index range of this row's appends in its decoded `block`.
     pub(crate) fn within(&self, block: &[ArchivedBatch]) -> Range<usize> {
-        let position = |place: u64| block.partition_point(|batch| (batch.stream, batch.place()) < (self.stream, place));
-        position(self.first)..position(self.last.saturating_add(1))
+        let start = block.partition_point(|batch| (batch.stream, batch.place()) < (self.stream, self.first));
+        let end = block.partition_point(|batch| (batch.stream, batch.place()) <= (self.stream, self.last));
+        start..end
     }
 
     /// Returns this row with its counts and sizes computed from `batches`.
@@ -116,9 +118,8 @@ impl Row {
             return false;
         }
 
-        let lowest = |one: u64, other: u64| if one == 0 || other == 0 { one.max(other) } else { one.min(other) };
         self.end_like(later);
-        self.jump = lowest(self.jump, if later.jump < self.first { later.jump } else { 0 });
+        self.jump = lowest(self.jump, if later.jump < self.first { later.jump } else { LogPosition::NONE });
         self.dirty_ms = if self.dirty_bytes > 0 { self.dirty_ms } else { later.dirty_ms };
         self.tombstones_ms = lowest(self.tombstones_ms, later.tombstones_ms);
 
@@ -132,12 +133,13 @@ impl Row {
     /// Appends the row's encoding to `out`. Fields are delta-encoded against related fields of this
     /// row or of the previous row, `before`.
     pub(super) fn encode(&self, before: &Row, out: &mut Vec<u8>) {
-        let Row { offsets: Range { start, end }, first, last, last_ms, stored_bytes, .. } = *self;
+        let Row { first: LogPosition(first), last: LogPosition(last), last_ms, stored_bytes, .. } = *self;
+        let Range { start: StreamOffset(start), end: StreamOffset(end) } = self.offsets;
         put_numbers(out, self.leading(), before.leading());
         put_numbers(out, self.block.numbers(), before.block.numbers());
-        let ends = [end, last, self.previous, self.jump, self.highest_ms.cast_unsigned(), self.dirty_ms];
+        let ends = [end, last, self.previous.0, self.jump.0, self.highest_ms.cast_unsigned(), self.dirty_ms];
         put_numbers(out, ends, [start, first, first, first, last_ms, last_ms]);
-        let sums = [self.log_end, self.records, self.record_bytes, self.dirty_bytes];
+        let sums = [self.log_end.0, self.records, self.record_bytes, self.dirty_bytes];
         put_numbers(out, sums, [last, end.wrapping_sub(start), stored_bytes, stored_bytes]);
     }
 
@@ -151,12 +153,12 @@ impl Row {
 
         let row = Row {
             stream,
-            offsets: start..end,
-            first,
-            last,
-            log_end,
-            previous,
-            jump,
+            offsets: StreamOffset(start)..StreamOffset(end),
+            first: LogPosition(first),
+            last: LogPosition(last),
+            log_end: LogOffset(log_end),
+            previous: LogPosition(previous),
+            jump: LogPosition(jump),
             last_ms,
             highest_ms: highest_ms.cast_signed(),
             records,
@@ -171,6 +173,11 @@ impl Row {
     }
 
     fn leading(&self) -> [u64; 6] {
-        [self.stream, self.offsets.start, self.first, self.last_ms, self.stored_bytes, self.tombstones_ms]
+        [self.stream, self.offsets.start.0, self.first.0, self.last_ms, self.stored_bytes, self.tombstones_ms]
     }
+}
+
+/// The lower of two links or times, of which zero means none.
+fn lowest<T: Ord + Default>(one: T, other: T) -> T {
+    if one == T::default() || other == T::default() { one.max(other) } else { one.min(other) }
 }

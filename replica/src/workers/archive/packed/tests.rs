@@ -78,7 +78,7 @@ fn changed(file: &ArchiveFile, bytes: &[u8], change: &Change) -> Option<PackedFi
 #[test]
 fn randomly_changed_packed_files_are_decoded_or_refused() {
     // A block of the stream `filler` has little but payload.
-    for (file, bytes) in Golden::load().files().into_iter().filter(|(file, _)| file.first_offset < 9) {
+    for (file, bytes) in Golden::load().files().into_iter().filter(|(file, _)| file.first_offset < LogOffset(9)) {
         for_changes(&|change| {
             let Some(file) = changed(&file, &bytes, change) else { return };
             let (cache, windows) = (Cache::default(), window::Windows::default());
@@ -89,7 +89,7 @@ fn randomly_changed_packed_files_are_decoded_or_refused() {
                 }
             }
             let _ = (file.entries(), file.offset_of_time(&cache, 1));
-            let _ = window::read(&[&file], &cache, &windows, 0..9, 4096);
+            let _ = window::read(&[&file], &cache, &windows, LogOffset::ZERO..LogOffset(9), 4096);
         });
     }
 }

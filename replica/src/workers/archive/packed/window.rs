@@ -13,9 +13,11 @@ use bytes::Bytes;
 use graven_frame::{
     Body, Chain, Frame, GROUP_HEADER_BYTES, Header, HeaderSpec, Kind, MAX_BODY_BYTES, RECORD_HEADER_BYTES,
 };
+use graven_raft::Index;
 
 use super::numbers::Extent;
 use super::{ArchivedBatch, Cache, PackedFile};
+use crate::offsets::LogOffset;
 
 /// The optional feature bit that marks a frame whose append lost records to compaction.
 pub const FEATURE_COMPACTED: u32 = 1;
@@ -53,14 +55,14 @@ impl Drop for Reservation {
 /// begin before the requested offset.
 pub(crate) struct Window {
     pub(crate) frames: Vec<Frame>,
-    pub(crate) end: u64,
+    pub(crate) end: LogOffset,
     pub(crate) room: Option<Reservation>,
 }
 
 /// A block of a packed file, and the range of log offsets of its records.
 struct Span {
     block: Extent,
-    offsets: Range<u64>,
+    offsets: Range<LogOffset>,
 }
 
 /// Reads the archived records at the start of the range `offsets`, stopping after roughly
@@ -69,7 +71,7 @@ pub(crate) fn read<'a>(
     files: &[&'a PackedFile],
     cache: &Cache,
     windows: &Windows,
-    offsets: Range<u64>,
+    offsets: Range<LogOffset>,
     max_bytes: usize,
 ) -> Result<Window, &'a PackedFile> {
     let Range { start, mut end } = offsets;
@@ -108,7 +110,7 @@ pub(crate) fn read<'a>(
     shorten(&mut batches, &mut end, target);
 
     let mut frames = frames_of(&batches, cache)?;
-    frames.retain(|frame| frame.next_offset() > start);
+    frames.retain(|frame| LogOffset(frame.next_offset()) > start);
     Ok(Window { frames, end, room })
 }
 
@@ -138,10 +140,11 @@ fn frames_of<'a>(batches: &[(ArchivedBatch, &'a PackedFile)], cache: &Cache) -> 
 }
 
 fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
-    let mut spans = BTreeMap::<Extent, Range<u64>>::new();
+    let mut spans = BTreeMap::<Extent, Range<LogOffset>>::new();
     for row in file.rows()?.into_iter().filter(|row| row.records > 0) {
-        let span = spans.entry(row.block).or_insert(row.first - 1..row.log_end);
-        *span = span.start.min(row.first - 1)..span.end.max(row.log_end);
+        let begins = row.first.offset_or_zero();
+        let span = spans.entry(row.block).or_insert(begins..row.log_end);
+        *span = span.start.min(begins)..span.end.max(row.log_end);
     }
     Some(spans.into_iter().map(|(block, offsets)| Span { block, offsets }).collect())
 }
@@ -152,7 +155,7 @@ fn cost(batch: &ArchivedBatch) -> usize {
 
 /// Sorts `batches` by log offset and truncates them to about `target` bytes, keeping at least one
 /// batch. Lowers the window's `end` offset to match, and returns the size of the remaining batches.
-fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut u64, target: usize) -> usize {
+fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut LogOffset, target: usize) -> usize {
     batches.sort_by_key(|(batch, _)| batch.log_offset);
     let mut kept = 0;
     let mut bytes = 0;
@@ -169,9 +172,9 @@ fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut u64, targe
 /// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
 /// append's first record.
 fn frame_of(first: &ArchivedBatch, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
-    let &ArchivedBatch { term, index, timestamp_ms, .. } = first;
+    let &ArchivedBatch { term, index: Index(index), timestamp_ms, .. } = first;
     let body = Body::from_chunks(groups);
-    let base_offset = first.log_offset + offsets.start;
+    let LogOffset(base_offset) = first.log_offset + offsets.start;
     let count = u32::try_from(offsets.end - offsets.start).ok()?;
     if !(GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES..=MAX_BODY_BYTES).contains(&body.len()) {
         return None;

@@ -120,7 +120,8 @@ fn index_files_of_level_12_lead_to_their_records_and_are_written_as_they_were() 
     };
     let (files, (cache, windows)) = (Vec::from_iter(Golden::load().files().into_iter().map(open)), Default::default());
     let files: Vec<&PackedFile> = files.iter().collect();
-    let frames = window::read(&files, &cache, &windows, 0..13, 1 << 20).expect("readable").frames;
+    let offsets = LogOffset::ZERO..LogOffset(13);
+    let frames = window::read(&files, &cache, &windows, offsets, 1 << 20).expect("readable").frames;
     let records = frames.iter().flat_map(Frame::records).flatten();
     let found = records.map(|(offset, it)| format!("{offset}:{:.5}", String::from_utf8_lossy(&it.payload())));
     let expected = "2:2 3:1 4:one 5:two 6:plain 7:three 8: 9:xxxxx 10:xxxxx 11:xxxxx 12:xxxxx";

@@ -47,7 +47,8 @@ impl Fixture {
 
     fn share_of(&self, name: &str) -> u64 {
         let streams = self.node.replica.streams();
-        Tally::of(streams, streams.named(name).into_iter(), RECORD_BYTES, 0).sample(&self.reader) / RECORD_BYTES
+        let tally = Tally::of(streams, streams.named(name).into_iter(), RECORD_BYTES, LogOffset::ZERO);
+        tally.sample(&self.reader) / RECORD_BYTES
     }
 }
 
@@ -71,10 +72,10 @@ fn each_slow_consumer_is_a_hold_whose_remedy_tells_of_the_others() {
     let mut fixture = Fixture::at_level(FEATURE_LEVEL);
     fixture.create_keeping("jobs", Keep::UntilRead);
     fixture.append_noise("jobs", 100);
-    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(0))));
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(StreamOffset::ZERO))));
     assert_eq!(fixture.overlap("other consumers keep"), None);
 
-    assert!(fixture.submit(CursorCommand::new(1, "ahead".to_owned(), CursorChange::Create(50))));
+    assert!(fixture.submit(CursorCommand::new(1, "ahead".to_owned(), CursorChange::Create(StreamOffset(50)))));
     fixture.assert_holds(&[("cursor slow of jobs", 100), ("cursor ahead of jobs", 50)]);
     assert!(matches!(fixture.overlap("other consumers keep"), Some(40..=60)));
 }
@@ -145,11 +146,11 @@ fn a_trim_of_the_log_lowers_a_hold_by_what_it_has_taken() {
     for (name, count) in [("early", 200), ("late", 60), ("early", 30)] {
         fixture.append_noise(name, count);
     }
-    fixture.node.replica.trim(fixture.node.now, RequestId(3), 200);
+    fixture.node.replica.trim(fixture.node.now, RequestId(3), LogOffset(200));
     fixture.node.settle();
 
     fixture.assert_holds(&[("stream late", 60), ("stream early", 30)]);
-    assert_eq!(fixture.row("early").kept_bytes_from(200), 30 * RECORD_BYTES);
+    assert_eq!(fixture.row("early").kept_bytes_from(StreamOffset(200)), 30 * RECORD_BYTES);
 }
 
 #[test]

@@ -70,7 +70,7 @@ impl Tiered {
     /// Runs a round in which the file counts as uploaded. Returns the number of missing files.
     fn round(&mut self) -> usize {
         let Fixture { node, keeper, timing, .. } = &mut self.fixture;
-        let mut task = node.replica.archive_task(Some(u64::MAX));
+        let mut task = node.replica.archive_task(Some(LogOffset::MAX));
         task.archive
             .apply(&Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(self.home, vec![self.file.id]))));
         task.archive.findings = Arc::new(self.findings.clone());
@@ -160,10 +160,13 @@ fn recent_records_and_first_offsets_need_no_bucket() {
     let (reader, stream) = (&tiered.fixture.reader, tiered.fixture.row("a"));
     // The log is trimmed within the archived row, to which links of the later appends lead.
     for from in 3..19 {
-        let (_, begins) = StreamCursor::open(reader, stream, 1, StreamStart::Offset(from)).expect("readable");
-        assert_eq!(begins, from);
+        let opened = StreamCursor::open(reader, stream, LogOffset(1), StreamStart::Offset(from));
+        let (_, begins) = opened.expect("readable");
+        assert_eq!(begins, StreamOffset(from));
     }
-    let first = |log_first| StreamCursor::first_offset(&mut Entries::new(reader, log_first), stream);
+    let first = |log_first| {
+        StreamCursor::first_offset(&mut Entries::new(reader, LogOffset(log_first)), stream).map(|offset| offset.0)
+    };
     assert!(matches!([0, 1, 3, 4, 19].map(first), [Ok(0), Err(RecordReadError::Bucket(_)), Ok(3), Ok(4), Ok(19)]));
     tiered.set_down(false);
     assert!(matches!(first(1), Ok(1)));
@@ -175,9 +178,9 @@ fn steps_go_on_without_the_bucket_and_compaction_reads_from_it() {
     tiered.round();
     tiered.set_down(true);
     tiered.fixture.append("a=2 c=2");
-    tiered.fixture.timing.demand = Some(Demand { until: 5, since_ms: tiered.fixture.node.now.wall_ms });
+    tiered.fixture.timing.demand = Some(Demand { until: LogOffset(5), since_ms: tiered.fixture.node.now.wall_ms });
     (0..12).for_each(|_| _ = tiered.round());
-    assert_eq!(tiered.fixture.node.replica.archive().front, 5);
+    assert_eq!(tiered.fixture.node.replica.archive().front, LogOffset(5));
     tiered.set_down(false);
     (0..24).for_each(|_| _ = tiered.round());
     assert_eq!((tiered.fixture.offsets(), tiered.stored()), (vec![1, 3, 4], [false, false]));

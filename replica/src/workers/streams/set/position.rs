@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use super::{Joined, Loss, Misses};
 use crate::features::streams::table::Stream;
+use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 use crate::workers::streams::directory::Entries;
 use crate::workers::streams::part::{Before, Found, Start};
@@ -23,10 +24,10 @@ use crate::workers::streams::reader::StreamCursor;
 
 /// A reader's log offset.
 pub(super) struct Position {
-    log_offset: u64,
-    horizon: u64,
+    log_offset: LogOffset,
+    horizon: LogOffset,
     /// A lower bound of the log offset at which the entry with the reader's next record begins.
-    entry_begins: u64,
+    entry_begins: LogOffset,
     /// Looked up lazily, because that may decode a block of every stream in an archive file.
     within: Option<Within>,
 }
@@ -35,7 +36,7 @@ pub(super) struct Position {
 #[derive(Clone, Copy)]
 enum Within {
     /// The append at this log position.
-    Append(u64),
+    Append(LogPosition),
     /// No append that begins before the position.
     Nothing,
     /// Any earlier append, because the records at and just before the position are deleted.
@@ -43,7 +44,11 @@ enum Within {
 }
 
 impl Position {
-    pub(super) fn new(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Position, RecordReadError> {
+    pub(super) fn new(
+        entries: &mut Entries<'_>,
+        log_offset: LogOffset,
+        horizon: LogOffset,
+    ) -> Result<Position, RecordReadError> {
         let next = log_offset.max(entries.first_offset);
         let entry_begins = if log_offset >= horizon {
             log_offset
@@ -51,7 +56,7 @@ impl Position {
             entries.reader.file_begins(next)
         } else {
             match entries.directory(next)?.filter(|directory| !directory.is_archived()) {
-                Some(directory) => directory.header.base_offset,
+                Some(directory) => LogOffset(directory.header.base_offset),
                 None => entries.reader.file_begins(next),
             }
         };
@@ -93,14 +98,14 @@ impl Position {
     ) -> Result<bool, RecordReadError> {
         let place = match found.map_or(Before::end_of(stream.newest(), stream.newest_count), |found| found.before) {
             Before::Record(log_offset) => return Ok(log_offset >= self.log_offset),
-            Before::Append(0) => return Ok(false),
-            Before::Append(place) if place > self.log_offset => return Ok(true),
+            Before::Append(LogPosition::NONE) => return Ok(false),
+            Before::Append(place) if place >= LogPosition::of(self.log_offset) => return Ok(true),
             Before::Append(place) => place,
         };
 
         // The append has no more records than the stream had at its end.
-        let count_max = found.map_or(stream.info.next_offset, |found| found.next);
-        if (place - 1).saturating_add(count_max) <= self.log_offset {
+        let count_max = found.map_or(stream.next_offset(), |found| found.next).since(StreamOffset::ZERO);
+        if place.offset_or_zero().saturating_add(count_max) <= self.log_offset {
             return Ok(false);
         }
 
@@ -117,12 +122,12 @@ impl Position {
 }
 
 impl Within {
-    fn find(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Within, RecordReadError> {
+    fn find(entries: &mut Entries<'_>, log_offset: LogOffset, horizon: LogOffset) -> Result<Within, RecordReadError> {
         if log_offset >= horizon {
             return Ok(Within::Nothing);
         }
 
-        let mut directory = |offset: u64| {
+        let mut directory = |offset: LogOffset| {
             let is_deleted = offset < entries.first_offset && entries.is_archived(offset);
             if is_deleted { Ok(None) } else { entries.directory(offset) }
         };
@@ -144,15 +149,16 @@ impl Within {
 pub fn may_have_had_record(
     entries: &mut Entries<'_>,
     streams: &[Arc<Stream>],
-    log_offset: u64,
-    horizon: u64,
+    log_offset: LogOffset,
+    horizon: LogOffset,
 ) -> Result<bool, RecordReadError> {
     let mut position = Position::new(entries, log_offset, horizon)?;
     for stream in streams {
-        let after = Start { offset: stream.first_offset(), log_offset: log_offset + 1 };
+        let after = Start { offset: stream.first_offset(), log_offset: log_offset.next() };
         let (_, found) = StreamCursor::open_at(entries, stream, after, position.entry_begins)?;
 
-        let begins_later = found.is_some_and(|found| found.next == 0 && found.part_first > log_offset + 1);
+        let begins_later = found
+            .is_some_and(|found| found.next == StreamOffset::ZERO && found.part_first > LogPosition::of(log_offset));
         if !begins_later && position.may_precede(entries, stream, found)? {
             return Ok(true);
         }

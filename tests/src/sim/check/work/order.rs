@@ -42,7 +42,7 @@ pub(super) fn check_state(node: u64, stream: u64, queue: &WorkQueue) -> Checked 
     let open = || queue.unfinished.iter().skip_while(|(_, it)| matches!(it.state, State::Failed { .. }));
     let records = |state| if let State::Failed { records, .. } = state { records } else { 1 };
     let unfinished: u64 = open().map(|(_, it)| records(it.state)).sum();
-    if open().next().is_some_and(|(first, _)| first + unfinished != queue.next) {
+    if open().next().is_some_and(|(first, _)| *first + unfinished != queue.next) {
         return problem("has finished a record before an earlier one");
     }
     if open().skip_while(|(_, it)| it.state != State::Waiting).any(|(_, it)| it.state == State::Held) {
