@@ -492,16 +492,37 @@ impl Disk for RealDisk {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[allow(clippy::useless_conversion, reason = "the type of `f_type` differs by architecture")]
+fn is_on_btrfs(file: &File) -> bool {
+    const BTRFS: i64 = 0x9123_683e;
+    rustix::fs::fstatfs(file).is_ok_and(|stat| i64::from(stat.f_type) & 0xffff_ffff == BTRFS)
+}
+
+/// Allocates the first `len` bytes of a shorter file, unless that would leave almost no space.
+///
+/// btrfs charges metadata to a quota even for a write in place. So an allocation that just fits
+/// would make the next write to the log fail.
+#[cfg(target_os = "linux")]
+fn allocate_with_slack(file: &File, len: u64) -> io::Result<()> {
+    /// Several times the metadata that btrfs reserves for a write and its sync.
+    const SLACK_BYTES: u64 = 1 << 20;
+
+    let allocated = rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, SLACK_BYTES)
+        .and_then(|()| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len));
+
+    // Truncating a file to its own length frees the space beyond its end.
+    file.set_len(file.metadata()?.len())?;
+    Ok(allocated?)
+}
+
 /// Turns off copy-on-write for a new file on btrfs (`chattr +C`).
 ///
 /// With copy-on-write, writes into preallocated space can still fail on a full disk. The flag also
 /// disables btrfs checksums, but all files of a data directory have their own checksums.
 #[cfg(target_os = "linux")]
 fn overwrite_in_place(file: &File) {
-    const BTRFS: i64 = 0x9123_683e;
-    #[allow(clippy::useless_conversion, reason = "its type differs by architecture")]
-    let is_btrfs = |stat: rustix::fs::StatFs| i64::from(stat.f_type) & 0xffff_ffff == BTRFS;
-    if rustix::fs::fstatfs(file).is_ok_and(is_btrfs)
+    if is_on_btrfs(file)
         && let Ok(flags) = rustix::fs::ioctl_getflags(file)
     {
         // Best effort: without the no-copy-on-write flag the file still works, but writes may fail
@@ -665,6 +686,10 @@ impl DiskFile for RealFile {
         if len == 0 {
             return Ok(());
         }
+        if is_on_btrfs(&self.file) && self.len()? < len {
+            return allocate_with_slack(&self.file, len);
+        }
+
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             // This file system lacks `fallocate`, so only set the length. Zero-filling the segment
             // later claims the space.
