@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use graven_raft::{Index, NodeId};
+use graven_raft::NodeId;
 
 /// A condition that needs an operator's attention. In the variants, `index` is the index of the log
 /// entry concerned.
@@ -12,13 +12,13 @@ pub enum Alarm {
     /// This node and `peer` have different log entries with the same index and term. This node
     /// stops accepting entries and serving requests until it has asked the other members which
     /// entry they have.
-    Differs { index: Index, peer: NodeId },
+    Differs { index: u64, peer: NodeId },
     /// This node's log differs from the log of `peer` at `index`, and no majority of the voters
     /// confirms this node's entry. This node must stop.
-    Diverged { index: Index, peer: NodeId, standing: Standing },
+    Diverged { index: u64, peer: NodeId, standing: Standing },
     /// This node's log differs from the log of its leader `peer` at `index`, and a majority of the
     /// voters has this node's entry. This node continues and ignores that leader.
-    OddLeader { index: Index, peer: NodeId },
+    OddLeader { index: u64, peer: NodeId },
     /// A peer sent log entries that are not contiguous, so this node dropped them.
     BadAppend { peer: NodeId, reason: &'static str },
     /// A message from `peer` was dropped, because it contradicts itself or this node's state.
@@ -30,28 +30,28 @@ pub enum Alarm {
     LostEntries {
         peer: NodeId,
         /// The last entry that the follower had acknowledged.
-        acknowledged: Index,
+        acknowledged: u64,
         /// The last entry that the follower's log has now.
-        last: Index,
+        last: u64,
     },
     /// The checkpoint that `peer` offered could not be fetched. The leader will repeat its offer.
-    NotFetched { peer: NodeId, index: Index },
+    NotFetched { peer: NodeId, index: u64 },
     /// This node's disk has no space for the checkpoint that it needs to catch up. To make space,
     /// the node deletes the trimmed part of its log.
-    NoRoomForCheckpoint { index: Index },
+    NoRoomForCheckpoint { index: u64 },
     /// This node abandons the checkpoint that it was fetching, and fetches a newer one. A new
     /// leader has already deleted the entries that follow the old checkpoint.
     FetchStartsOver {
         /// The node that offered the old checkpoint, and that checkpoint's last index.
-        from: (NodeId, Index),
+        from: (NodeId, u64),
         /// The node that offers the new checkpoint, and that checkpoint's last index.
-        to: (NodeId, Index),
+        to: (NodeId, u64),
     },
     /// This leader restarts a follower's catch-up with a newer checkpoint, because the leader no
     /// longer keeps the log entries that follow the previously offered checkpoint.
     TransferStartsOver {
         peer: NodeId,
-        index: Index,
+        index: u64,
         /// The reason for restarting the checkpoint transfer, as text for the operator.
         why: &'static str,
     },

@@ -400,7 +400,7 @@ impl Replica {
             graven_raft::Alarm::DiskStalled { since } => Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 },
             graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
             graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
-                Alarm::LostEntries { peer: node, acknowledged: matched, last }
+                Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
             }
             graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
             graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },

@@ -118,12 +118,11 @@ pub(super) fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<R
     let reader = wal.reader();
     let checkpoint = restore::restore(wal.disk(), recovered, &reader)?.0.checkpoint;
     let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
-    let mut state =
-        ReplayedState::new(checkpoint.as_ref()).map_err(|cause| RestoreError::State { index: Index(index), cause })?;
+    let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
     for index in index + 1..=wal.tail().index {
         state
             .push(&reader.frame(index).map_err(RestoreError::Read)?)
-            .map_err(|_| RestoreError::Contradicted { index: Index(index) })?;
+            .map_err(|_| RestoreError::Contradicted { index })?;
     }
     Ok(state)
 }

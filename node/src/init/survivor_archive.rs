@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::remote::has_intact_index;
@@ -78,13 +77,12 @@ fn last_list<D: Disk>(
     let mut usable = graven_snapshot::stored(disk)?.into_iter().filter(|index| base > 0 && *index >= base);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok());
     let index = oldest.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
-    let mut state =
-        ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index: Index(index), cause })?;
+    let mut state = ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
 
     let mut found = is_complete(state.archive()).then(|| state.archive().clone());
     for index in index + 1..=wal.tail().index {
         let frame = reader.frame(index).map_err(RestoreError::Read)?;
-        state.push(&frame).map_err(|_| RestoreError::Contradicted { index: Index(index) })?;
+        state.push(&frame).map_err(|_| RestoreError::Contradicted { index })?;
         if frame.header().kind == graven_frame::Kind::Trim && is_complete(state.archive()) {
             found = Some(state.archive().clone());
         }

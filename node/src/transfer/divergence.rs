@@ -340,9 +340,9 @@ mod tests {
     fn only_a_divergence_leaves_the_word_and_it_stays() {
         let dir = tempfile::tempdir().expect("a directory");
         note(dir.path(), &Alarm::DiskStalled);
-        note(dir.path(), &Alarm::Differs { index: Index(7), peer: NodeId(2) });
+        note(dir.path(), &Alarm::Differs { index: 7, peer: NodeId(2) });
         assert_eq!(found(dir.path()), None);
-        note(dir.path(), &Alarm::Diverged { index: Index(7), peer: NodeId(2), standing: Standing::Odd });
+        note(dir.path(), &Alarm::Diverged { index: 7, peer: NodeId(2), standing: Standing::Odd });
         assert!(found(dir.path()).is_some_and(|words| words.contains("entry 7")));
         std::fs::write(dir.path().join(MARK), [0xff, 0xfe]).expect("written");
         assert!(found(dir.path()).is_some(), "damaged, it still holds");

@@ -23,19 +23,19 @@ pub enum RestoreError {
     /// The replicated state in a checkpoint is invalid. `index` is the last log entry that the
     /// checkpoint covers.
     #[error("checkpoint at entry {index}: {cause}")]
-    State { index: Index, cause: StateError },
+    State { index: u64, cause: StateError },
     #[error("the membership in entry {index} cannot be read: a newer version wrote it; upgrade first")]
-    Members { index: Index },
+    Members { index: u64 },
     /// The log's early entries were deleted, and no usable checkpoint covers them.
     #[error(
         "the log begins at entry {first}, and there is no usable checkpoint of the entries before it: files are missing or damaged"
     )]
-    Headless { first: Index },
+    Headless { first: u64 },
     /// The log begins later than its recorded start, so segment files have gone missing.
     #[error(
         "the log begins at entry {first}, but only the entries up to {released} were released: files are missing; put them back"
     )]
-    FilesMissing { first: Index, released: Index },
+    FilesMissing { first: u64, released: u64 },
     /// A checkpoint covers entries that are missing from the log, although they were once durable
     /// on this node.
     #[error(
@@ -43,16 +43,16 @@ pub enum RestoreError {
     )]
     Shortened {
         /// Index of the last entry that the log still has.
-        last: Index,
+        last: u64,
         /// The last entry that the checkpoint covers.
-        index: Index,
+        index: u64,
     },
     /// The running hash in the checkpoint differs from the log's running hash at the same index.
     #[error("the checkpoint at entry {index} was made from a different log: the entries differ")]
-    Contradicted { index: Index },
+    Contradicted { index: u64 },
     /// The checkpoint has a different cluster id than the log.
     #[error("the checkpoint at entry {index} belongs to another cluster; it was copied here")]
-    Foreign { index: Index },
+    Foreign { index: u64 },
     #[error(transparent)]
     Snapshots(#[from] BodyError),
     #[error(transparent)]
@@ -74,7 +74,7 @@ pub fn restore<D: Disk>(
 ) -> Result<(Restored, SetAside), RestoreError> {
     let released = Index(graven_snapshot::released(disk)?.index);
     if Index(recovered.base.index) > released {
-        return Err(RestoreError::FilesMissing { first: Index(recovered.first_index), released });
+        return Err(RestoreError::FilesMissing { first: recovered.first_index, released: released.0 });
     }
 
     graven_snapshot::settle(disk, recovered.base.index)?;
@@ -110,7 +110,7 @@ pub fn restore<D: Disk>(
         }
     }
     if checkpoint.is_none() && recovered.base.index > 0 {
-        return Err(RestoreError::Headless { first: Index(recovered.first_index) });
+        return Err(RestoreError::Headless { first: recovered.first_index });
     }
 
     kept.reverse();
@@ -176,27 +176,27 @@ pub fn newest_members(
 ) -> Result<Option<Members>, RestoreError> {
     if let Some(index) = recovered.memberships.last().copied() {
         let frame = reader.frame(index)?;
-        let malformed = |_| RestoreError::Members { index: Index(index) };
+        let malformed = |_| RestoreError::Members { index };
         return Members::decode(&frame.body().concat()).map(Some).map_err(malformed);
     }
 
     let Some(checkpoint) = &restored.checkpoint else { return Ok(None) };
-    let index = Index(checkpoint.base.index);
+    let index = checkpoint.base.index;
     let state = State::decode(&checkpoint.state).map_err(|cause| RestoreError::State { index, cause })?;
     Ok(Some(state.members))
 }
 
 /// Checks that a checkpoint belongs to this log.
 fn check(found: &Checkpoint, recovered: &Recovered, reader: &LogReader) -> Result<(), RestoreError> {
-    let index = Index(found.base.index);
+    let index = found.base.index;
     if found.cluster != recovered.identity.cluster {
         return Err(RestoreError::Foreign { index });
     }
-    let last = Index(recovered.last_index);
+    let last = recovered.last_index;
     if index > last {
         return Err(RestoreError::Shortened { last, index });
     }
-    let chain = if index.0 == recovered.base.index { recovered.base.chain } else { reader.header(index.0)?.chain };
+    let chain = if index == recovered.base.index { recovered.base.chain } else { reader.header(index)?.chain };
     if chain != found.base.chain {
         return Err(RestoreError::Contradicted { index });
     }

@@ -94,10 +94,10 @@ impl DivergenceCheck {
 
         // This node is itself the leader, so there is no other log to compare with.
         if leader == ctx.id() {
-            return ctx.alarm(Alarm::Diverged { index, peer: leader, standing: Standing::Untold });
+            return ctx.alarm(Alarm::Diverged { index: index.0, peer: leader, standing: Standing::Untold });
         }
         self.open = Some(Difference { index, leader, since: now });
-        ctx.alarm(Alarm::Differs { index, peer: leader });
+        ctx.alarm(Alarm::Differs { index: index.0, peer: leader });
         ctx.effects.push_back(Effect::Compare(Compare { index, leader, again: false }));
     }
 
@@ -109,12 +109,12 @@ impl DivergenceCheck {
         let late = || (now.tick.since(difference.since) >= ASK_US).then_some(Err(Standing::Untold));
         let alarm = match difference.decide(ctx.id(), ctx.core.membership(), said).or_else(late) {
             None => return ctx.effects.push_back(Effect::Compare(Compare { index, leader, again: true })),
-            Some(Err(standing)) => Alarm::Diverged { index, peer: leader, standing },
+            Some(Err(standing)) => Alarm::Diverged { index: index.0, peer: leader, standing },
             Some(Ok(())) => {
                 let until = now.tick.after(IGNORE_ELECTIONS * ctx.core.voters_timeout_us());
                 self.ignored = Some((leader, until));
                 ctx.diverged = false;
-                Alarm::OddLeader { index, peer: leader }
+                Alarm::OddLeader { index: index.0, peer: leader }
             }
         };
         self.open = None;

@@ -113,8 +113,8 @@ impl Installs {
     fn begins(&mut self, fetch: Fetch) -> Option<Alarm> {
         let before = self.catching_up.replace(fetch)?;
         (before.from != fetch.from && before.base.index < fetch.base.index).then_some(Alarm::FetchStartsOver {
-            from: (before.from, before.base.index),
-            to: (fetch.from, fetch.base.index),
+            from: (before.from, before.base.index.0),
+            to: (fetch.from, fetch.base.index.0),
         })
     }
 
@@ -232,7 +232,7 @@ impl Installs {
             }
             Some(unneeded) => ctx.background.free(unneeded),
             None => {
-                ctx.alarm(Alarm::NotFetched { peer: fetch.from, index: fetch.base.index });
+                ctx.alarm(Alarm::NotFetched { peer: fetch.from, index: fetch.base.index.0 });
                 ctx.core.answer_install(now.tick, fetch.from, fetch.base, false);
             }
         }
@@ -248,7 +248,7 @@ impl Installs {
     /// failures, only the first raises an alarm.
     pub(crate) fn note_room(&mut self, ctx: &mut Context, index: Index, had_room: bool, now: Tick) {
         if !had_room && self.no_room.is_none() {
-            ctx.alarm(Alarm::NoRoomForCheckpoint { index });
+            ctx.alarm(Alarm::NoRoomForCheckpoint { index: index.0 });
         }
         self.no_room = (!had_room).then_some(now);
     }

@@ -144,7 +144,7 @@ impl LogPins {
         for (node, index, ended) in over {
             self.0.remove(&node);
             if let Some(Over::Loudly(why)) = ended {
-                ctx.alarm(Alarm::TransferStartsOver { peer: node, index, why });
+                ctx.alarm(Alarm::TransferStartsOver { peer: node, index: index.0, why });
             }
         }
         lowest

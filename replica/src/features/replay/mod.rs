@@ -100,12 +100,14 @@ impl ReplayedState {
     }
 
     /// The table of streams.
+    #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> &crate::features::streams::table::Streams {
         &self.tables.streams
     }
 
     /// The list of archive files at this point of the log.
+    #[doc(hidden)]
     #[must_use]
     pub fn archive(&self) -> &FileList {
         self.tables.archive.visible().list()
@@ -164,6 +166,7 @@ impl ReplayedState {
     }
 
     /// The audit log.
+    #[doc(hidden)]
     #[must_use]
     pub fn audit(&self) -> &crate::features::audit::table::Audit {
         self.tables.audit.visible()
