@@ -16,8 +16,9 @@ fn main() {
     };
 
     let reflog = git.join("logs/HEAD");
-    // Find a git file for cargo to watch. It must not change with commits, which would cause
-    // rebuilds. It disappears if the sources leave the checkout, and cargo then reruns this script.
+    // Let cargo watch a git file that does not change with commits, because each change would cause
+    // a rebuild. If the sources are moved out of the checkout, that file is missing, and cargo
+    // reruns this script.
     let Some(lasting) =
         ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|file| file.exists())
     else {

@@ -24,8 +24,8 @@ pub fn manifest(bytes: &[u8]) {
     }
 }
 
-/// Gives `bytes` a valid length and checksum, and converts them as a Kafka record batch. Asserts
-/// that a Kafka fetch returns the same records.
+/// Gives `bytes` a valid length and checksum, and converts the result from a Kafka record batch to
+/// graven's records. Asserts that a Kafka fetch returns the same records.
 #[cfg(feature = "fuzzing")]
 pub fn kafka_batch(bytes: &[u8]) {
     graven_kafka::fuzz_batch(bytes);

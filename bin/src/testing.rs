@@ -14,11 +14,13 @@ use crate::config::{ConfigError, NodeConfig};
 use crate::init::{InitError, NewCluster, NewNode, Setting};
 use crate::node::{Node, NodeError, StartError, StateMachine};
 
-/// The ports to choose from. Systems give higher ones to outgoing connections.
+/// The range from which the nodes' ports are chosen. It lies below the ephemeral ports that
+/// operating systems assign to outgoing connections.
 const PORTS: std::ops::Range<u16> = 10_000..30_000;
 /// An embedded node has a port for peers, one for clients and one for HTTP.
 const PORTS_PER_NODE: u16 = 3;
-/// Another process may take a port between its check and the node's start.
+/// Maximum number of attempts to start the cluster. An attempt fails if another process takes a
+/// port that was just found to be free.
 const START_ATTEMPTS: usize = 3;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -54,8 +56,8 @@ pub struct Cluster<M: StateMachine> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Starts `count` nodes, each with the machine that `machine` makes for its name. Returns when
-    /// there is a leader.
+    /// Starts `count` nodes, and returns when there is a leader. The closure `machine` is called
+    /// with each node's name to create that node's state machine.
     ///
     /// # Errors
     /// [`ClusterError`].
@@ -154,14 +156,15 @@ impl<M: StateMachine> Cluster<M> {
     /// There is no such node.
     pub async fn stop(&self, name: impl AsRef<str>) -> Result<(), ClusterError> {
         if let Some(node) = self.replace(name.as_ref(), None)? {
-            // The only error is that the node had failed or was shut down before.
+            // Ignore the error, which only means that the node had already failed or been shut
+            // down.
             let _ = node.shutdown().await;
         }
         Ok(())
     }
 
-    /// Like [`Cluster::stop`], but as a crash: a leader does not hand over, and answers nothing
-    /// more.
+    /// Like [`Cluster::stop`], but simulates a crash: a leader does not transfer its leadership,
+    /// and sends no further responses.
     ///
     /// # Errors
     /// There is no such node.
@@ -186,7 +189,7 @@ impl<M: StateMachine> Cluster<M> {
         Ok(node)
     }
 
-    /// Stops all nodes, waits until they have closed their files, and deletes these.
+    /// Stops all nodes, waits until they have closed their files, and deletes the files.
     pub async fn shutdown(self) {
         for node in self.nodes() {
             node.crash();
@@ -207,7 +210,8 @@ impl<M: StateMachine> Drop for Cluster<M> {
     }
 }
 
-/// The first of the ports for a node, all of which are free now and are not those of `others`.
+/// Finds `PORTS_PER_NODE` consecutive free ports that no node in `others` uses, and returns the
+/// first.
 fn free_port(others: &[NewNode]) -> Option<u16> {
     let is_free = |port: u16| {
         let address = (Ipv4Addr::LOCALHOST, port);

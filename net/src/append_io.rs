@@ -93,14 +93,14 @@ pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpR
     (TcpWriter(write), TcpReader { stream: read, turn_bytes: 0 })
 }
 
-/// Connects to `remote`. Between hosts, packets are no larger than those that QUIC needs on every
-/// path: TCP relies on ICMP messages to find the MTU, and hangs behind a tunnel that drops large
-/// packets silently.
+/// Opens a TCP connection to `remote`. Except on loopback, packets are limited to QUIC's minimum
+/// size, which every path must carry. Larger packets are unsafe: TCP relies on ICMP messages to
+/// find the MTU, and hangs behind a tunnel that drops large packets silently.
 pub(crate) async fn connect(remote: SocketAddr) -> io::Result<TcpStream> {
     let socket = if remote.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     #[cfg(target_os = "linux")]
     if !remote.ip().to_canonical().is_loopback() {
-        /// TCP's header has 20 bytes, and UDP's has 8.
+        /// How much longer TCP's header (20 bytes) is than UDP's (8 bytes).
         const LONGER_HEADER_BYTES: u16 = 12;
         SockRef::from(&socket).set_tcp_mss(u32::from(crate::transport::MTU_MIN - LONGER_HEADER_BYTES))?;
     }
@@ -185,8 +185,8 @@ impl StreamWriter for TcpWriter {
 /// Idle time before the first TCP keep-alive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unanswered keep-alive probes after which a TCP connection counts as lost, 8 s after its last
-/// packet. Unacknowledged data has the same 8 s limit.
+/// Number of unanswered keep-alive probes after which a TCP connection counts as lost. That happens
+/// 8 s after the last received packet. Unacknowledged data times out after 8 s too.
 const PROBES: u32 = 5;
 /// Bytes read from one connection before its task yields to the thread's other connections.
 /// Processing them takes about 100 us.

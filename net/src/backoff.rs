@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses that grow from `first` to `max`.
+    /// A backoff whose pause starts at `first` and doubles up to `max`.
     #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Backoff {
         Backoff { first, max, doublings: 0 }
@@ -31,7 +31,8 @@ impl Backoff {
         self.pause_after(self.doublings)
     }
 
-    /// The first pause after this many doublings, for a caller that counts its own attempts.
+    /// The initial pause, doubled `doublings` times and capped at the maximum. For callers that
+    /// count their attempts themselves.
     #[must_use]
     pub fn pause_after(&self, doublings: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(doublings)).min(self.max)

@@ -93,8 +93,8 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Splits `bytes` off this charge into a new `Charge`. If this charge is smaller, all of it is
-    /// moved.
+    /// Moves the given number of bytes from this charge into a new `Charge`, or all of its bytes if
+    /// it has fewer.
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Charge {
         let bytes = bytes.min(self.bytes);

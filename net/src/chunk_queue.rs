@@ -117,8 +117,8 @@ pub(crate) const KEEP_FROM_BYTES: usize = 4 << 10;
 /// append can keep alive.
 const COPY_BUFFER_BYTES: usize = 32 << 10;
 
-/// Builds the body of a log entry from `chunks`, which hold `items` records. Copies the chunks into
-/// one buffer if the records are many and small.
+/// Builds the body of a log entry from `chunks`. `items` is the number of records in them. Copies
+/// the chunks into one buffer if the records are many and small.
 ///
 /// Reading the records from separate chunks costs about `items * chunks.len()` nanoseconds. Copying
 /// costs about one nanosecond per ten bytes. The cheaper way is chosen.

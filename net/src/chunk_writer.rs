@@ -11,7 +11,8 @@ use bytes::{Bytes, BytesMut};
 
 use crate::transport::WRITE_CHUNK_BYTES;
 
-/// Collects bytes for one vectored write. Large chunks are shared, small ones copied.
+/// Collects bytes for one vectored write. Large chunks are referenced without a copy; small chunks
+/// are copied.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkBuffer {
     chunks: Vec<Bytes>,
@@ -47,8 +48,8 @@ impl ChunkBuffer {
     fn flush(&mut self) {
         if !self.small.is_empty() {
             let chunk = self.small.split();
-            // A small chunk is copied out of the large buffer. Otherwise the whole buffer would
-            // stay allocated until the receiver acknowledges the chunk.
+            // If the chunk is small, it gets an allocation of its own. Otherwise it would keep the
+            // whole buffer of `self.small` allocated until the receiver acknowledges it.
             let is_wasteful = chunk.len() * 2 < WRITE_CHUNK_BYTES;
             self.chunks.push(if is_wasteful { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() });
         }
@@ -60,7 +61,7 @@ pub(crate) fn split(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(WRITE_CHUNK_BYTES))))
 }
 
-/// Writes `bytes`. Fails when the reader accepts no chunk within `stall`.
+/// Writes `bytes` in chunks. Fails if one chunk's write blocks for longer than the timeout `stall`.
 #[cfg(feature = "peer")]
 pub(crate) async fn write_all(
     send: &mut quinn::SendStream,

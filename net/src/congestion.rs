@@ -21,8 +21,8 @@ use quinn_proto::RttEstimator;
 
 use self::tolerant::TolerantCubic;
 
-/// The values of the setting `raft.congestion`. Both select the same controller: Cubic, which
-/// tolerates random loss.
+/// The values of the setting `raft.congestion`. Both values select the same controller: a variant
+/// of Cubic that tolerates random loss.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -30,7 +30,7 @@ pub enum Congestion {
     /// The default.
     #[default]
     Cubic,
-    /// The former choice for lossy links.
+    /// Has the same effect as `Cubic`. In earlier versions it was the choice for lossy links.
     Bbr,
 }
 
@@ -38,8 +38,8 @@ pub enum Congestion {
 pub(crate) struct CubicFactory {
     /// Initial congestion window in bytes.
     window: u64,
-    /// Replaces `window` if the round trip is at least [`DISTANT_RTT`]. `None`: the window does not
-    /// depend on the round trip.
+    /// The initial congestion window in bytes if the round trip is at least [`DISTANT_RTT`]. If
+    /// `None`, `window` applies to every path.
     distant: Option<u64>,
 }
 
@@ -69,8 +69,8 @@ struct AfterFirstAck {
 
 impl Controller for AfterFirstAck {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        // At the first acknowledgement, quinn has not measured the round trip yet. Only the small
-        // hello messages are sent before the second one.
+        // The first acknowledgement is skipped, because quinn has not measured the round trip yet.
+        // Waiting for the second is harmless: only the small hello messages are sent until then.
         if *self.first_ack.get_or_insert(now) != now {
             if let Some(window) = self.distant.take()
                 && rtt.min() >= DISTANT_RTT

@@ -1,8 +1,8 @@
 //! A QUIC endpoint that connects to itself through memory, for a client in a node's own process.
 //!
-//! The client works as any other, but no packet leaves the process, so nobody else can connect.
+//! The client works like any other, but no packet leaves the process, so nobody else can connect.
 //! Both sides present the node's certificate. The client dials each member of the cluster at a
-//! made-up address, by which the listener knows the member that a connection stands for.
+//! made-up address. That address tells the listener which member the client wants to reach.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::lock::lock;
 
-/// Further datagrams are dropped, as by a socket with a full buffer.
+/// Maximum number of queued datagrams. Further ones are dropped, as by a socket with a full buffer.
 #[cfg(feature = "peer")]
 const DATAGRAMS_MAX: usize = 4096;
 
@@ -26,7 +26,7 @@ pub struct InProcess {
     pub(crate) endpoint: quinn::Endpoint,
     /// The node that serves the client.
     pub(crate) node: Arc<str>,
-    /// The members that the client has dialled. The port of each is its position, from 1.
+    /// The members that the client has dialled. Each member's made-up port is its index plus one.
     members: Arc<Mutex<Vec<String>>>,
 }
 
@@ -41,7 +41,8 @@ impl InProcess {
         Ok(InProcess { endpoint, node: node.into(), members: Arc::default() })
     }
 
-    /// The address at which the client dials `member`; `None` after 65,535 other names.
+    /// The made-up address at which the client dials `member`; `None` if all 65,535 ports are
+    /// assigned to other members.
     pub(crate) fn address_of(&self, member: &str) -> Option<SocketAddr> {
         let mut members = lock(&self.members);
         let position = members.iter().position(|known| known == member).unwrap_or(members.len());
@@ -66,7 +67,8 @@ impl std::fmt::Debug for InProcess {
 
 type Datagram = (SocketAddr, Vec<u8>);
 
-/// Receives each datagram that it sends, as if from its destination.
+/// An in-memory socket that receives each datagram that it sends. The datagram appears to come from
+/// the address that it was sent to.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "peer"), allow(dead_code, reason = "only a node makes such an endpoint"))]
 struct EchoSocket {

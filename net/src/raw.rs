@@ -22,8 +22,8 @@ pub const ECHO_BYTES_MAX: usize = 1 << 10;
 /// A benchmark fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(10);
 
-/// Request code. A request to the benchmark listener is one code byte, then a byte count as a
-/// little-endian u64.
+/// The request code for echoing messages. A request to the benchmark listener is one code byte,
+/// then a byte count as a little-endian u64.
 const ECHO: u8 = 1;
 const DISCARD: u8 = 2;
 const GENERATE: u8 = 3;

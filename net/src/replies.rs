@@ -37,7 +37,8 @@ pub(crate) async fn exchange(
     Ok((reply, answer.into()))
 }
 
-/// Like the result of [`exchange`], for a reply that has arrived as a whole.
+/// Decodes a reply that is already complete in memory. Returns the `CallReply` and the answer bytes
+/// after it, as [`exchange`] does.
 ///
 /// # Errors
 /// The reply is malformed. The node may have executed the request.

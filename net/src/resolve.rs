@@ -72,8 +72,8 @@ impl Resolver {
         }
         name.send_modify(|name| name.asked_at = Some(Instant::now()));
 
-        // A thread of tokio's blocking pool would delay the end of the program until the lookup
-        // returns.
+        // The lookup gets a thread of its own. On tokio's blocking pool, it would delay the
+        // program's exit until it returns.
         let address = address.to_owned();
         let result = name.clone();
         let thread = std::thread::Builder::new().name("graven-resolve".to_owned());
@@ -97,12 +97,13 @@ fn ask_system(address: &str) -> Resolution {
     address.to_socket_addrs().map(Iterator::collect).map_err(|cause| cause.to_string())
 }
 
-/// How long a lookup may take before the remembered answer is used. Shorter than a liveness probe
-/// waits.
+/// How long a call waits for a lookup before it uses the remembered answer. This is shorter than
+/// the timeout of a client's liveness probe, which also resolves a name.
 const FRESH_ANSWER_WAIT: Duration = Duration::from_millis(50);
 /// How long the first lookup of a name may take: glibc tries three servers twice, for 5 s each.
 const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(30);
-/// Number of remembered names at which all are forgotten. A cluster has two for each node.
+/// The cache of answers is cleared when it holds this many names. A cluster uses two names for each
+/// node.
 const NAMES_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //! `tokio::spawn` is instantiated four times for every type of future, at about 3 KB each. The
 //! functions here box the work and its result, so that all tasks share one instance.
 //!
-//! A panic ends only its task. That suits a task that serves one request. For the tasks that a node
-//! cannot do without, a [`Supervisor`] is told.
+//! A panic ends only the task in which it occurs. That suits a task that serves one request. Panics
+//! in tasks that a node cannot do without are reported to a [`Supervisor`].
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -32,7 +32,8 @@ pub fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a
     Box::pin(future)
 }
 
-/// Makes the [current](Supervisor::current) supervisor, if there is one, watch `future`.
+/// Wraps `future`, so that a panic in it is reported to the [current](Supervisor::current)
+/// supervisor, if there is one.
 #[must_use]
 pub fn supervised<T: 'static>(future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     match Supervisor::current() {
@@ -41,7 +42,7 @@ pub fn supervised<T: 'static>(future: BoxFuture<'static, T>) -> BoxFuture<'stati
     }
 }
 
-/// Learns of the panics of the threads and tasks that it watches.
+/// Watches threads and tasks, and calls a callback when one of them panics.
 #[derive(Clone, Default)]
 pub struct Supervisor(Arc<OnceLock<Box<dyn Fn() + Send + Sync>>>);
 
@@ -50,12 +51,14 @@ tokio::task_local! {
 }
 
 impl Supervisor {
-    /// Sets the function that a thread calls while it unwinds. Only the first call has an effect.
+    /// Sets the callback for panics. The panicking thread calls it while unwinding. Only the first
+    /// call of `on_panic` has an effect.
     pub fn on_panic(&self, report: impl Fn() + Send + Sync + 'static) {
         self.0.get_or_init(|| Box::new(report));
     }
 
-    /// Passes all panics on to `other`, which did not exist when the watched task began.
+    /// Forwards all panic reports to the supervisor `other`. This is for tasks that were started
+    /// before `other` existed.
     pub fn report_to(&self, other: &Supervisor) {
         let other = other.clone();
         self.on_panic(move || drop(other.guard()));
@@ -67,13 +70,13 @@ impl Supervisor {
         SUPERVISOR.try_with(Supervisor::clone).ok()
     }
 
-    /// Runs `start`, and watches the tasks that it [spawns](spawn). The tasks that those spawn in
-    /// turn are not watched.
+    /// Runs the future `start`, and watches the tasks that it [spawns](spawn) directly. Tasks
+    /// spawned by those tasks are not watched.
     pub fn scope<F: Future>(&self, start: F) -> impl Future<Output = F::Output> + use<F> {
         SUPERVISOR.scope(self.clone(), start)
     }
 
-    /// Reports a panic of `future`.
+    /// Wraps `future`, so that a panic in it is reported to this supervisor.
     #[must_use]
     pub fn watch<T: 'static>(&self, future: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
         let supervisor = self.clone();
@@ -83,7 +86,7 @@ impl Supervisor {
         })
     }
 
-    /// Reports a panic that drops the result.
+    /// Returns a guard that reports to this supervisor if the guard is dropped during a panic.
     #[must_use]
     pub fn guard(&self) -> PanicGuard {
         PanicGuard(self.clone())
@@ -132,7 +135,7 @@ impl<T: Send + 'static> Future for Erasing<T> {
     }
 }
 
-/// The result of a task. Dropping the handle does not cancel the task.
+/// A handle that resolves to the result of a task. Dropping the handle does not cancel the task.
 #[derive(Debug)]
 pub struct JoinHandle<T>(tokio::task::JoinHandle<Erased>, PhantomData<fn() -> T>);
 

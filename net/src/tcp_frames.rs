@@ -49,10 +49,11 @@ pub(crate) struct Frame {
 #[derive(Debug)]
 pub(crate) struct FrameReader<R> {
     reader: R,
-    /// Maximum size of a body. Appends have no limit here, because they are not collected.
+    /// Maximum size of a frame's body. It does not apply to frames of appends, because those are
+    /// passed on piece by piece instead of being buffered.
     max_body_bytes: usize,
     unread: Bytes,
-    /// The received part of an incomplete head or body.
+    /// The bytes received so far of an incomplete frame header or body.
     partial: Vec<u8>,
     /// The frame whose body is being read.
     current: Option<Head>,
@@ -62,7 +63,7 @@ pub(crate) struct FrameReader<R> {
 struct Head {
     kind: Kind,
     id: u32,
-    /// Bytes of the body that were not returned yet.
+    /// Length of the part of the frame's body that the reader has not returned yet.
     len: usize,
 }
 
@@ -90,7 +91,7 @@ impl<R: StreamReader> FrameReader<R> {
         }
     }
 
-    /// Takes the next frame from the unread bytes. Returns `None` only if all of them are consumed.
+    /// Decodes the next frame from `unread`. If it returns `None`, it has consumed all of `unread`.
     fn decode(&mut self) -> Result<Option<Frame>, String> {
         while self.current.is_none() {
             let Some(bytes) = self.take(HEAD_BYTES) else { return Ok(None) };
@@ -117,7 +118,8 @@ impl<R: StreamReader> FrameReader<R> {
         Ok(Head { kind, id, len })
     }
 
-    /// Takes `len` bytes, or keeps the unread ones for the next call if they are too few.
+    /// Takes the next `len` bytes. If fewer have arrived, saves them in `partial` for the next
+    /// call, and returns `None`.
     fn take(&mut self, len: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.unread.len() >= len {
             return Some(self.unread.split_to(len));
@@ -132,7 +134,7 @@ impl<R: StreamReader> FrameReader<R> {
 /// The sending half of a connection, which several tasks share.
 #[derive(Debug)]
 pub(crate) struct FrameWriter {
-    /// `None` once the connection is closed.
+    /// The socket's write half and its unsent bytes; `None` once the connection is closed.
     outgoing: Mutex<Option<Outgoing>>,
     has_sent: AtomicBool,
 }
@@ -140,7 +142,7 @@ pub(crate) struct FrameWriter {
 #[derive(Debug)]
 struct Outgoing {
     writer: TcpWriter,
-    /// The unwritten rest of at most one frame.
+    /// The bytes of the current frame that are not written yet. Never holds more than one frame.
     unsent: VecDeque<Bytes>,
 }
 
@@ -172,7 +174,7 @@ impl FrameWriter {
         self.has_sent.swap(false, Ordering::Relaxed)
     }
 
-    /// Ends the connection with TLS's `close_notify`, and waits up to [`CLOSE_TIMEOUT`] for that.
+    /// Closes the connection by sending TLS's `close_notify`. Gives up after [`CLOSE_TIMEOUT`].
     pub(crate) async fn close(&self) {
         let close = async {
             let outgoing = self.outgoing.lock().await.take();
@@ -197,8 +199,8 @@ impl Outgoing {
     }
 }
 
-/// Adds a frame to `out`. A small first chunk is copied after the head, because each element of
-/// `out` costs a system call.
+/// Encodes a frame into `out`. A small first chunk is copied into the buffer of the frame's header,
+/// because each element of `out` costs a system call.
 fn encode(kind: Kind, id: u32, chunks: &[Bytes], out: &mut VecDeque<Bytes>) {
     let len: usize = chunks.iter().map(Bytes::len).sum();
     let (copied, shared) = match chunks {
@@ -234,7 +236,7 @@ pub(crate) async fn read_greeting<const LIMIT: usize, T: DeserializeOwned>(
     wire::decode::<LIMIT, T>(&bytes).map_err(|cause| cause.to_string())
 }
 
-/// Bytes that arrive in given pieces, for tests and fuzzing.
+/// A stream reader that returns the given chunks one by one, for tests and fuzzing.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) struct Pieces(pub(crate) VecDeque<Bytes>);
 
@@ -247,13 +249,14 @@ impl StreamReader for Pieces {
     }
 }
 
-/// What a node sends as soon as it has queued a client's handshake: the TLS record
-/// `change_cipher_spec`, which has no meaning in TLS 1.3 (RFC 8446, 5). It tells a busy node from a
-/// firewall or another program that accepts connections and stays silent.
+/// The bytes that a node sends as soon as it has queued a client's handshake. They let the client
+/// distinguish a busy node from a firewall or another program that accepts connections and stays
+/// silent. They are the TLS record `change_cipher_spec`, which has no meaning in TLS 1.3
+/// (RFC 8446, 5).
 pub(crate) const HANDSHAKE_QUEUED: [u8; 6] = [20, 3, 3, 0, 1, 1];
 /// Maximum number of unanswered requests and operations on a connection.
 pub(crate) const REQUESTS_MAX: usize = 64;
-/// Kind u8, id u32, and the length of the body u32.
+/// Size of a frame's header: the kind (u8), the id (u32) and the body's length (u32).
 const HEAD_BYTES: usize = 9;
 /// Copying this many bytes costs less than a system call.
 const COPY_BYTES_MAX: usize = 16 << 10;

@@ -34,7 +34,8 @@ pub enum Mtu {
 }
 
 impl Mtu {
-    /// The limit in bytes of UDP payload. `max_bytes` is the limit for `Auto`, and caps `AtMost`.
+    /// The maximum UDP payload in bytes: `max_bytes` for `Auto`, and no more than that for
+    /// `AtMost`.
     fn bytes(self, max_bytes: u16) -> u16 {
         match self {
             Self::Auto => max_bytes,
@@ -154,8 +155,8 @@ impl Profile {
         self.build_for(if carried.is_some() { MTU_MAX } else { MTU_MAX_BETWEEN_HOSTS }, carried)
     }
 
-    /// `largest` caps the datagram size. `carried` is the largest UDP payload that the network path
-    /// supports, if that is known without probing.
+    /// Builds quinn's configuration. `largest` caps the datagram size. `carried` is the largest UDP
+    /// payload that the network path supports, if that is known without probing.
     fn build_for(&self, largest: u16, carried: Option<u16>) -> Arc<TransportConfig> {
         let mtu = self.mtu.bytes(largest).min(carried.unwrap_or(u16::MAX)).max(MTU_MIN);
         let mut config = TransportConfig::default();
@@ -358,8 +359,8 @@ const INITIAL_RTT: Duration = Duration::from_millis(30);
 /// each reordered packet shrinks the congestion window. quinn discards packets that are more than
 /// 128 behind, so a much higher value would gain nothing.
 const REORDERED_PACKETS_MAX: u32 = 100;
-/// An overtaken packet also counts as lost at this age. quinn's 9/8 is too tight for a packet that
-/// is 2 ms late on a path of 20 ms.
+/// A packet also counts as lost after this many round trips, once a later packet is acknowledged.
+/// quinn's default of 9/8 is too tight for a packet that is 2 ms late at a round trip of 20 ms.
 const LOST_AFTER_ROUND_TRIPS: f32 = 1.25;
 /// Initial congestion window for distant clients. It is the conservative default, because their
 /// network's capacity is unknown (RFC 9002, 7.2).
@@ -379,9 +380,10 @@ const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// traffic that a follower forwards to the leader: one stream for a client's appends, and one for
 /// each request.
 const PEER_STREAMS: Streams = Streams { bidirectional: 64, unidirectional: 4 };
-/// Maximum number of streams that a follower forwards at once. It covers the default limit of
-/// native connections, and as many callers that wait for a lock over HTTP. The connection's window
-/// bounds the bytes of all streams together.
+/// Maximum number of concurrent QUIC streams on which a follower forwards client traffic to the
+/// leader. That is one for each connection within the default `limits.connections`, and as many
+/// again for HTTP requests that wait for a lock. The connection's flow-control window bounds the
+/// bytes of all streams together.
 pub const FORWARDED_STREAMS_MAX: u32 = 4096;
 const CLIENT_IDLE: Duration = Duration::from_secs(5);
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_millis(1500);

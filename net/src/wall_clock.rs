@@ -1,4 +1,5 @@
-//! This host's wall clock, for this crate and those above it. Not a stable interface.
+//! This host's wall clock, for this crate and the graven crates that depend on it. Not a stable
+//! interface.
 
 use std::time::{Duration, SystemTime};
 

@@ -25,19 +25,21 @@ pub(crate) struct Unit {
     reply: Option<UnitReply>,
     limits: CallerLimits,
     caller: Arc<str>,
-    /// The unit's bytes in the caller's limits.
+    /// The bytes of the unit's appends, as charged to three budgets: those of the caller's ports,
+    /// of the caller, and of the node.
     charges: Option<[byte_budget::Charge; 3]>,
 }
 
 #[derive(Debug, Default)]
 struct Answers {
     results: Vec<Option<Result<Ack, Failure>>>,
-    /// The number of appends that were refused for another cause than a change of leader.
+    /// The number of appends that were refused for any reason other than a leader change.
     refusals: u32,
 }
 
 impl Unit {
-    /// `forbidden` has the position and the failure of each append that is not submitted.
+    /// Creates a unit. `forbidden` lists the appends that were refused before submission, each with
+    /// its position in the unit and its error.
     pub(crate) fn new(
         reply: UnitReply,
         limits: CallerLimits,
@@ -54,8 +56,11 @@ impl Unit {
         Arc::new(Unit { answers, reply: Some(reply), limits, caller, charges: Some(charges) })
     }
 
-    /// The handle that answers the append at `position`. If the append is a placeholder, `refusal`
-    /// takes the place of the replica's conflict.
+    /// Creates the handle through which the append at `position` is answered.
+    ///
+    /// `refusal` is set if this node has refused the append, and submits only a placeholder so that
+    /// the replica can recognise a retry. If the replica rejects the placeholder with a conflict,
+    /// the caller gets `refusal` instead.
     pub(crate) fn slot(self: &Arc<Unit>, client: u64, position: usize, refusal: Option<Failure>) -> Slot {
         Slot { unit: Arc::clone(self), client, position, refusal: refusal.map(Box::new) }
     }
@@ -66,7 +71,8 @@ impl Drop for Unit {
         let Answers { results, refusals } =
             std::mem::take(self.answers.get_mut().unwrap_or_else(PoisonError::into_inner));
         self.limits.add_refusals(&self.caller, refusals);
-        // Release the bytes first, so that the caller's next unit need not wait for them.
+        // Release the budget charges before replying, so that the caller's next appends need not
+        // wait for the budget.
         self.charges = None;
 
         let stopped = || {
@@ -79,19 +85,19 @@ impl Drop for Unit {
     }
 }
 
-/// The place of one append in its [`Unit`].
+/// A handle for storing the result of one append in its [`Unit`].
 #[derive(Debug)]
 pub(crate) struct Slot {
     unit: Arc<Unit>,
-    /// The number under which the caller's appends are queued.
+    /// The caller's numeric id, under which its appends are queued.
     pub(crate) client: u64,
     pub(crate) position: usize,
     refusal: Option<Box<Failure>>,
 }
 
 impl Slot {
-    /// Stores the replica's answer. The unit's results are not sent while the returned reference
-    /// lives.
+    /// Stores the replica's answer to this append, and returns the unit. The unit sends its results
+    /// only when its last reference is dropped.
     pub(crate) fn fill(self, answer: Result<Ack, Rejection>) -> Arc<Unit> {
         let mut answers = lock(&self.unit.answers);
         let result = match answer {

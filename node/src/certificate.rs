@@ -16,7 +16,8 @@ use tracing::{info, warn};
 use crate::config::{NodeConfig, split_address};
 use crate::context::{LocalNode, NodeContext};
 
-/// Loads the node's certificate, key and authorities, and the chains of its open ports.
+/// Loads the node's certificate, key and CA certificates. Also loads the certificate chains of the
+/// HTTP and Kafka ports, if those ports are enabled and have their own.
 ///
 /// # Errors
 /// A file cannot be used. The error names it.
@@ -53,7 +54,7 @@ pub fn presented(tls: &TlsIdentity) -> impl Iterator<Item = InUse> + use<> {
     tls.in_use().into_iter().filter(|certificate| certificate.purpose != Purpose::Authority)
 }
 
-/// Names each of `certificates` whose renewal is overdue; `None` if there is none.
+/// A warning that lists the `certificates` that are overdue for renewal; `None` if there are none.
 pub fn warning(config: &NodeConfig, certificates: impl Iterator<Item = InUse>) -> Option<String> {
     let now = UnixTime::now();
     let sentence = |certificate: InUse| {
@@ -84,7 +85,9 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
         return Some(format!("the {port} certificate files of {name} are not in use: {cause}"));
     }
 
-    // Kafka's clients go to the advertised host. HTTP clients may use any name that leads here.
+    // Check that the Kafka certificate covers the advertised host, to which Kafka's clients
+    // connect. The HTTP port's own certificate is not checked, because HTTP clients may use any
+    // name that resolves to this node.
     if let Some(Ok((host, _))) = config.kafka.advertise.as_deref().map(split_address)
         && tls.has_own_chain(Port::Kafka)
         && !tls.port_names_host(Port::Kafka, host)
@@ -135,8 +138,9 @@ async fn keep_current(local: Weak<LocalNode>) {
     }
 }
 
-/// Reloads the files of `tls` for as long as it is polled. This is for the time before a node has
-/// started, because the repair of its log may outlast a certificate. The node reports wrong files.
+/// Reloads the certificate files of `tls` periodically, for as long as the future is polled. Use it
+/// before the node has started, because a certificate may expire during a long repair of the log.
+/// Errors are ignored here: the node reports invalid files once it runs.
 pub async fn keep_reloading(tls: TlsIdentity) -> Infallible {
     loop {
         tokio::time::sleep(RELOAD_EVERY).await;
@@ -205,7 +209,7 @@ fn warnings(config: &NodeConfig, tls: &TlsIdentity) -> Vec<String> {
     warnings
 }
 
-/// The advice that follows a [`warning`].
+/// Advice on renewing a certificate, to append to the text of a [`warning`].
 pub const RENEW: &str = "get a new one from its authority, or with `graven certs node NAME --address HOST --dir DIR`";
 pub const RELOAD_EVERY: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);

@@ -64,8 +64,9 @@ pub struct NodeConfig {
     pub archive: ArchiveSection,
     pub bucket: Option<BucketSection>,
     pub snapshot: SnapshotSection,
-    /// `snapshot.keep_bytes`: how much log an embedded node keeps before its newest state. `None`
-    /// stands for 64M, or a quarter of `snapshot.bytes` if that is less.
+    /// `snapshot.keep_bytes`: how many bytes of log an embedded node retains before its state
+    /// machine's newest saved state. `None` stands for 64M, or a quarter of `snapshot.bytes` if
+    /// that is less.
     pub snapshot_keep_bytes: Option<u64>,
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
@@ -445,7 +446,7 @@ pub const CONFIG_VERSION: u32 = 1;
 
 /// The default of `snapshot.keep_bytes`.
 const KEEP_BYTES: u64 = 64 << 20;
-/// More zones than a cluster can have voters.
+/// Maximum number of zones in `raft.leader_zones`. It exceeds the maximum number of voters.
 const LEADER_ZONES_MAX: usize = 16;
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 

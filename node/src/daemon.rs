@@ -31,8 +31,8 @@ pub enum DaemonError {
     /// The runtime or a signal handler could not be set up.
     #[error("cannot create a runtime or a signal handler: {0}")]
     System(#[source] std::io::Error),
-    /// The pid file could not be written. This error is no longer returned: the node now runs
-    /// without a pid file in that case.
+    /// The pid file could not be written. This error is never returned: a node that cannot write
+    /// its pid file runs without one.
     #[error("cannot write {}: {cause}", path.display())]
     PidFile {
         path: PathBuf,

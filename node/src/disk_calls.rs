@@ -50,12 +50,14 @@ pub(crate) async fn with_permit<T: Send + 'static>(
     task::spawn_blocking(work).await.map_err(ended)
 }
 
-/// The kind of a thread, which decides how it may wait for the bucket.
+/// What the current thread is doing. This decides how long the thread may wait for a read from the
+/// bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// A thread that must not wait, such as one that serves connections. It only starts requests.
+    /// A thread that must not wait, such as one that serves connections. It starts requests to the
+    /// bucket, but does not wait for their responses.
     Port,
-    /// A thread within [`with_permit`].
+    /// A thread that runs a blocking read for [`with_permit`].
     Reader,
     /// A reader that opens a subscription.
     Opening,
@@ -82,7 +84,8 @@ impl Drop for Reading {
 }
 
 impl Waiter {
-    /// Runs `work` as this kind of waiter, unless the thread must not wait at all.
+    /// Runs `work` with the current thread's kind set to `self`. A `Port` thread keeps its kind,
+    /// because it must never wait.
     pub(crate) fn run<T>(self, work: impl FnOnce() -> T) -> T {
         let before = WAITER.get();
         WAITER.set(if before == Waiter::Port { before } else { self });
@@ -92,7 +95,8 @@ impl Waiter {
     }
 }
 
-/// Returns this thread's permit early, so that a wait for the bucket delays no read of the disk.
+/// Releases this thread's permit for disk reads early, so that waiting for the bucket does not
+/// delay other disk reads. Returns the thread's kind.
 pub(crate) fn release_permit() -> Waiter {
     drop(PERMIT.take());
     WAITER.get()

@@ -78,7 +78,8 @@ pub enum StartError {
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
-    /// The store of the embedded state machine is ahead of the log in `dir`, or of another history.
+    /// The store of the embedded state machine does not match the log in `dir`: it is ahead of that
+    /// log, or was built from a different log.
     #[error("{}: {why}", dir.display())]
     Store { dir: PathBuf, why: String },
     /// The configuration's `[bucket]` cannot be used. An unreachable bucket is no such error.
@@ -143,8 +144,8 @@ pub enum Fatal {
 }
 
 impl Fatal {
-    /// The error for a panic on this thread. It has no variant of its own, because programs match
-    /// this enum exhaustively.
+    /// The error for a panic on the current thread. It reuses the variant `Machine`, because a new
+    /// variant would break programs that match this enum exhaustively.
     pub(crate) fn panicked() -> Fatal {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("without a name");

@@ -165,7 +165,7 @@ impl NodeHandle {
         self.context.telemetry.metrics.read()
     }
 
-    /// The processor time of the protocol thread's longest turn in the last minute.
+    /// The CPU time of the protocol thread's longest loop iteration in the last minute.
     pub fn longest_turn(&self) -> Duration {
         self.context.telemetry.longest_turn.in_minute_before(std::time::Instant::now())
     }
@@ -250,7 +250,8 @@ impl NodeHandle {
         *self.context.log.history.borrow()
     }
 
-    /// The time before which all records of this log were also in `history`.
+    /// The time at which this log diverged from the history with the id `history`: all earlier
+    /// records are in both. Returns 0 if this log does not descend from that history.
     pub fn shared_before_ms(&self, history: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(ask::look(&self.context.log, move |replica| replica.histories().shared_before_ms(history)))
     }
@@ -291,7 +292,7 @@ impl NodeHandle {
     /// Sends a read-only request to the member `id`, which may be this node.
     ///
     /// # Errors
-    /// Why there is no answer within a second and four round trips.
+    /// The reason why the member has not answered. The timeout is one second plus four round trips.
     pub fn ask_member(&self, id: u64, request: Request) -> BoxFuture<'_, Result<Response, String>> {
         Box::pin(cluster_status::ask_member(&self.context, id, request))
     }

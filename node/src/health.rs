@@ -80,7 +80,8 @@ fn left_over(dir: &Path) -> LeftOver {
     found
 }
 
-/// The repair of a deleted segment has nothing to keep, and leaves its quarantine empty.
+/// Detects an empty quarantine directory. The repair of a deleted log segment leaves one behind,
+/// because it has no damaged file to keep.
 fn is_empty_directory(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
@@ -100,7 +101,7 @@ pub fn expires(file: &Path) -> Option<String> {
     reports.into_iter().map(|report| report.not_after).min().map(|at| at.to_string())
 }
 
-/// Like [`expires`], but only of certificates that are in the last part of their lifetimes.
+/// Like [`expires`], but considers only certificates whose renewal is overdue.
 #[must_use]
 pub fn expires_soon(file: &Path) -> Option<String> {
     let reports = tls::check([file]).ok()?.into_iter();

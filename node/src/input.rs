@@ -26,17 +26,18 @@ pub(crate) enum Input {
     Append(Group, PendingAppend),
     /// Appends that arrived together, and can therefore share one log entry.
     Appends(Vec<(Group, PendingAppend)>),
-    /// The embedding program has proposed records. The closure collects all that wait by then.
+    /// The embedding program has proposed records. The closure returns all proposals that are
+    /// waiting when it is called.
     Proposals(Box<dyn FnOnce() -> Vec<(Group, PendingAppend)> + Send>),
     /// A client's request. The replica answers either immediately, or when the request's log entry
     /// is committed.
     Request(ReplicaRequest),
-    /// Runs a closure with read access to the replica. The closure itself sends any result back.
-    /// Its time must not grow with any table.
+    /// Runs a closure with read access to the replica. The closure itself sends any result back. It
+    /// blocks the protocol thread, so its running time must not grow with the size of any table.
     Look(Look),
     /// Runs a closure on the tables thread, with a view of the tables.
     Report(Report),
-    /// The tables thread has run a job of the replica.
+    /// The result of a background job that the tables thread has run for the replica.
     JobDone(Done),
     /// The download of a named snapshot's file has ended.
     SnapshotFetched {
@@ -47,9 +48,9 @@ pub(crate) enum Input {
     FileLost(NeededFile),
     /// The result of a round of the archive thread.
     ArchiveKept(Box<ArchiveReport>),
-    /// The result of the archive thread's survey for retention by size.
+    /// The archive thread has measured the log, and reports which records exceed `retention.bytes`.
     SizeSurveyed(Excess),
-    /// A call of the bucket thread.
+    /// A closure that the bucket thread sends to be run on the replica.
     Bucket(Box<Call>),
     /// Reports the offsets of the state machine snapshots that this node has on disk.
     StatesKept(StatesKept),
@@ -76,7 +77,8 @@ pub(crate) enum Input {
 }
 
 impl Input {
-    /// What the input is, for the warning about a long turn.
+    /// A short description of the input, for the warning that an iteration of the protocol loop was
+    /// slow.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Input::Append(..) | Input::Appends(_) | Input::Proposals(_) => "appends",
@@ -105,7 +107,7 @@ pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;
 /// An append that has not been answered yet.
 pub(crate) struct PendingAppend {
     pub(crate) reply_to: ReplyTo,
-    /// A client's bytes, which count against the node's memory limit for appends.
+    /// The append's reservation in the node's memory budget for appends; `None` for a local append.
     pub(crate) charge: Option<Charge>,
     /// When the append arrived. Set only for the sample of appends whose latency is measured.
     pub(crate) arrived: Option<Instant>,
@@ -126,7 +128,8 @@ impl PendingAppend {
         PendingAppend { reply_to: ReplyTo::Port(slot), charge: Some(charge), arrived }
     }
 
-    /// An append of the node itself or of the embedding program, which limit their bytes.
+    /// An append by the node itself or by the embedding program. It is not charged to the memory
+    /// budget for appends, because these senders have limits of their own.
     pub(crate) fn local(reply: LocalReply) -> PendingAppend {
         PendingAppend { reply_to: ReplyTo::Local(reply), charge: None, arrived: Some(Instant::now()) }
     }

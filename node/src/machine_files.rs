@@ -1,4 +1,4 @@
-//! The saved states of the embedded state machine: their files, and their places in the log.
+//! Lists the snapshot files of the embedded state machine, and locates their offsets in the log.
 
 use graven_replica::{LogOffset, StatesKept};
 use graven_snapshot::body;
@@ -38,8 +38,9 @@ pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     StatesKept { newest: offset(own.last()), oldest }
 }
 
-/// Moves `states` back by `keep_bytes` of log. The replica trims and deletes up to the offsets that
-/// it is told, so that much log stays for followers and subscribers.
+/// Lowers the snapshot offsets in `states` by the equivalent of `keep_bytes` of log. The replica
+/// trims and deletes the log up to the returned offsets, so `keep_bytes` of log remain for
+/// followers and subscribers.
 pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64) -> StatesKept {
     let front = LogOffset(reader.base().next_offset);
     let points = entry_before(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
@@ -47,19 +48,20 @@ pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64)
 
     let end_bytes = points.last().map_or(0, |point| point.bytes);
     let tail = points.iter().rfind(|point| end_bytes.saturating_sub(point.bytes) >= keep_bytes);
-    // A state that reaches the log's front must be reported as such, however short the log is.
+    // Do not go back beyond the log's first offset, however short the log is. The replica must
+    // still see that the log continues from the snapshot.
     let newest = tail.map_or(front, |point| LogOffset(point.next_offset).max(front)).min(states.newest);
     StatesKept { newest, oldest: states.oldest.min(newest) }
 }
 
-/// How much log a state lacks.
+/// The size of a range of the log, such as the part after a snapshot.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LogSpan {
     pub(crate) bytes: u64,
     pub(crate) entries: u64,
 }
 
-/// The size of the log between two offsets, as far as it is stored.
+/// The size of the log between two offsets. Parts that were already deleted do not count.
 pub(crate) fn span(reader: &LogReader, from: LogOffset, to: LogOffset) -> LogSpan {
     let before = |offset: LogOffset| {
         let entry = entry_before(reader, offset.max(LogOffset(reader.base().next_offset)))?;

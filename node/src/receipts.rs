@@ -80,7 +80,8 @@ impl Statement {
     }
 
     /// Computes the `Statement` for the records that a receipt names, from the log entry `frame`;
-    /// see [`LogCopy::compare`]. Returns `None` if compaction has removed some of these records.
+    /// see [`LogCopy::compare`]. Returns `None` if compaction may have removed some of these
+    /// records, and `Some(None)` if the entry is complete but has no such append.
     pub fn about(frame: &Frame, log_offset: LogOffset, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)

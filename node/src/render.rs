@@ -218,7 +218,8 @@ impl RecordId {
         Err(self.gone())
     }
 
-    /// The failure for a reader that resumes after this record in a source that never had it.
+    /// The error for a reader that resumes after this record id, when the log or stream does not
+    /// have that record.
     pub(crate) fn gone(self) -> Failure {
         let message = format!("the record {self} no longer exists: its stream was dropped or restored since");
         Failure::refused(ErrorCode::Conflict, message)

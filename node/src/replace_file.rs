@@ -41,8 +41,9 @@ fn replace(path: &Path, bytes: &[u8], mode: u32, original: Option<&Metadata>) ->
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     if let Some(original) = original {
         let _ = fchown(&file, Some(original.uid()), Some(original.gid()));
-        // The umask may have narrowed the mode. Restore it only if the group is the original's, so
-        // that no other group gains access to a key. Best effort: some file systems have no modes.
+        // Restore the original file's mode, which the umask may have narrowed. Do so only if the
+        // new file has the original's group, so that no other group can read a private key. Best
+        // effort: some file systems have no modes.
         if file.metadata()?.gid() == original.gid() {
             let _ = file.set_permissions(original.permissions());
         }

@@ -1,26 +1,26 @@
-//! The times at which a thread checks that the node's files exist.
+//! Schedules roll calls. In a roll call, a thread checks that the node's files still exist.
 //!
-//! A change of voters relies on the files that the members report. So a deletion must be noticed
-//! quickly, and a roll call follows every change of the data directory.
+//! A change of voters relies on the members' reports of which files they have. So a deletion must
+//! be noticed quickly, and a roll call follows every change of the data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The longest time between two roll calls.
+/// The longest time between two roll calls, which check that the node's files still exist.
 pub(crate) const ROLL_CALL_EVERY: Duration = Duration::from_secs(10);
-/// Time in which a member notices a deleted file, and its report reaches a nearby leader.
+/// The time that a member needs to notice a deleted file, and to report it to a nearby leader.
 pub(crate) const DELETION_NOTICED: Duration = Duration::from_millis(400);
-/// Interval between two reads of the directory's modification time.
+/// Interval between two reads of the data directory's modification time.
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// A roll call is followed by a rest of this many times its duration, because a directory may have
-/// very many files.
+/// The minimum pause after a check of the node's files, as a multiple of that check's duration. A
+/// check can be slow, because a directory may have very many files.
 const REST_FACTOR: u32 = 10;
 
-/// One thread's schedule of roll calls.
+/// Decides when one thread next checks that the node's files still exist.
 #[derive(Debug)]
 pub(crate) struct RollCalls {
     dir: PathBuf,
-    /// The directory's modification time when the last roll call began.
+    /// The directory's modification time when the last check of its files began.
     modified: Option<SystemTime>,
     began: Instant,
     earliest: Instant,
@@ -37,7 +37,7 @@ impl RollCalls {
         now >= self.began + ROLL_CALL_EVERY || (now >= self.earliest && self.modification_time() != self.modified)
     }
 
-    /// Resolves when a roll call is due.
+    /// Resolves when the next check of the node's files is due.
     pub(crate) async fn due(&self) {
         while !self.is_due() {
             tokio::time::sleep(POLL_EVERY).await;

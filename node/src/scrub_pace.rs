@@ -9,19 +9,21 @@ use tokio::time::Instant;
 
 use crate::disk_calls::{DiskReads, READS_MAX};
 
-/// Longest wait for readers before one step, so that a pass ends although they never pause.
+/// The longest time for which one step of the scrub yields to readers. The limit lets the scrub
+/// finish even if the readers never pause.
 const YIELD_MAX: Duration = Duration::from_millis(100);
 const YIELD_LOOK: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ScrubPace {
     bytes_per_second: u64,
-    /// The number of passes in progress.
+    /// The number of scrub passes that currently share `bytes_per_second`.
     passes: Arc<AtomicU32>,
     reads: DiskReads,
 }
 
-/// A pass over one kind of files. It takes an equal share of the rate until it is dropped.
+/// One scrub pass over one kind of files. Until it is dropped, it shares the scrub's rate limit
+/// equally with the other passes.
 #[derive(Debug)]
 pub(crate) struct Pass(ScrubPace);
 
@@ -53,7 +55,8 @@ impl ScrubPace {
 }
 
 impl Pass {
-    /// The time that this pass must take for `bytes`.
+    /// The minimum time that this pass must take to verify `bytes`, to stay within its share of the
+    /// rate limit.
     pub(crate) fn time_for(&self, bytes: u64) -> Duration {
         let Pass(pace) = self;
         Duration::from_secs_f64(bytes as f64 / pace.bytes_per_second as f64) * pace.passes.load(Ordering::Relaxed)

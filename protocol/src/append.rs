@@ -120,7 +120,8 @@ pub fn encode_answer(answer: &Answer, out: &mut BytesMut) {
             outcome = failure.outcome;
             text = Bytes::copy_from_slice(failure.message.as_bytes());
             let number = ErrorCode::ALL.iter().position(|code| *code == failure.code).unwrap_or(INTERNAL);
-            // Each detail is sent as its value + 1, so that zero can mean "absent".
+            // Each numeric detail of the failure is sent as its value + 1, so that zero can mean
+            // "absent".
             let numbers = DETAIL_KEYS.map(|key| failure.number(key).map_or(0, |number| number.saturating_add(1)));
             (number as u8 + 1, 0, numbers)
         }

@@ -24,8 +24,9 @@ pub fn cleanup_policy(retention: StreamRetention) -> &'static str {
     if retention == (StreamRetention { keep: Keep::Forever, keep_bytes: None }) { "compact" } else { "compact,delete" }
 }
 
-/// Requests a byte range of an archive file, at most 1 MiB. The reply is `None`, or the bytes as
-/// read from the node's disk. The caller must verify the bytes against the checksums in the log.
+/// Requests a byte range of an archive file, at most 1 MiB. The reply has the bytes as read from
+/// the node's disk, or is `None` if the node cannot read them. The caller must verify the bytes
+/// against the checksums in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRange {
     /// The archive file's serial number, which is the first part of its file name.
@@ -139,14 +140,15 @@ impl Operation for ListUncompacted {
 }
 
 /// Reports how far a stream, a topic or the streams with a prefix are compacted. The reply is
-/// `None` if none of them has ever asked for compaction.
+/// `None` if compaction was never turned on for any of these streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DescribeCompacted {
-    /// The stream with this name. The reply has offsets of the stream.
+    /// The stream with this name. The offsets in the reply count within that stream.
     Stream(String),
-    /// The topic with this name. The reply has offsets of the log.
+    /// The topic with this name. The offsets in the reply are log offsets.
     Topic(String),
-    /// The streams with this prefix that the caller may read. The reply has offsets of the log.
+    /// The streams that have this name prefix and that the caller may read. The offsets in the
+    /// reply are log offsets.
     Prefix(String),
 }
 
@@ -157,7 +159,8 @@ impl Operation for DescribeCompacted {
     type Reply = Option<Compacted>;
 }
 
-/// [`DescribeCompacted`] from the committed state of the node that answers. Needs no leader.
+/// Like [`DescribeCompacted`], but a node answers from its own committed state, without needing a
+/// leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeLocalCompacted(pub DescribeCompacted);
 
@@ -171,11 +174,11 @@ impl Operation for DescribeLocalCompacted {
 /// How far compaction has got. Both offsets only grow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compacted {
-    /// The records before this offset may have replaced older ones. A replay that ends earlier may
-    /// lack a key.
+    /// Compaction may have removed older records in favour of records before this offset. A reader
+    /// that stops before this offset may therefore miss a key.
     pub end: u64,
-    /// The offset after the highest tombstone that was removed. A reader that continues before this
-    /// offset may keep a deleted key.
+    /// The offset after the highest tombstone that compaction has removed. A reader that resumes
+    /// before this offset may miss the deletion of a key.
     pub tombstones_end: u64,
 }
 
@@ -186,9 +189,9 @@ impl Compacted {
         Compacted { end: self.end.max(other.end), tombstones_end: self.tombstones_end.max(other.tombstones_end) }
     }
 
-    /// Decides whether a replay that has reached the offset `end` must read further. `moves` counts
-    /// how often the replay's end has been extended already. Returns the new end, or `None` if the
-    /// replay has seen the value that every key had at `end`.
+    /// Decides whether a replay (a read of a compacted stream from its start) must continue beyond
+    /// the offset `end`. `moves` counts how often the replay's end has been extended already.
+    /// Returns the new end, or `None` if the replay has seen the value that every key had at `end`.
     ///
     /// # Errors
     /// `conflict`, if the replay cannot catch up with compaction.
@@ -215,7 +218,7 @@ impl Compacted {
     }
 }
 
-/// Reports which tombstones are missing from the files of the node that answers. Needs no leader.
+/// Asks a node which tombstones compaction has removed from that node's own files. Needs no leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeTombstones(pub DescribeCompacted);
 
@@ -226,19 +229,20 @@ impl Operation for DescribeTombstones {
     type Reply = RemovedTombstones;
 }
 
-/// The tombstones that compaction has removed from some streams.
+/// A summary of the tombstones that compaction has removed from a stream or a set of streams.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedTombstones {
     /// The offset after the highest removed tombstone.
     pub end: u64,
-    /// A number that grows with each removal. `end` need not grow, because another stream may have
-    /// lost a later tombstone before.
+    /// A counter that grows whenever tombstones are removed. `end` alone would not show every
+    /// removal, because a tombstone at a higher offset may already have been removed from another
+    /// stream.
     pub version: u64,
 }
 
 impl RemovedTombstones {
-    /// Checks that a read can continue at the offset `next`, given that the read is unaffected by
-    /// the removals in `earlier`, a previous report.
+    /// Checks that a reader can continue at the offset `next` without missing a tombstone. Only
+    /// removals since the report `earlier` count; the reader must be unaffected by older ones.
     ///
     /// # Errors
     /// `conflict`, if a tombstone at or after `next` may have been removed since.
@@ -257,5 +261,6 @@ pub fn compacted_work_queue() -> Failure {
     Failure::refused(ErrorCode::Usage, "a compacted stream cannot be a work queue")
 }
 
-/// How often a replay's end may be extended before the replay fails.
+/// How often a read of a compacted stream may extend its end offset to catch up with compaction,
+/// before the read fails.
 const MOVES_MAX: u32 = 3;

@@ -40,8 +40,8 @@ pub struct Removed {
 }
 
 impl Removed {
-    /// The range of all records before the offset `before`. It refers to `stream`, or to the whole
-    /// log if `stream` is `None`.
+    /// The range of all records whose offset is less than `before`. The range lies in `stream`, or
+    /// in the whole log if `stream` is `None`.
     #[must_use]
     pub fn new(stream: Option<&str>, before: u64) -> Removed {
         Removed { stream: stream.map(|name| crc32fast::hash(name.as_bytes())), before }

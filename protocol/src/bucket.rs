@@ -1,4 +1,4 @@
-//! The bucket: its state, and the verification of its objects.
+//! Operations on the S3 bucket: its state, and the verification of its objects.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,17 +6,18 @@ use super::operation::{Operation, Semantics};
 use crate::access::Role;
 pub use crate::levels::BUCKET_LEVEL;
 
-/// Asks the leader to read every object that its cluster needs from the bucket. `None` starts a
-/// run; repeat the request with the number in the reply until that run has a result.
+/// Asks the leader to verify the bucket by reading every object that the cluster needs. `None`
+/// starts a verification run, and the reply has the run's number. Repeat the request with that
+/// number until the reply has a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyBucket(pub Option<u64>);
 
 /// The result of a run of [`VerifyBucket`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketVerdict {
-    /// Number of objects in the cluster's folder.
+    /// Number of objects in the cluster's folder of the bucket.
     pub objects: u64,
-    /// Total size of the objects in the folder.
+    /// Total size of the objects in the cluster's folder of the bucket.
     pub bytes: u64,
     /// Number of needed objects that are missing or damaged.
     pub lost: u64,

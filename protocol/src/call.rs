@@ -12,7 +12,7 @@ pub use crate::levels::CALLS_LEVEL;
 /// that application's answer.
 pub const CALL_BYTES_MAX: usize = 1 << 20;
 
-/// A node's reply to an operation, or to a call to the program that embeds the node.
+/// A node's reply to an `Operation`, or to a request for the program that embeds the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]

@@ -224,8 +224,8 @@ impl Failure {
         self.with("line", u64::from(line))
     }
 
-    /// Removes the line number that [`Failure::at_line`] added. Used when the library, not the
-    /// user, built the transaction.
+    /// Removes the line number that [`Failure::at_line`] added. Used if the client library built
+    /// the failed transaction, so that the number means nothing to the user.
     #[must_use]
     pub fn without_line(mut self) -> Failure {
         if let Some(line) = self.number("line") {
@@ -235,13 +235,13 @@ impl Failure {
         self
     }
 
-    /// Adds the detail `offsets`, as a comma-separated list.
+    /// Adds a detail named `offsets`, whose value is a comma-separated list of the given offsets.
     #[must_use]
     pub fn with_offsets(self, offsets: &[u64]) -> Failure {
         self.with("offsets", offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
     }
 
-    /// The details as JSON, in which `offsets` is an array.
+    /// The failure's details as JSON. The detail `offsets` is converted to an array.
     #[must_use]
     pub fn json_details(&self) -> serde_json::Map<String, serde_json::Value> {
         let value = |key: &str, detail: &Detail| match detail {

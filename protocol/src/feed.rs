@@ -14,7 +14,8 @@ use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 
 /// Size of the header of each message (log entry, heartbeat, ...) on a subscribe stream.
 pub const ITEM_BYTES: usize = 24;
-/// Maximum size of an encoded log entry, header included. A longer item is malformed.
+/// Maximum size of an encoded log entry, header included. A message on a subscribe stream that
+/// announces a longer entry is malformed.
 pub const MAX_FRAME_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
 
 /// The position at which a subscription starts.
@@ -52,7 +53,7 @@ pub enum Start {
     /// instead of this variant.
     Set {
         set: StreamSet,
-        /// Where to start. Offsets are those of the log.
+        /// Where to start. Offsets are log offsets, not offsets within a stream.
         start: StreamStart,
     },
 }
@@ -67,9 +68,9 @@ pub struct SubscribeRequest {
     /// What happens if `start` was trimmed. If true, the node reports the trimmed range and
     /// continues. If false, the subscription fails.
     pub skip_trimmed: bool,
-    /// Set when the client resumes an interrupted subscription, whose previous node may have had a
-    /// longer log. A node whose log ends before `start` then waits instead of answering
-    /// `out_of_range`.
+    /// Set when the client resumes an interrupted subscription. A node whose log ends before
+    /// `start` then waits instead of answering `out_of_range`, because it may lag behind the node
+    /// that the client read from before.
     pub resume: bool,
 }
 
@@ -103,7 +104,7 @@ pub enum ItemHead {
     /// and ends the stream.
     Failed { len: usize },
     /// Sent in a subscription to several streams when unread records of one stream were trimmed.
-    /// That stream now starts at its offset `to`. The stream's name follows, in `len` bytes.
+    /// `to` is that stream's new first offset. The stream's name follows, in `len` bytes.
     StreamTrimmed { len: usize, to: u64 },
 }
 

@@ -14,8 +14,9 @@ use super::streams::StreamAttributes;
 use crate::access::Role;
 pub use crate::levels::FIRST_APPEND_LEVEL;
 
-/// Like [`CreateStream`], but fails with the refusal of `append` instead of creating a stream for
-/// an append that is refused. If the stream exists, `append` is not checked.
+/// Like [`CreateStream`], but first checks whether the leader would accept `append`. If not, the
+/// operation fails with the reason, and creates no stream. If the stream exists already, `append`
+/// is not checked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateForAppend {
@@ -24,7 +25,7 @@ pub struct CreateForAppend {
 }
 
 impl CreateForAppend {
-    /// The request for a stream with the default settings.
+    /// A request to create the stream `name` with the default settings.
     #[must_use]
     pub fn new(name: &str, append: FirstAppend) -> CreateForAppend {
         let stream = CreateStream {
@@ -42,23 +43,25 @@ impl Operation for CreateForAppend {
     const NAME: &'static str = "streams.create_for_append";
     const ROLE: Role = Role::Append;
     const SEMANTICS: Semantics = Semantics::Idempotent;
-    /// The reply of [`CreateStream`], or a failure with the code `usage`. The operation itself
-    /// fails with that code only at a leader that does not know it.
+    /// The reply of [`CreateStream`], or a failure with the code `usage`. Such a failure is nested
+    /// in the reply, because an outer `usage` means that the leader is too old to know this
+    /// operation.
     type Reply = Result<(u64, bool), Failure>;
 }
 
-/// The properties of an append for which the leader may refuse it.
+/// Describes the first append to a new stream, so that the leader can check whether it would accept
+/// that append.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirstAppend {
     /// The size of the encoded records.
     pub bytes: u32,
     /// The offset that the first record must get.
     pub expected_offset: Option<u64>,
-    /// The fencing token of a lock that must be held.
+    /// If set, the append requires that the lock with this fencing token is still held.
     pub lock: Option<u64>,
     /// How the leader recognises a retry of the append.
     pub identity: Identity,
-    /// How the records are stored.
+    /// Whether the records are appended directly, in a transaction, or at a scheduled time.
     pub form: Form,
 }
 
@@ -66,24 +69,26 @@ pub struct FirstAppend {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Identity {
-    /// Not at all, or by a session that the client replaces when it expires.
+    /// There is nothing to check in advance: either retries are not recognised, or the client uses
+    /// a session that it replaces on expiry.
     #[default]
     Unchecked,
-    /// By an idempotency key. Keys belong to a stream, so the key of a first append is always new.
+    /// The append has an idempotency key. Such keys are per stream, so a new stream has never seen
+    /// the key.
     NewKey,
-    /// By its place in a session.
+    /// The append has a session id, and a sequence number within that session.
     Session { session: u64, sequence: u64 },
 }
 
-/// How the records of a [`FirstAppend`] are stored.
+/// The kind of write that stores the records of a [`FirstAppend`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Form {
-    /// By a plain append.
+    /// A plain append.
     #[default]
     Append,
-    /// By a transaction.
+    /// A transaction that appends the records.
     Transaction,
-    /// By a transaction that schedules `count` records.
+    /// A transaction that schedules `count` records for the time `due`.
     Scheduled { due: Due, count: u32 },
 }

@@ -1,7 +1,7 @@
 //! The meanings of the fields `fence` and `session` in the header of an append group.
 //!
-//! Each field holds one of several things, which its top bits tell apart. [`Fence`] and [`Dedup`]
-//! are their only decoders.
+//! Each field can hold several kinds of value, and its top bits tell which kind. Only [`Fence`] and
+//! [`Dedup`] decode these fields.
 
 use graven_frame::GroupHeader;
 
@@ -15,18 +15,20 @@ pub const KEY_BIT: u64 = 1 << 63;
 /// The content of an append's `fence` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fence {
-    /// An append to the plain log, without a condition.
+    /// An append that belongs to no stream and has no fencing token.
     None,
-    /// A fencing token that the client chose. The append is refused after one with a higher token.
+    /// A fencing token that the client chose. The append is refused if an earlier append had a
+    /// higher token.
     Token(u64),
     /// The fencing token of a lock. The append is refused unless the lock is still held.
     Lock(u64),
-    /// The id of the append's stream. A lock's token is then in the stream header.
+    /// The id of the stream that is appended to. If such an append also depends on a lock, the
+    /// lock's fencing token is in the stream header.
     Stream(u64),
 }
 
 impl Fence {
-    /// Decodes the field.
+    /// Decodes the `fence` field of an append's header.
     #[inline]
     #[must_use]
     pub fn decode(field: Option<u64>) -> Fence {
@@ -38,7 +40,8 @@ impl Fence {
         }
     }
 
-    /// Encodes the field. The number must be below 2^62, or it may decode as another variant.
+    /// Encodes the `fence` field of an append's header. The token or stream id must be below 2^62,
+    /// or it may decode as another variant.
     #[inline]
     #[must_use]
     pub fn encode(self) -> Option<u64> {
@@ -58,12 +61,13 @@ impl Fence {
     }
 }
 
-/// How the leader recognises a retry of an append: the content of `session` and `sequence`.
+/// How the leader recognises a retry of an append. Decoded from the fields `session` and `sequence`
+/// of the append's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dedup {
-    /// Each attempt is a separate append.
+    /// Retries are not recognised: each attempt appends the records again.
     None,
-    /// The append has a place in a session.
+    /// The append has a session id, and a sequence number within that session.
     Session {
         /// The session's id.
         id: u64,
@@ -72,7 +76,7 @@ pub enum Dedup {
     },
     /// The append has an idempotency key.
     Key {
-        /// A hash of the caller and its key, with [`KEY_BIT`] set.
+        /// A hash of the client's name and the idempotency key, with [`KEY_BIT`] set.
         key: u64,
         /// A hash of the records.
         digest: u64,
@@ -80,7 +84,7 @@ pub enum Dedup {
 }
 
 impl Dedup {
-    /// Decodes the fields of `header`.
+    /// Decodes the fields `session` and `sequence` of `header`.
     #[inline]
     #[must_use]
     pub fn of(header: &GroupHeader) -> Dedup {

@@ -1,4 +1,5 @@
-//! The life of a connection: versions, the handshake, announcements of the leader, and close codes.
+//! Messages and constants of a client connection: protocol versions, the handshake, leader
+//! announcements, and close codes.
 
 use serde::{Deserialize, Serialize};
 

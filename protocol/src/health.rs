@@ -103,9 +103,10 @@ pub struct StorageHealth {
     pub reserve_bytes: u64,
     /// The value of the setting `wal.sync`.
     pub sync: String,
-    /// Number of files that hold bytes which crash recovery cut off the end of the log.
+    /// Number of files in which crash recovery has saved the bytes that it truncated from the log.
     pub cut_files: u64,
-    /// Total size of the files that hold bytes which crash recovery cut off the end of the log.
+    /// Total size of the files in which crash recovery has saved the bytes that it truncated from
+    /// the log.
     pub cut_bytes: u64,
     /// Directories to which recovery moved damaged files.
     pub quarantined: Vec<String>,

@@ -1,5 +1,5 @@
-//! What every node must keep beside its log: named snapshots, the state of an embedded machine, and
-//! the archive.
+//! Operations on the files that every node must keep beside its log: named snapshots, the saved
+//! state of an embedded state machine, and the archive.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,8 +7,9 @@ use crate::MemberChange;
 use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 
-/// Asks the leader for the snapshots and states that fewer than a majority of the voters has, or
-/// that a running member lacks, and for a lost checkpoint that a follower needs.
+/// Asks the leader which snapshots, named or of the embedded state machine, have too few copies. A
+/// snapshot is listed if no majority of the voters has it, or if a running member lacks it. The
+/// reply also lists a checkpoint that a follower needs and that the leader has lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListShortfalls;
 
@@ -19,25 +20,26 @@ impl Operation for ListShortfalls {
     type Reply = Vec<Shortfall>;
 }
 
-/// An item with too few copies.
+/// A snapshot or a checkpoint of which the cluster has too few copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
-    /// The item in words, such as `the snapshot orders`.
+    /// A description of the snapshot or checkpoint for the user, such as `the snapshot orders`.
     pub item: String,
-    /// The number of running voters that have it.
+    /// The number of running voters that have a copy.
     pub copies: u64,
     /// The number of all voters.
     pub voters: u64,
-    /// Whether no running member has it, not even a learner.
+    /// Whether no running member has a copy, not even a learner.
     pub is_lost: bool,
-    /// The names of the running members that report that they lack it, learners included.
+    /// The names of the running members, learners included, that report having no copy.
     pub lacking: Vec<String>,
-    /// Whether the item is the checkpoint that the leader needs for a follower. The copies of other
-    /// members are not counted then.
+    /// Whether the missing file is a checkpoint that the leader must send to a follower. For a
+    /// checkpoint, the copies on other members are not counted.
     pub is_checkpoint: bool,
 }
 
-/// A membership change that does not wait for items that no running member has.
+/// A membership change that proceeds even if a snapshot or an archive file is missing on every
+/// running member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeAllowingLoss(pub MemberChange);
 

@@ -1,8 +1,9 @@
 //! The feature levels: for each change of a format or of a behaviour, the lowest level of a cluster
 //! that may use it.
 //!
-//! The constants stand in the order of the table in `docs/operate/upgrade.md`. Each group begins
-//! with the words that the table has for it, and a test compares the two.
+//! The constants stand in the order of the table in `docs/operate/upgrade.md`. Each group of
+//! constants begins with a `// Table:` comment that quotes the table's name for the feature. A test
+//! compares these comments with the table.
 
 /// The highest cluster feature level that this software supports.
 pub const FEATURE_LEVEL: u32 = 14;
@@ -60,7 +61,8 @@ pub const CALLS_LEVEL: u32 = 6;
 pub const STREAM_RETENTION_LEVEL: u32 = 7;
 
 // Table: work queues
-/// The lowest feature level at which streams have cursors.
+/// The lowest feature level at which streams have cursors, the stored read positions on which work
+/// queues are built.
 pub const WORK_LEVEL: u32 = 7;
 
 // Table: restricted callers
@@ -78,7 +80,7 @@ pub const SHARES_LEVEL: u32 = 7;
 pub const IDLE_TIME_LEVEL: u32 = 7;
 
 // Not in the table.
-/// The lowest feature level at which nodes accept operations.
+/// The lowest feature level at which nodes accept requests of the generic type `Operation`.
 pub const OPERATIONS_LEVEL: u32 = 7;
 
 // Table: Kafka clients
@@ -109,12 +111,13 @@ pub const LARGE_META_LEVEL: u32 = 9;
 pub const WILDCARDS_LEVEL: u32 = 9;
 
 // Table: HTTP offsets that name their stream
-/// The lowest feature level at which positions include the stream's id. Nodes with older software
-/// refuse such a position, and a client may resume at any node.
+/// The lowest feature level at which the read positions given to HTTP clients include the stream's
+/// id. Every node must understand such a position first, because a client may resume at any node.
 pub const STREAM_POSITIONS_LEVEL: u32 = 9;
 
 // Table: one Kafka group name for several callers
-/// The lowest feature level at which several teams can have members under the same group name.
+/// The lowest feature level at which several teams can use the same Kafka consumer group name. Each
+/// client with a restricted scope is a team, and all other clients form one team.
 pub const TEAMS_LEVEL: u32 = 9;
 
 // Table: removal of lost archive files
@@ -123,8 +126,9 @@ pub const TEAMS_LEVEL: u32 = 9;
 pub const STREAM_FILES_LEVEL: u32 = 9;
 
 // Table: a separate last attempt in queues
-/// The lowest feature level at which all nodes understand the changes of cursors that isolate a
-/// failing record, claim a cursor for a group, and end the leases of workers.
+/// The lowest feature level at which all nodes understand three commands of work queues: to retry a
+/// failing record in isolation, to take a cursor over from a consumer group, and to end the leases
+/// of workers.
 pub const ISOLATION_LEVEL: u32 = 9;
 
 // Table: outages do not count for Kafka groups
@@ -133,16 +137,16 @@ pub const ISOLATION_LEVEL: u32 = 9;
 pub const OUTAGE_LEVEL: u32 = 9;
 
 // Not in the table.
-/// The lowest feature level at which all nodes understand audit events that count against their
-/// caller's share of the audit log.
+/// The lowest feature level at which the audit log has a quota for each client. It needs a kind of
+/// audit event that older nodes do not understand.
 pub const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The lowest feature level at which an append to a stream stores the stream's highest timestamp;
 /// see [`StreamHead::highest_timestamp`](crate::streams::StreamHead::highest_timestamp).
 pub const RECORD_TIME_LEVEL: u32 = 9;
 
 // Table: transactions
-/// The lowest feature level at which all nodes can read the log entries of transactions, which have
-/// a command section.
+/// The lowest feature level at which all nodes can read the log entries of transactions. Such an
+/// entry has a section with commands.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
 
 // Table: ordered queues
@@ -172,27 +176,32 @@ pub const SPACE_LEVEL: u32 = 13;
 pub const COMPACTED_LEVEL: u32 = 13;
 
 // Table: findings that outlast elections
-/// The lowest feature level at which findings about the bucket's objects are replicated.
+/// The lowest feature level at which the leader replicates its findings: the list of objects in the
+/// bucket that are missing, damaged or refused.
 pub const FINDINGS_LEVEL: u32 = 13;
 
 // Table: append sessions over HTTP
-/// The lowest feature level at which the session table has shares by caller, and at which HTTP
-/// offers append sessions.
+/// The lowest feature level at which each client has a quota of append sessions, and at which the
+/// HTTP API offers append sessions.
 pub const SHARED_SESSIONS_LEVEL: u32 = 13;
 
 // Table: offsets of Durable Streams that detect a restore
-/// The lowest feature level at which a restore or a recovery begins a history.
+/// The lowest feature level at which each restore or recovery gives the log a new history id. The
+/// id lets a node recognise read positions from before the restore, whose offsets may have been
+/// reused.
 pub const HISTORIES_LEVEL: u32 = 13;
 
 // Not in the table.
-/// The lowest feature level at which a producer may skip the batches that a restore has lost.
+/// The lowest feature level at which a Kafka producer's sequence numbers may have a gap after a
+/// restore. The producer cannot resend acknowledged batches that the restore has lost.
 pub const RESTORED_PRODUCERS_LEVEL: u32 = 13;
-/// The lowest feature level at which a commit beyond a stream's end does not move the cursor.
+/// The lowest feature level at which a consumer group's cursor stays in place if the group commits
+/// an offset beyond the stream's end.
 pub const STALE_COMMITS_LEVEL: u32 = 13;
 
 // Table: outside authorities
-/// The lowest feature level at which all nodes accept an outside authority, and store
-/// [`Chain`](crate::receipts::Chain)s.
+/// The lowest feature level at which all nodes accept an external certificate authority, and store
+/// its certificate [`Chain`](crate::receipts::Chain)s.
 pub const OUTSIDE_AUTHORITY_LEVEL: u32 = 14;
 
 // Table: session ids that are not reused
@@ -209,17 +218,19 @@ pub const KEY_HISTORY_LEVEL: u32 = 14;
 pub const FIRST_APPEND_LEVEL: u32 = 14;
 
 // Table: readers of topics that resume
-/// The lowest feature level at which a stream knows where in the log its trimmed records ended; see
-/// [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count).
+/// The lowest feature level at which each stream records the log offset at which its trimmed
+/// records ended; see [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count).
 pub const TRIMMED_END_LEVEL: u32 = 14;
 
 // Table: machines with their own store
-/// The lowest feature level at which an embedded machine's own store replaces its periodic
-/// snapshots. An older node could not ask for a snapshot.
+/// The lowest feature level at which an embedded state machine with its own durable store takes no
+/// periodic snapshots. Its snapshots are then written on demand, and an older node cannot request
+/// one.
 pub const STORES_LEVEL: u32 = 14;
 
 // Table: elections without a pause
-/// The lowest feature level at which all nodes understand outages in parts.
+/// The lowest feature level at which an outage may be logged in several entries. Each entry
+/// postpones the expiry of some of the streams, consumer groups and workers' leases.
 pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 
 // Table: the end of uploads of snapshots
@@ -227,7 +238,8 @@ pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 pub const WITHDRAWAL_LEVEL: u32 = 14;
 
 // Not in the table.
-/// The lowest feature level at which a group without members keeps its last generation.
+/// The lowest feature level at which a Kafka consumer group keeps its generation number after its
+/// last member has left.
 pub const LAST_GENERATION_LEVEL: u32 = 14;
 
 #[cfg(test)]
@@ -236,9 +248,10 @@ mod tests {
 
     use super::*;
 
-    /// A group of constants in this file.
+    /// The constants that follow one `//` comment in this file.
     struct Group<'a> {
-        /// The table's words for the group; `None` if the table has none.
+        /// The text after `// Table:`, which quotes the manual; `None` if the manual's table omits
+        /// these constants.
         words: Option<&'a str>,
         levels: Vec<u32>,
     }
@@ -258,7 +271,8 @@ mod tests {
         groups
     }
 
-    /// What each level adds according to the manual, without the targets of links.
+    /// Reads the manual's table of feature levels: for each level, the text that says what it adds.
+    /// Markdown links are reduced to their text.
     fn table() -> BTreeMap<u32, String> {
         let page = include_str!("../../docs/operate/upgrade.md");
         let rows = page.lines().skip_while(|line| *line != "| level | release | adds |").skip(2);

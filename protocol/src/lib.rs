@@ -77,7 +77,7 @@ pub use values::{NodeValue, NodeValues, VALUES_MAX};
 #[allow(deprecated, reason = "former names stay")]
 pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 
-/// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
+/// Maximum size of a control message. Most have a few hundred bytes; a status report on seven nodes
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// Maximum size of a client's hello, request or subscribe message. A node reserves this much memory
@@ -87,6 +87,6 @@ pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
 /// A session id has two parts, and this is the bit position at which the upper part starts. The
 /// upper part is a tag that identifies a client with a restricted scope, and is 0 for other
-/// clients. The lower part is random, or below feature level 14 the index of the log entry that
-/// opened the session.
+/// clients. The lower part is random. Below feature level 14, it is instead the index of the log
+/// entry that opened the session.
 pub const SESSION_TAG_SHIFT: u32 = 44;

@@ -1,4 +1,4 @@
-//! Locks and elections in requests and responses.
+//! The message types and limits of locks and elections.
 //!
 //! A client opens a lease, keeps renewing it, and claims locks under it. The claims of a lease are
 //! numbered from 1, so that nodes recognise a repeated claim.
@@ -36,7 +36,7 @@ pub enum LockKind {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LockName {
     pub kind: LockKind,
-    /// 1 to 512 bytes without control characters.
+    /// The name of the lock or election: 1 to 512 bytes without control characters.
     pub name: String,
 }
 

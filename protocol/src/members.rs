@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub enum MemberChange {
     /// Adds a node as a learner, which receives the log and has no vote.
     Add(NewMember),
-    /// Promotes a learner that has caught up to a voter.
+    /// Makes a learner a voter. The learner must have caught up with the log.
     Promote {
         name: String,
     },

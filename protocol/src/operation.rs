@@ -15,7 +15,8 @@ pub use crate::levels::OPERATIONS_LEVEL;
 use crate::wire;
 use crate::wire::WireError;
 
-/// Maximum size of an encoded operation, and of its reply: twice the largest value of a key.
+/// Maximum size of an encoded operation, and of its reply. This is twice the size limit for a value
+/// in the key-value store.
 pub const OPERATION_BYTES_MAX: usize = 2 << 20;
 /// Size limit for bincode's decoder. It is larger than the limit on encoded bytes, because the
 /// decoder counts the in-memory size of each integer, which is up to 8 times the encoded size.
@@ -102,8 +103,8 @@ pub fn decode_reply<O: Operation>(reply: &[u8]) -> Result<O::Reply, Failure> {
     wire::decode::<DECODED_BYTES_MAX, O::Reply>(reply).map_err(unusable_reply)
 }
 
-/// The failure for a reply that cannot be encoded or decoded. The node has executed the operation,
-/// so the outcome is not *refused*.
+/// The failure for a reply that cannot be encoded or decoded. Its outcome is not *refused*, because
+/// the node has executed the operation.
 fn unusable_reply(cause: WireError) -> Failure {
     Failure::unknown(ErrorCode::Internal, cause.to_string())
 }

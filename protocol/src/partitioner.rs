@@ -57,7 +57,8 @@ pub struct FoundPartitions {
     pub id: u64,
     pub content_type: String,
     pub count: u32,
-    /// The stream ids of the partitions from [`FindPartitions::skip`] on.
+    /// The stream ids of the topic's partitions, starting with partition number
+    /// [`FindPartitions::skip`].
     pub ids: Vec<u64>,
 }
 

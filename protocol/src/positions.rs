@@ -6,27 +6,27 @@ use super::operation::{Operation, Semantics};
 use super::stream_sets::StreamSet;
 use crate::access::Role;
 
-/// The records that a reader reads.
+/// What a reader reads from: the whole log, one stream, or a set of streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadSource {
     /// The whole log.
     Log,
-    /// The stream with this id. Offsets are those of the stream.
+    /// The stream with this id. Offsets count within that stream.
     Stream(u64),
-    /// A topic or a prefix. Offsets are those of the log.
+    /// The streams of a topic, or those with a name prefix. Offsets are log offsets.
     Set(StreamSet),
 }
 
-/// Checks that the last record of a reader belongs to `source`, even if it is trimmed or compacted
-/// by now. Fails with `conflict` if the record is from a dropped stream or topic of the same name,
-/// or was lost in a restore.
+/// Checks that a reader may resume: the last record that it read must belong to `source`. That
+/// record may have been trimmed or compacted since. Fails with `conflict` if the record is from a
+/// dropped stream or topic of the same name, or was lost in a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckPosition {
-    /// The records that the reader wants to resume.
+    /// The log or the streams in which the reader wants to resume.
     pub source: ReadSource,
     /// The offset of the reader's last record.
     pub offset: u64,
-    /// The time of that record's append, in milliseconds since 1970.
+    /// When the reader's last record was appended, in milliseconds since 1970.
     pub timestamp_ms: u64,
 }
 

@@ -1,7 +1,8 @@
 //! [`Reason`]: why a write was refused, decoded from a [`Failure`].
 //!
-//! The answer to an append has room for only three details, so their meaning depends on the code
-//! and on how the request was numbered. This module is the only place that interprets them.
+//! The answer to an append has room for only three numeric details. Their meaning therefore depends
+//! on the error code, and on the kind of producer that sent the request. This module is the only
+//! place that interprets them.
 //!
 //! | code | detail | [`Numbering`] | reason |
 //! |---|---|---|---|
@@ -18,12 +19,13 @@
 use crate::streams::Producer;
 use crate::{ErrorCode, Failure, Outcome};
 
-/// Why a write was refused, as far as a port has to act on it.
+/// Why a write was refused, in as much detail as a front end (such as HTTP or Kafka) needs to
+/// react.
 ///
-/// Ports match this enum exhaustively, so that each of them must decide about a new reason.
+/// The front ends match this enum exhaustively, so that each of them must handle a new variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// An earlier attempt of the producer's append is stored.
+    /// The append is a retry, and an earlier attempt has stored its records already.
     Duplicate {
         /// The sequence number of the producer's last stored append.
         last_sequence: u64,
@@ -33,18 +35,21 @@ pub enum Reason {
         /// The sequence number that the producer must use next.
         expected: u64,
     },
-    /// A duplicate, a gap, or a full table of streams at a leader of release 0.1.4 or earlier.
-    /// [`Reason::from_stored`] tells which.
+    /// The refusal is ambiguous: it means a duplicate or a gap, or that a leader of release 0.1.4
+    /// or earlier has no room for another stream. [`Reason::from_stored`] tells which.
     SequenceOrFull,
-    /// A Kafka producer's batch is stored, but too long ago for the leader to know its offset.
+    /// A Kafka producer's batch is a duplicate. The original was stored so long ago that the leader
+    /// has forgotten its offset.
     StoredBatch,
-    /// A replicated table is full. The refusals of some tables have no detail, and are `Other`.
+    /// A replicated table, such as that of the streams, is full. Some tables report this without
+    /// the detail `limit`; their refusals decode as `Other`.
     TableFull,
     /// The table of idempotency keys, or the caller's share of it, is full until some keys expire.
     KeysFull,
     /// A newer writer has taken over.
     Fenced {
-        /// The producer's epoch, or the lowest accepted fencing token. `None` for a lost lock.
+        /// The producer's current epoch, or the lowest fencing token that is still accepted. `None`
+        /// if the writer was fenced because it lost its lock.
         current: Option<u64>,
     },
     /// The stream is closed.
@@ -53,12 +58,12 @@ pub enum Reason {
     Other,
 }
 
-/// The producer sequence numbers that a request had.
+/// The kind of producer that sent a request, which determines how the request was numbered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Numbering {
     /// The request named no producer.
     None,
-    /// The request came from a producer of Durable Streams.
+    /// The request came from an idempotent producer of the HTTP protocol Durable Streams.
     Producer {
         /// The request's sequence number.
         sequence: u64,
@@ -68,7 +73,8 @@ pub enum Numbering {
 }
 
 impl Numbering {
-    /// The numbering of a request of Durable Streams.
+    /// The `Numbering` of a request in the HTTP protocol Durable Streams, which may name a
+    /// producer.
     #[must_use]
     pub fn of(producer: Option<&Producer>) -> Numbering {
         producer.map_or(Numbering::None, |producer| Numbering::Producer { sequence: producer.sequence })
@@ -76,7 +82,7 @@ impl Numbering {
 }
 
 impl Failure {
-    /// Decodes why a request with `numbering` was refused.
+    /// Decodes why a write was refused. `numbering` tells which kind of producer sent the write.
     #[must_use]
     pub fn reason(&self, numbering: Numbering) -> Reason {
         match self.code {
@@ -95,7 +101,8 @@ impl Failure {
             (Numbering::Producer { sequence }, Some(last_sequence)) if last_sequence >= sequence => {
                 Reason::Duplicate { last_sequence }
             }
-            // A Kafka batch needs no room in the table of streams, so its number is unambiguous.
+            // A Kafka batch never creates a stream, so its `limit` cannot mean that the table of
+            // streams is full.
             (Numbering::Producer { .. } | Numbering::Kafka, Some(expected)) => Reason::Gap { expected },
             (Numbering::Kafka, None) if self.number("next_offset").is_some() => Reason::StoredBatch,
             (Numbering::None, Some(_)) => Reason::TableFull,
@@ -105,8 +112,9 @@ impl Failure {
 }
 
 impl Reason {
-    /// Resolves [`Reason::SequenceOrFull`] for the append `sent`. `stored` is the same producer's
-    /// last stored append, from a linearizable read after the refusal.
+    /// Determines what an ambiguous [`Reason::SequenceOrFull`] meant. `sent` identifies the refused
+    /// append. `stored` is the same producer's last stored append, from a linearizable read after
+    /// the refusal.
     #[must_use]
     pub fn from_stored(sent: &Producer, stored: Option<&Producer>) -> Reason {
         match stored.filter(|stored| stored.epoch == sent.epoch).map(|stored| stored.sequence) {
@@ -117,7 +125,8 @@ impl Reason {
     }
 }
 
-/// The detail `limit` with which leaders up to release 0.1.4 report a full table of streams.
+/// The value of the failure detail `limit` when a leader of release 0.1.4 or earlier has no room
+/// for another stream.
 const OLD_STREAMS_LIMIT: u64 = 100_000;
 
 #[cfg(test)]

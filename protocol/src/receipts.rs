@@ -37,7 +37,7 @@ pub struct Receipt {
     pub signer: String,
     /// The signer's certificate in DER.
     pub certificate: String,
-    /// ECDSA with P-256 and SHA-256 of [`Receipt::signed_text`], in ASN.1.
+    /// The signature of [`Receipt::signed_text`]: ECDSA with P-256 and SHA-256, encoded in ASN.1.
     pub signature: String,
 }
 
@@ -141,17 +141,19 @@ impl Operation for StoreAuthorities {
     type Reply = ();
 }
 
-/// How the nodes of a cluster are, or were, connected with an outside authority. Such an authority
-/// may sign for other clusters too, so a receipt needs a chain with the id of its cluster.
+/// The certificate chain that links, or once linked, a cluster's nodes to an external CA. Such a CA
+/// may sign for other clusters too, so verifying a receipt needs a chain with the id of the
+/// receipt's cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chain {
-    /// The cluster's id at the time. A restore or a recovery changes it.
+    /// The cluster's id when this chain was in use. A restore or a recovery changes the id.
     pub cluster: u128,
-    /// The intermediates in DER, if any. They are verified, and never trusted.
+    /// The intermediate CA certificates in DER, if any. They are verified, and never used as trust
+    /// anchors.
     pub intermediates: Vec<Vec<u8>>,
 }
 
-/// Asks a node for the chains that it knows.
+/// Asks a node for the certificate chains that link, or once linked, its cluster to an external CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListChains;
 

@@ -1,7 +1,8 @@
 //! The key, headers and null flag of a record, whichever API (native, HTTP or Kafka) wrote it.
 //!
-//! A record stores these fields in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a
-//! JSON object instead, which holds these fields in the format of `graven read --format json`.
+//! A record stores these fields in its metadata, as a [`RecordMeta`]. The exception is a dead
+//! letter, a record that a work queue has given up on. Its metadata is a JSON object, which holds
+//! these fields in the format of `graven read --format json`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -80,8 +81,8 @@ impl<'a> RecordFields<'a> {
     }
 }
 
-/// The prefix that identifies a dead letter's JSON metadata, in which `attempts` is always the
-/// first key.
+/// The first bytes of a dead letter's metadata, by which it is recognised. That metadata is a JSON
+/// object whose first key is always `attempts`.
 const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
 
 /// A record's headers, in their order. A name may occur several times.
@@ -126,7 +127,7 @@ impl Headers<'_> {
         })
     }
 
-    /// Appends the encoding of [`RecordMeta::encoded_headers`] to `out`.
+    /// Appends the headers to `out`, in the format of [`RecordMeta::encoded_headers`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(self.count as i64, out);
         out.extend_from_slice(&self.encoded);

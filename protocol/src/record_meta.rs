@@ -9,8 +9,9 @@ use crate::{ErrorCode, Failure};
 /// [`MAX_META_BYTES`].
 pub const LARGE_META_VERSION: u16 = 2;
 
-/// The size of a record as the limit `max_record_bytes` counts it: the payload, plus the metadata
-/// if the metadata exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is not counted as metadata.
+/// The size of a record that is checked against the limit `max_record_bytes`. This is the payload's
+/// size, plus the metadata's size if that exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is
+/// not counted as metadata.
 #[inline]
 #[must_use]
 pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
@@ -32,8 +33,8 @@ pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
     Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_META_BYTES as u64))
 }
 
-/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The value, in
-/// Kafka's terms, is the record's payload.
+/// The metadata of a record that has a key or headers, or that a Kafka client wrote. What Kafka
+/// calls the value is stored as the record's payload.
 ///
 /// Encoded: [`RecordMeta::MAGIC`], a byte that is 1 for a null value, the timestamp (`i64`,
 /// little-endian), then the key and the headers as in a record of Kafka's format 2.
@@ -57,7 +58,7 @@ impl<'a> RecordMeta<'a> {
     /// them.
     pub const MAGIC: [u8; 4] = *b"\x89KF1";
 
-    /// Appends the encoding to `out`.
+    /// Appends the encoded metadata to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&RecordMeta::MAGIC);
         out.push(self.is_null.into());

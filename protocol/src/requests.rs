@@ -81,7 +81,7 @@ pub enum Request {
     },
     /// Lists the named snapshots, including those that are still being replicated.
     Snapshots,
-    /// Deletes all snapshots with a name. Leader only.
+    /// Deletes all snapshots that have the given name. Leader only.
     DropSnapshot {
         name: String,
     },
@@ -108,13 +108,14 @@ pub enum Request {
     FinishUpgrade,
     /// Asks for the highest fencing token that any append has used. Leader only.
     Fence,
-    /// Overwrites the cluster's record of the highest fencing token used. The new value may be
-    /// lower. Leader only. Safe to repeat.
+    /// Sets the lowest fencing token that appends may use. Unlike an append, this request can also
+    /// lower that minimum. Leader only. Not retried, because appends may have used a higher token
+    /// in the meantime.
     SetFence {
         /// Appends with a lower fencing token are refused from then on. 0 accepts all.
         fence: u64,
     },
-    /// Whether the node can currently forward a client's streams to the leader. Nodes of earlier
+    /// Asks whether the node can forward a client's QUIC streams to the leader. Nodes of earlier
     /// versions refuse the request.
     CanForward,
     /// Adds an access token for the HTTP port, with the digest of its secret. Leader only. Safe to
@@ -146,8 +147,8 @@ pub enum Request {
     /// repeats the request as a long poll, which is answered when the lock is granted or after a
     /// few seconds.
     ClaimLock(LockClaim),
-    /// Releases a lock, or withdraws a claim that is still queued. If the claim reaches the leader
-    /// only after this request, it is cancelled too. Leader only. Safe to repeat.
+    /// Releases a lock, or withdraws a queued claim to it. The claim is cancelled even if it
+    /// reaches the leader after this request. Leader only. Safe to repeat.
     ReleaseLock {
         lease: u64,
         /// The [`LockClaim::number`] of the claim to release.
@@ -187,7 +188,7 @@ pub enum Request {
     DropStream {
         id: u64,
     },
-    /// Records the use of a stream, which restarts its time to live. Leader only.
+    /// Marks a stream as used, which restarts its time to live. Leader only.
     TouchStream {
         id: u64,
     },
@@ -262,7 +263,7 @@ pub enum Response {
         offset: Option<u64>,
     },
     Cursors {
-        /// Names and offsets, sorted by name.
+        /// One page of the cursors, as pairs of name and offset, sorted by name.
         cursors: Vec<(String, u64)>,
         /// Whether another page of cursors follows.
         more: bool,

@@ -47,9 +47,10 @@ fn millis_rounded_up(duration: Duration) -> u64 {
 /// The destination of scheduled records: a stream, or the partitions of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// To the named stream.
+    /// The records go to the named stream.
     Stream,
-    /// To the named topic. Each record's key selects the partition when the record is due.
+    /// The records go to the named topic. Each record's key selects the partition when the record
+    /// is due.
     ByKey,
 }
 
@@ -76,8 +77,8 @@ pub struct Scheduled {
 }
 
 impl Scheduled {
-    /// Adds `records` to the number of pending records. `due_ms` is the earliest due time of the
-    /// added records.
+    /// Counts newly scheduled records in this summary. `records` is their number, and `due_ms`
+    /// their earliest due time.
     pub fn add(&mut self, records: u64, due_ms: u64) {
         self.records += records;
         self.next_due_ms = Some(self.next_due_ms.map_or(due_ms, |next| next.min(due_ms)));

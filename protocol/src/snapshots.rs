@@ -15,8 +15,8 @@ use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 /// an embedded state machine, and the node has no such state. The value 0 means that the cluster's
 /// nodes embed no state machine at all.
 pub const STATE_MACHINES: &str = "state_machines";
-/// Key of a [`Failure`] detail. The node is writing the state of its machine, which the client
-/// gets if it asks again later.
+/// Key of a [`Failure`] detail. A node sends this detail while it is still writing the requested
+/// state of its embedded state machine. The client gets the state if it asks again later.
 pub const WRITING_STATE: &str = "writing_state";
 /// Size of the header of each block in a snapshot transfer: tag, padding, length and CRC32.
 pub const BLOCK_BYTES: usize = 12;

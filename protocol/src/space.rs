@@ -6,35 +6,38 @@ use crate::access::Role;
 pub use crate::levels::SPACE_LEVEL;
 use crate::operation::{Operation, Semantics};
 
-/// The status field with the size of a node's file system.
+/// Name of the status field for the size of a node's file system.
 pub const SIZE_BYTES: &str = "disk_size_bytes";
-/// The status field with the free bytes that a node sets aside for accepted work.
+/// Name of the status field for a node's obligations: the free disk space that the node reserves to
+/// finish work that it has already accepted.
 pub const OWED_BYTES: &str = "disk_owed_bytes";
-/// The status field with the bytes that a node has left for new data.
+/// Name of the status field for the disk space that a node has left for new data.
 pub const ROOM_BYTES: &str = "disk_room_bytes";
-/// The status field with the size at which the node's files have met a limit that its file system
-/// does not report, such as a quota. It is absent while there is no such limit.
+/// Name of the status field for a disk limit that the file system does not report, such as a quota.
+/// The value is the size that the node's files had when they hit the limit. The field is absent
+/// while the node knows of no such limit.
 pub const QUOTA_BYTES: &str = "disk_quota_bytes";
-/// The status field with the free bytes below [`QUOTA_BYTES`].
+/// Name of the status field for the bytes that a node can still use before its files reach the
+/// quota in [`QUOTA_BYTES`].
 pub const QUOTA_FREE_BYTES: &str = "disk_quota_free_bytes";
-/// The status field that says why a leader refuses new data.
+/// Name of the status field that says why a leader refuses new data.
 pub const SPACE_PROBLEM: &str = "space_problem";
-/// The status field with the earliest moment to which a new backup can be restored. It is absent
-/// until records are archived.
+/// Name of the status field for the earliest point in time to which a backup taken now could be
+/// restored. The field is absent until records are archived.
 pub const RESTORE_EARLIEST_MS: &str = "restore_earliest_ms";
 
-/// The [`Hold::kind`] of records that the log's retention would delete, had it not stopped. The
-/// hold's name is that of the topic or snapshot that has stopped it.
+/// The [`Hold::kind`] for records that stay on the disk because a topic or snapshot blocks the
+/// log's retention. The name of such a hold is the name of that topic or snapshot.
 pub const RETENTION_HOLD: &str = "retention";
 
-/// Lists what takes the leader's disk space.
+/// Lists the streams, cursors, snapshots and other items that use the leader's disk space.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeSpace;
 
 impl Operation for DescribeSpace {
     const NAME: &'static str = "space.describe";
     const ROLE: Role = Role::Read;
-    // Unlike a `Read`, this goes to the leader.
+    // Not `Semantics::Read`, which any node would answer: this operation must go to the leader.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = SpaceUse;
 }
@@ -42,22 +45,26 @@ impl Operation for DescribeSpace {
 /// The reply to [`DescribeSpace`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceUse {
-    /// The largest holds, largest first. A last one of the kind `others` may sum up the rest.
+    /// The items that keep the most data on the disk, largest first. The list may end with an item
+    /// of the kind `others`, which sums up the unlisted items.
     pub holds: Vec<Hold>,
-    /// Some of the topics whose `max.compaction.lag.ms` is below `archive.after`.
+    /// Compacted topics whose `max.compaction.lag.ms` is below the node's setting `archive.after`.
+    /// They shorten how far back a point-in-time restore reaches. The list may be incomplete.
     pub hurried_topics: Vec<String>,
 }
 
-/// Something that keeps data on the disk. Several holds may keep the same bytes.
+/// An item that keeps data on the disk, such as a stream or a lagging cursor. Several holds may
+/// keep the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// One word, such as `stream`, `cursor`, `snapshot` or `transaction`.
+    /// The type of the item that keeps the data, as one word: for example `stream`, `cursor`,
+    /// `snapshot` or `transaction`.
     pub kind: String,
     /// The name of the stream, cursor, snapshot or transaction.
     pub name: String,
-    /// An estimate of the disk space that the hold keeps.
+    /// An estimate of the disk space that this item keeps from being freed.
     pub bytes: u64,
-    /// Ways to release the hold, the most harmless one first. The text contains no names, so that
-    /// every caller may see it.
+    /// Advice on how to free this disk space, with the least harmful way first. The text contains
+    /// no names, so that every caller may see it.
     pub remedy: String,
 }

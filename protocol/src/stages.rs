@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A stage of an append whose latency is measured, in microseconds and with one sample per record.
+/// A stage in the processing of an append. Each stage's latency is measured in microseconds, with
+/// one sample per record.
 ///
 /// [`Queue`](Stage::Queue), [`Commit`](Stage::Commit) and [`Answer`](Stage::Answer) are
 /// consecutive, and add up to the time that an append spends in the leader. The other stages are
@@ -90,7 +91,7 @@ impl StageTimes {
     }
 }
 
-/// A histogram of latencies. The width of a bucket is at most 6 % of its values.
+/// A histogram of latencies. Each bucket is at most 6 % as wide as the latencies that it counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LatencyHistogram {
     /// Sum of all latencies, in microseconds.
@@ -147,8 +148,8 @@ impl LatencyHistogram {
         self.sum_us as f64 / self.count().max(1) as f64
     }
 
-    /// The latency in microseconds at the quantile `part`, for example 0.99; 0 for an empty
-    /// histogram.
+    /// The latency in microseconds at a quantile; 0 for an empty histogram. `part` is the quantile
+    /// as a fraction, for example 0.99.
     #[must_use]
     pub fn quantile_us(&self, part: f64) -> u64 {
         let wanted = (self.count() as f64 * part).ceil().max(1.0) as u64;

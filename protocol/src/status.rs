@@ -83,7 +83,8 @@ pub struct NodeStatus {
     pub more: BTreeMap<String, Option<NodeValue>>,
 }
 
-/// Serializes nodes with the entries of [`NodeStatus::more`] as additional fields.
+/// Serializes a list of node statuses. Each entry of a node's map [`NodeStatus::more`] becomes an
+/// ordinary field of that node.
 fn with_more<S: Serializer>(nodes: &[NodeStatus], to: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct Node<'a> {
@@ -157,7 +158,7 @@ pub struct DamagedRange {
 }
 
 /// Serde functions for a field that exists only in JSON. The binary encoding skips the field,
-/// because released nodes do not know it.
+/// because nodes of earlier releases do not know it.
 mod json_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -171,12 +172,11 @@ mod json_only {
 }
 
 impl NodeStatus {
-    /// Key in [`NodeStatus::more`]: whether the node is a member of the cluster, according to the
-    /// leader; `None` if the leader did not answer. Added by
-    /// `Client::status`.
+    /// Key in the map [`NodeStatus::more`], added by `Client::status`. Its value says whether the
+    /// leader counts the node as a member of the cluster; `None` if the leader did not answer.
     pub const MEMBER: &str = "member";
-    /// Key in [`NodeStatus::more`]: why the node did not answer this client. Added by
-    /// `Client::status`.
+    /// Key in the map [`NodeStatus::more`], added by `Client::status`. Its value says why the node
+    /// did not answer this client.
     pub const UNREACHABLE_REASON: &str = "unreachable_reason";
 
     /// The status of a node that did not answer: only its name and address are set.
@@ -253,7 +253,7 @@ pub struct NodeReport {
     pub status: NodeStatus,
     /// The cluster's random id, as 32 hexadecimal digits.
     pub cluster_id: String,
-    /// The leader in `status.term`, if this node knows it.
+    /// The name of the leader of the reporting node's current term, if that node knows the leader.
     pub leader: Option<String>,
     /// All members, including this node.
     pub members: Vec<MemberReport>,

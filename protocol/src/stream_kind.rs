@@ -28,15 +28,15 @@ pub enum StreamKind {
     /// stream.
     Forward = 9,
     /// Appends that a node forwards to the leader for its HTTP clients. They need no session. The
-    /// `sequence` field of each answer is the position of the answered append on this QUIC stream,
-    /// from 1.
+    /// appends on this QUIC stream are numbered from 1, and each answer has the number of its
+    /// append in the field `sequence`.
     NumberedAppend = 10,
     /// A [`keys::KeyRequest`], answered by [`keys::KeyReply`]s.
     Keys = 11,
     /// A call to the program that embeds the node: see [`call`].
     Call = 12,
-    /// Carries one operation. Every request added since feature level 7 is an operation: see
-    /// [`operation`].
+    /// One request of the extensible kind that [`operation`] defines, and its reply. Every request
+    /// added since feature level 7 uses this kind of stream.
     Operation = 13,
 }
 

@@ -32,7 +32,7 @@ pub enum Keep {
 /// limit. A stream with a non-default retention is exempt from the retention of the whole log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamRetention {
-    /// The age limit.
+    /// How long the stream keeps its records.
     pub keep: Keep,
     /// The size limit: at least this many bytes of the newest records are kept, metadata included.
     pub keep_bytes: Option<u64>,
@@ -50,7 +50,7 @@ pub struct StreamChanges {
     pub ttl_seconds: Option<Option<u32>>,
 }
 
-/// [`StreamInfo`] with the stream's retention.
+/// A stream's [`StreamInfo`], together with its first offset and its retention settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 #[non_exhaustive]
@@ -69,8 +69,8 @@ impl StreamDetails {
     }
 }
 
-/// [`Request::CreateStream`](super::Request::CreateStream) with a retention. The reply has the
-/// stream's id, and whether this request created it.
+/// Creates a stream like [`Request::CreateStream`](super::Request::CreateStream), and also sets its
+/// retention. The reply has the stream's id, and whether this request created the stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateStream {
@@ -144,9 +144,9 @@ impl Operation for DescribeLocalStream {
     type Reply = Option<StreamDetails>;
 }
 
-/// Asks the leader for the oldest record that is still needed. That record prevents trimming the
-/// log further. The reply is `None` if the record is not known, or if no stream has been deleted or
-/// trimmed.
+/// Asks the leader for the oldest record that is still needed, which keeps the log from being
+/// trimmed further. The reply is `None` if that record is unknown or archived, or if there is no
+/// space to reclaim from deleted or trimmed streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeFront;
 
@@ -157,7 +157,7 @@ impl Operation for DescribeFront {
     type Reply = Option<LogFront>;
 }
 
-/// The oldest record of the log that is still needed.
+/// The oldest record that is still needed, which keeps the log from being trimmed further.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFront {
     /// The record's stream; `None` for a record outside of streams.

@@ -25,7 +25,7 @@ pub enum StreamSet {
     Prefix(String),
 }
 
-/// The partition number of the stream `name` within `topic`.
+/// The partition number of a stream that belongs to `topic`. `name` is the stream's name.
 #[must_use]
 pub fn partition_of(topic: &str, name: &str) -> u32 {
     if name == topic { 0 } else { split_partition(name).1 }

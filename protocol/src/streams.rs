@@ -74,8 +74,8 @@ pub struct StreamHead {
     pub lock: u64,
     /// Set if the append must be deduplicated by its producer's id and sequence number.
     pub producer: Option<Producer>,
-    /// Ordering key, which must be greater than the key of the stream's previous append. Empty if
-    /// the append has no key.
+    /// An ordering key, which must be greater than the ordering keys of all earlier appends to the
+    /// stream. Empty if the append has no key.
     pub order: String,
 }
 
@@ -89,8 +89,9 @@ const NUMBERS_BYTES: usize = 36;
 const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
 /// Byte range of the field `previous` in the encoded header.
 const PREVIOUS: std::ops::Range<usize> = 12..20;
-/// Flag in the field `previous`, which no log offset has. If it is set, the link has only
-/// [`LINK_BITS`], and the 16 bits above them hold the number of records of the linked append.
+/// Flag in the encoded field `previous`; no log offset is large enough to set this bit. If the flag
+/// is set, the lowest [`LINK_BITS`] bits hold the link to the previous append, and the next 16 bits
+/// hold that append's record count.
 const HAS_COUNT: u64 = 1 << 63;
 const LINK_BITS: u32 = 47;
 
@@ -119,9 +120,9 @@ impl StreamHead {
         meta.get(LOCK).filter(|_| has_timestamp)?.try_into().ok().map(i64::from_le_bytes)
     }
 
-    /// Stores the stream's highest timestamp in an encoded header, overwriting `lock`, which only
-    /// the leader reads. The header cannot grow: older clients would return the added bytes as
-    /// record metadata.
+    /// Stores the stream's highest record timestamp in an encoded header. The timestamp overwrites
+    /// the field `lock`, which only the leader reads. It gets no field of its own, because older
+    /// clients would return the added bytes as record metadata.
     ///
     /// # Panics
     /// If `meta` is shorter than a header.
@@ -131,9 +132,11 @@ impl StreamHead {
         meta[LOCK].copy_from_slice(&highest_ms.to_le_bytes());
     }
 
-    /// Reads the number of records of the stream's previous append from the header at the start of
-    /// `meta`; 0 if the leader did not know it. The number tells where that append ended after its
-    /// records are deleted. `None` if the append was stored below [`TRIMMED_END_LEVEL`].
+    /// Reads the record count of the stream's previous append from the header at the start of
+    /// `meta`. The count shows where that append ended, even after its records are deleted.
+    ///
+    /// Returns 0 if the leader did not know the count, and `None` if this append was stored at a
+    /// feature level below [`TRIMMED_END_LEVEL`].
     #[inline]
     #[must_use]
     pub fn previous_count(meta: &[u8]) -> Option<u32> {
@@ -141,9 +144,10 @@ impl StreamHead {
         (field & HAS_COUNT > 0).then_some(u32::from((field >> LINK_BITS) as u16))
     }
 
-    /// Stores the number of records of the previous append in an encoded header. The header cannot
-    /// grow, so the number shares the field `previous` with the link. A number above 65,535 is
-    /// stored as 0, and nothing is stored beside a link of more than 47 bits.
+    /// Stores the record count of the stream's previous append in an encoded header. The header
+    /// cannot grow, so the count goes into the upper bits of the field `previous`. A count above
+    /// 65,535 is stored as 0. No count is stored if the offset in `previous` needs more than 47
+    /// bits.
     ///
     /// # Panics
     /// If `meta` is shorter than a header.
@@ -277,7 +281,8 @@ impl<'a> StreamHeadRef<'a> {
     }
 }
 
-/// The link in the encoded field `previous`.
+/// Extracts the link to the previous append from the encoded field `previous`, which may also hold
+/// a record count.
 fn link_of(field: u64) -> u64 {
     if field & HAS_COUNT > 0 { field & ((1 << LINK_BITS) - 1) } else { field }
 }
@@ -344,8 +349,8 @@ pub struct StreamInfo {
     pub bytes: u64,
     /// Whether the stream accepts no more records.
     pub is_closed: bool,
-    /// Time of the stream's last use, in milliseconds since 1970. Accurate to a tenth of the time
-    /// to live.
+    /// Time of the stream's last use, in milliseconds since 1970. It may be off by a tenth of the
+    /// stream's idle timeout (`ttl_seconds`).
     pub used_ms: u64,
     /// Where this stream branches off the stream that it was forked from; `None` if it is not a
     /// fork.
@@ -361,7 +366,8 @@ pub struct StreamInfo {
 pub enum StreamStart {
     /// The stream's oldest record that is not trimmed.
     Beginning,
-    /// The end of the stream, after every record acknowledged before the request.
+    /// The end of the stream, after all records that were acknowledged before the subscription was
+    /// requested.
     End,
     /// The record with this offset, counted within the stream and not within the log.
     Offset(u64),
@@ -395,7 +401,8 @@ mod tests {
         assert_eq!(StreamHead::decode(b"trace=1"), None);
     }
 
-    /// The file holds a head as a leader at feature level 14 logs it. It must never change.
+    /// The golden file holds a stream header as a leader at feature level 14 writes it to the log.
+    /// The file must never change.
     #[test]
     fn the_golden_head_of_level_14_is_read_and_written() {
         let golden = include_bytes!("golden/stream-head-level-14");

@@ -1,4 +1,5 @@
-//! The usage of the replicated tables that all callers share.
+//! Reports on how full the replicated tables (keys, locks, cursors and so on) are. All clients
+//! share the capacity of these tables.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,7 @@ use crate::access::Role;
 pub use crate::levels::SHARED_SESSIONS_LEVEL;
 use crate::operation::{Operation, Semantics};
 
-/// Reports how full each table is, from the state of the answering node.
+/// Reports how full each replicated table is, according to the node that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeTables;
 
@@ -20,11 +21,12 @@ impl Operation for DescribeTables {
 /// The usage of one table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableUsage {
-    /// The table's name. It ends with `_bytes` unless the table counts rows.
+    /// The table's name. If it ends with `_bytes`, then `used` and `limit` count bytes; otherwise
+    /// they count rows.
     pub name: String,
     /// The rows or bytes in use.
     pub used: u64,
-    /// The limit for all callers together.
+    /// The table's capacity in rows or bytes, for all clients together.
     pub limit: u64,
     /// Whether a full table evicts idle rows instead of refusing new ones.
     pub evicts: bool,

@@ -32,8 +32,8 @@ pub struct PartitionInfo {
     pub next_offset: u64,
     /// The size of all records that were ever appended.
     pub bytes: u64,
-    /// The size of the partition's untrimmed records. It ignores trims of the whole log, and
-    /// reflects only trims of this partition.
+    /// The size of the records that were not trimmed from this partition. A trim of the whole log
+    /// does not lower this number.
     pub kept_bytes: u64,
 }
 
@@ -45,8 +45,8 @@ impl PartitionInfo {
     }
 }
 
-/// Lists the topics whose names start with `prefix` and sort after `after`, one page at a time. The
-/// reply also says whether another page follows.
+/// Lists the topics whose names start with `prefix`, one page at a time. The page starts with the
+/// first name that is greater than `after`. The reply also says whether another page follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ListTopics {
@@ -72,8 +72,8 @@ pub struct TopicInfo {
     pub partitions: u32,
     /// The number of records that were ever appended.
     pub appended: u64,
-    /// The number of untrimmed records. It ignores trims of the whole log, and reflects only trims
-    /// of the topic's partitions.
+    /// The number of records that were not trimmed from the topic's partitions. A trim of the whole
+    /// log does not lower this number.
     pub kept_records: u64,
     /// The total size of the topic's untrimmed records.
     pub kept_bytes: u64,
@@ -86,7 +86,8 @@ pub enum DescribeGroups {
     /// Describes one consumer group, including its [`GroupDetails`]. The page is empty if the group
     /// does not consume the topic.
     One { topic: String, name: String },
-    /// Lists the consumer groups of a topic, sorted by name, starting after the name `after`.
+    /// Lists the consumer groups of a topic, sorted by name. The page starts with the first name
+    /// that is greater than `after`.
     List { topic: String, after: String },
     /// Lists the 256 consumer groups with the largest lag in records, in descending order. Not
     /// linearizable.
@@ -119,8 +120,8 @@ pub struct GroupInfo {
     pub lag: u64,
     /// The age of the oldest unacknowledged record.
     pub lag_ms: u64,
-    /// How long the consumer group has had unread records without advancing its cursor. The maximum
-    /// over all partitions.
+    /// The longest time for which any partition has had unread records while the consumer group's
+    /// cursor in that partition did not move.
     pub stalled_ms: u64,
     /// The number of partitions in which the consumer group has no cursor.
     pub uncommitted: u32,
@@ -154,7 +155,8 @@ pub struct GroupPartition {
     pub offset: Option<u64>,
     pub next_offset: u64,
     pub lag: u64,
-    /// Time since `offset` last changed.
+    /// Time since the consumer group's cursor in this partition last moved; `None` without a
+    /// cursor.
     pub still_ms: Option<u64>,
     /// The name of the dead-letter stream, if any record was moved there.
     pub dead_letters: Option<String>,

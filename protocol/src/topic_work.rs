@@ -36,15 +36,15 @@ pub fn checked_partition(topic: &str, partition: u32, partitions: u32) -> Result
     Err(Failure::refused(ErrorCode::NotFound, message))
 }
 
-/// Creates a cursor in each partition of a topic that lacks it. If no partition has the cursor yet,
-/// it starts at `start`. Otherwise the added cursors start at offset 0. The reply has the cursor's
-/// offset in each partition, and whether no partition had the cursor before.
+/// Creates a cursor in all partitions of a topic. A new cursor starts at `start`. If some
+/// partitions already have the cursor, it is added to the other partitions at offset 0. The reply
+/// has the cursor's offset in each partition, and whether the cursor is new.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateTopicCursor {
     pub cursor: CursorName,
-    /// Where a new cursor starts. `Offset` is a log offset, and `Last` counts records across all
-    /// partitions.
+    /// Where a new cursor starts. `StreamStart::Offset` means an offset in the log, not in a
+    /// partition. `StreamStart::Last` counts records across all partitions.
     pub start: StreamStart,
 }
 
@@ -84,8 +84,8 @@ pub enum DescribeTopicCursor {
     /// The cursor with this name, including the records that workers have taken and not
     /// acknowledged.
     Named(CursorName),
-    /// Describes the next cursor in name order after the given name. The reply omits the records
-    /// that workers have taken and not acknowledged.
+    /// Describes the first cursor whose name sorts after the given name. The reply omits the
+    /// records that workers have taken and not acknowledged.
     After(CursorName),
 }
 
@@ -124,7 +124,7 @@ pub struct TopicCursorInfo {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PartitionCursor {
     pub partition: u32,
-    /// `None` if the partition does not have the cursor yet.
+    /// The cursor's offset in this partition; `None` if the partition does not have the cursor yet.
     pub offset: Option<u64>,
     pub lag: u64,
     pub lag_ms: u64,
@@ -145,9 +145,11 @@ impl Operation for TakeFromTopic {
 }
 
 /// Takes records from an ordered work queue, in which a partition delivers a record only after all
-/// earlier records are finished. The first request for records fixes whether a cursor is ordered. A
-/// later request of the other kind fails with `conflict`, and the detail `ordered` (1 or 0) gives
-/// the cursor's mode.
+/// earlier records are finished.
+///
+/// The first request for records makes a cursor either ordered or unordered. A later request for
+/// the other mode fails with `conflict`. The error's detail `ordered` is then 1 for an ordered
+/// cursor, and 0 for an unordered one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakeOrdered {
     /// Takes records from one stream, like [`TakeWork`].

@@ -10,15 +10,16 @@ use super::streams::{Producer, ProducerRef};
 use crate::access::Role;
 pub use crate::levels::KAFKA_LEVEL;
 
-/// The setting with which the leader marks a topic that got more partitions while it had records.
-/// Callers neither see nor change it.
+/// Name of an internal topic setting. The leader sets it when partitions are added to a topic that
+/// already has records. Clients can neither see nor change the setting.
 pub const HAS_GROWN: &str = "graven.grown";
 /// Maximum number of partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 1024;
 /// Maximum size of a topic's settings, names and values together.
 pub const SETTINGS_BYTES_MAX: usize = 4096;
 
-/// A topic's Kafka configuration, by setting name. The cluster only stores these settings.
+/// A topic's Kafka configuration, by setting name. The cluster acts on some settings, such as
+/// `max.compaction.lag.ms`, and only stores the others.
 pub type Settings = BTreeMap<String, String>;
 
 /// The name of a partition's stream: `topic` for partition 0, otherwise `topic/partition`.
@@ -74,7 +75,8 @@ impl Operation for ChangeTopic {
 }
 
 impl Producer {
-    /// An idempotent producer of Kafka's protocol. Its sequence numbers count records, not appends.
+    /// Creates the `Producer` for an idempotent Kafka producer. The sequence numbers of such a
+    /// producer count records, not appends.
     #[must_use]
     pub fn of_kafka(id: u64, epoch: u16, sequence: u32) -> Producer {
         Producer { id: format!("\0{id:x}"), epoch: epoch.into(), sequence: sequence.into() }

@@ -14,9 +14,9 @@ use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
-/// The lowest client protocol version whose backups may contain the log entries of transactions.
+/// The lowest protocol version that a client needs to back up log entries that hold transactions.
 pub const TRANSACTIONS_VERSION: u16 = 3;
-/// The lowest client protocol version whose backups may contain the log entries of Kafka
+/// The lowest protocol version that a client needs to back up the log entries of Kafka
 /// transactions.
 pub const STAGED_VERSION: u16 = 4;
 /// The first bytes of a log entry that changes the state of Kafka's transactional ids.
@@ -31,9 +31,10 @@ pub const TRANSACTION_NAMES_MAX: usize = 1024;
 pub struct Transact {
     /// How the leader recognises a retry.
     pub retry: Retry,
-    /// The transaction's changes and conditions, each with a line number for error messages. An
-    /// empty list cancels an earlier attempt: the empty transaction consumes the session's sequence
-    /// number, so that the delayed attempt can no longer take effect.
+    /// The transaction's changes and conditions, each with a line number for error messages.
+    ///
+    /// An empty list cancels an earlier attempt that has the same session and sequence number. The
+    /// empty transaction uses up that number, so the earlier attempt cannot commit afterwards.
     pub lines: Vec<(u32, Line)>,
 }
 
@@ -72,13 +73,13 @@ pub enum Line {
     Revision { key: String, revision: u64 },
     /// Moves a cursor forward to `offset`. If `expected` is set, the cursor must be at `expected`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
-    /// Acknowledges records of a work queue. Each record must still be unacknowledged, and be held
-    /// under the delivery id `hold` that the worker got with it.
+    /// Acknowledges records of a work queue. `hold` is the delivery id that the worker got with the
+    /// records. Each record must still be unacknowledged and belong to that delivery.
     Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
     /// Requires that the lock with this fencing token is held.
     Lock(u64),
-    /// Schedules at least one record for a stream or topic, which must exist. A transaction has at
-    /// most one `Schedule`.
+    /// Schedules one or more records for later delivery to an existing stream or topic. A
+    /// transaction has at most one `Schedule`.
     Schedule { name: String, placement: Placement, due: Due, records: PackedRecords },
 }
 
@@ -157,7 +158,8 @@ pub enum TransactReply {
 pub struct Committed {
     /// The offsets of the appended records, by the name of their stream.
     pub streams: BTreeMap<String, Appended>,
-    /// The revision of the last change of a key; 0 if no key has changed.
+    /// The revision of the transaction's last change to the key-value table; 0 if the transaction
+    /// changed no key.
     pub revision: u64,
     /// Set if this is a retry of a committed transaction whose log entry has since been trimmed.
     /// The other fields are then empty.

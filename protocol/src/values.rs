@@ -1,8 +1,8 @@
 //! Data that a node reports by name: fields of its status, and metrics.
 //!
-//! Released nodes and clients cannot decode a report with an additional field. New data is
-//! therefore sent in lists of names and values: a client ignores unknown names, and treats missing
-//! ones as unknown values.
+//! Nodes and clients of earlier releases cannot decode a report with an additional field. New data
+//! is therefore sent in lists of names and values. A client ignores names that it does not know,
+//! and treats the value of a missing name as unknown.
 
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -18,8 +18,8 @@ pub struct NodeValues {
     pub metrics: Vec<(String, NodeValue)>,
 }
 
-/// Maximum length of each list in [`NodeValues`]. At this length, numeric values take at most a
-/// quarter of the message size limit, which leaves room for histograms.
+/// Maximum length of each list in [`NodeValues`]. Full lists of numbers take at most a quarter of
+/// the message size limit, which leaves room for values that are histograms.
 pub const VALUES_MAX: usize = 256;
 
 /// The value of a metric or of a status field. No variant can be added, because released clients

@@ -33,14 +33,15 @@ pub fn dead_letter_stream(stream: &str) -> String {
     format!("{}{end}", &stream[..kept])
 }
 
-/// Whether `name` has the form that [`dead_letter_stream`] gives.
+/// Whether `name` looks like the name of a dead-letter stream; see [`dead_letter_stream`].
 #[inline]
 #[must_use]
 pub fn is_dead_letter_stream(name: &str) -> bool {
     dead_letter_source(name).is_some()
 }
 
-/// The stream whose dead letters the stream `name` would hold, unless that name was shortened.
+/// The source stream of the dead-letter stream `name`; `None` if `name` does not end in `/failed`.
+/// The result is wrong if `dead_letter_stream` had to shorten the source's name.
 #[inline]
 pub(crate) fn dead_letter_source(name: &str) -> Option<&str> {
     name.strip_suffix(DEAD_LETTER_SUFFIX)
@@ -107,8 +108,8 @@ pub enum DescribeCursors {
     /// Describes one cursor, including the records that workers have taken and not acknowledged.
     /// The reply is empty if the cursor does not exist.
     One(CursorName),
-    /// Lists the cursors of one stream or of all streams, sorted by stream name and cursor name,
-    /// starting after `after`.
+    /// Lists the cursors of one stream or of all streams, sorted by stream name and cursor name. If
+    /// `after` is set, the page starts with the cursor that follows it.
     List { stream: Option<String>, after: Option<CursorName> },
     /// The 256 cursors with the largest lag in records, in descending order.
     Lagging,
@@ -121,7 +122,7 @@ impl Operation for DescribeCursors {
     type Reply = (Vec<CursorInfo>, bool);
 }
 
-/// The state of a stream's cursor. Times are milliseconds since 1970.
+/// The state of a stream's cursor. Durations are in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CursorInfo {
@@ -133,7 +134,7 @@ pub struct CursorInfo {
     pub lag: u64,
     /// The age of the oldest unacknowledged record; 0 if all records are acknowledged.
     pub lag_ms: u64,
-    /// Time since `offset` last changed.
+    /// Time since the cursor last moved.
     pub still_ms: u64,
     /// The number of workers that have taken records and not yet finished them.
     pub workers: u64,
@@ -160,9 +161,10 @@ pub struct Unfinished {
     /// The worker that last took the record: the client's name, and the name that the worker chose
     /// for itself.
     pub holder: String,
-    /// When the last worker took the record, in milliseconds since 1970.
+    /// When a worker last took the record, in milliseconds since 1970.
     pub since: u64,
-    /// When the worker's lease ends, or when a waiting record is redelivered.
+    /// When the worker's lease ends or, for a waiting record, when the record is redelivered. In
+    /// milliseconds since 1970.
     pub until: u64,
     /// Why the last attempt to process the record failed; empty if no attempt has failed.
     pub error: String,
@@ -248,8 +250,8 @@ impl WorkRecord {
     }
 }
 
-/// Reports a worker's result for records that it has taken. `hold` is the id of the delivery in
-/// which it got them. An empty list of offsets means all records of that delivery.
+/// Reports a worker's result for records that it has taken. `hold` is the delivery id that came
+/// with the records. An empty list of offsets means all records of that delivery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FinishWork {

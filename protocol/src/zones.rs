@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
 
-/// Gives the receiving node a zone, unless its configuration names another one.
+/// Assigns a zone to the node that receives this request. Fails if the node's configuration file
+/// sets a different zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignZone(pub String);
 
@@ -19,7 +20,8 @@ impl Operation for AssignZone {
 /// Validates the name of a zone.
 ///
 /// # Errors
-/// The end of an error message, to follow the name of a setting or option.
+/// The name is invalid. The error text has no subject (`is "x y", but a zone has ...`), so the
+/// caller must put the name of the setting or option before it.
 pub fn check_zone(zone: &str) -> Result<(), String> {
     let is_plain = zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
     if is_plain && (1..=ZONE_BYTES_MAX).contains(&zone.len()) {
@@ -29,12 +31,15 @@ pub fn check_zone(zone: &str) -> Result<(), String> {
     Err(format!("is {zone:?}, but a zone has 1 to {ZONE_BYTES_MAX} letters, digits or the characters - _ . : /"))
 }
 
-/// The status field with a node's zone.
+/// Name of the status field for a node's zone.
 pub const ZONE: &str = "zone";
-/// The status field with the zones that a node has heard from its peers: `n2=eu-1b n3=eu-1c`.
+/// Name of the status field for the zones that a node's peers have reported to it, for example
+/// `n2=eu-1b n3=eu-1c`.
 pub const PEER_ZONES: &str = "peer_zones";
-/// The status field with a node's `raft.leader_zones`, separated by spaces.
+/// Name of the status field for a node's setting `raft.leader_zones`: the zones in which the leader
+/// should be, separated by spaces.
 pub const LEADER_ZONES: &str = "leader_zones";
 
-/// The limit of a label's value in Kubernetes, where zones often come from.
+/// Maximum length of a zone's name. Zones often come from Kubernetes labels, whose values have the
+/// same limit.
 const ZONE_BYTES_MAX: usize = 63;

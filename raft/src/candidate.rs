@@ -65,9 +65,9 @@ impl Core {
 
     /// Whether this node is a voter in the newest committed membership or in a later one.
     ///
-    /// A node whose removal is not committed must still stand for election. If only this node holds
-    /// the entry that removes it, then it refuses to vote for the other nodes, which may then be
-    /// unable to win (thesis 4.2.2).
+    /// A node must still stand for election while its removal is uncommitted. It may be the only
+    /// node that holds the entry that removes it. It then refuses to vote for the other nodes,
+    /// whose logs are shorter, and they may be unable to win without its vote (thesis 4.2.2).
     fn is_needed(&self) -> bool {
         self.log.memberships().iter().any(|(_, membership)| membership.is_voter(self.config.id))
     }

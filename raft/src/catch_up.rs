@@ -14,10 +14,11 @@ use crate::progress::ProgressState;
 use crate::quorum;
 use crate::types::{NodeId, Tick};
 
-/// A follower that lacks fewer entries than this is slow, not recovering.
+/// A follower that is fewer than this many entries behind the commit index counts as caught up, and
+/// is not rate-limited.
 const FAR_ENTRIES: u64 = 64;
-/// How often a recovering follower's replication rate is compared with the clients' append rate.
-/// Longer than a short disk stall.
+/// The interval at which a recovering follower's replication rate is compared with the clients'
+/// append rate. The interval is longer than a short disk stall.
 const SAMPLE_US: u64 = 250_000;
 
 /// State of the rate limit for one follower that is catching up.
@@ -78,7 +79,8 @@ impl Core {
         is_limited && !self.is_needed_now(self.progress[at].node)
     }
 
-    /// Whether commits or a leadership transfer wait for this follower.
+    /// Whether the leader depends on the follower `node`: either no quorum keeps up without it, or
+    /// it is the target of a leadership transfer.
     fn is_needed_now(&self, node: NodeId) -> bool {
         let leads_next = self.transfer.as_ref().is_some_and(|transfer| transfer.to == node);
         leads_next || !quorum::agreed(self.log.membership(), |other| other != node && self.keeps_up(other))

@@ -11,8 +11,8 @@ pub struct Config {
     /// that one lost message does not cause an election.
     pub heartbeat_us: u64,
     /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. The value
-    /// must be much longer than a disk sync. On long paths, this and the next two timeouts grow
-    /// with the round trips that the driver reports to [`crate::Core::set_round_trip`].
+    /// must be much longer than a disk sync. The election, append and read timeouts grow with the
+    /// round-trip times that the driver reports to [`crate::Core::set_round_trip`].
     pub election_us: u64,
     /// How long an append may stay unanswered before the leader falls back to probing the
     /// follower's log. Default 500 ms, which is longer than a slow sync.
@@ -20,8 +20,8 @@ pub struct Config {
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
     /// Maximum unacknowledged bytes per follower, unless [`crate::Core::set_window`] allows more.
-    /// The window must cover the round trip and the follower's disk syncs. The default of 4 MiB
-    /// allows 200 MB/s if they take 20 ms together.
+    /// This window must hold all data that is sent during one round trip plus the follower's disk
+    /// syncs. If those take 20 ms together, the default of 4 MiB allows 200 MB/s.
     pub window_bytes: u64,
     /// Maximum number of unacknowledged appends per follower. Default 128.
     pub window_messages: usize,

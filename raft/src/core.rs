@@ -180,9 +180,9 @@ impl Core {
                 return self.on_pre_vote(from, campaign, last);
             }
             Message::Vote { term, last, transfer } => return self.on_vote(from, term, last, transfer),
-            // A pre-vote reply counts even if the voter's term is lower than ours. A newly added
-            // voter does not campaign before it has received its membership entry, so its term may
-            // stay low indefinitely.
+            // A pre-vote reply counts even if the voter's term is lower than ours. The term of a
+            // newly added voter may stay low indefinitely, because that voter starts no election
+            // until it has received the membership entry that adds it.
             Message::PreVoteReply { term, campaign, granted } if term < self.hard.term => {
                 return self.on_pre_vote_reply(from, campaign, granted);
             }
@@ -226,8 +226,9 @@ impl Core {
         }
     }
 
-    /// Answers a message from the leader of an earlier term, so that the stale leader steps down.
-    /// Other messages from earlier terms are dropped (Raft paper 5.1).
+    /// Handles a message from an earlier term (Raft paper 5.1). A stale leader gets a reply with
+    /// the current term, so that it steps down. A request for a read index is refused. All other
+    /// messages are dropped.
     fn on_passed_term(&mut self, from: NodeId, message: &Message) {
         let term = self.hard.term;
         let reply = match *message {
@@ -331,7 +332,8 @@ impl Core {
     /// 5.2).
     pub(crate) fn restart_election_timer(&mut self) {
         let min_us = match (self.role, self.leader) {
-            // A pre-vote may be repeated before its answers arrive, because late answers count.
+            // A pre-candidate need not wait for a whole round trip before it repeats its pre-vote,
+            // because late answers to the earlier pre-vote still count.
             (Role::PreCandidate, _) => self.config.election_us,
             (_, Some(leader)) => self.peer_timeout_us(leader),
             (_, None) => self.voters_timeout_us(),

@@ -57,7 +57,7 @@ pub enum TransferError {
         /// The leader of this term, when known.
         leader: Option<NodeId>,
     },
-    /// Another transfer is in progress; it ends within an election timeout.
+    /// Another leadership transfer is in progress; retry after it has completed or timed out.
     #[error("leadership is being transferred to node {to} already")]
     Transferring {
         /// The target of the transfer that is already in progress.

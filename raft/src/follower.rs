@@ -195,16 +195,16 @@ impl Core {
         self.send(to, Message::InstallReply { term: self.hard.term, base, ok });
     }
 
-    /// Reports that a checkpoint which ends with the entry `base` is installed on this node and
-    /// durable. `memberships` lists the membership entries up to `base`, in ascending order (Raft
-    /// paper 7).
+    /// Reports that a checkpoint is durably installed on this node (Raft paper 7). `base` is the
+    /// last entry that the checkpoint covers. `memberships` lists the membership entries up to
+    /// `base`, in ascending order.
     ///
     /// | this node's log         | effect |
     /// |-------------------------|---|
     /// | begins at or after base | none: the log is newer |
     /// | holds base              | entries after base stay, with their memberships |
-    /// | ends before base        | starts over after base |
-    /// | differs at base         | as above; [`Alarm::Diverged`] when base was committed here |
+    /// | ends before base        | the log is emptied and continues after base |
+    /// | differs at base         | emptied too; [`Alarm::Diverged`] instead if base is committed |
     pub fn installed(&mut self, now: Tick, base: LogId, memberships: Vec<(Index, Membership)>) {
         self.observe(now);
         if base.index <= self.log.base().index {

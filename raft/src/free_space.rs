@@ -38,12 +38,12 @@ pub(crate) struct SpaceWatch {
     next_attempt: Tick,
 }
 
-/// Once any node's disk is full, the leader assumes that a follower that has been silent for this
-/// long has a full disk too. A longer wait would give clients timeouts instead of clear refusals. A
-/// shorter wait would mistake late heartbeat replies on a busy machine for silence.
+/// How long a follower may be silent before the leader counts its disk as full. This applies only
+/// while some node's disk is full. A longer wait would give clients timeouts instead of clear
+/// refusals. A shorter wait would mistake late heartbeat replies on a busy machine for silence.
 const SILENT_US: u64 = 1_000_000;
-/// How long a leader tries to hand over because of a full disk before it refuses appends. Long
-/// enough for a follower to catch up, and shorter than most clients wait.
+/// How long a leader with a full disk tries to transfer leadership before it refuses appends. Long
+/// enough for a follower to catch up, and shorter than the timeouts of most clients.
 const HAND_OVER_MAX_US: u64 = 8_000_000;
 
 impl Core {
@@ -93,8 +93,8 @@ impl Core {
         }
     }
 
-    /// Whether the nodes with free disk space that hold all committed entries form a quorum. If
-    /// they do not, the leader must propose no more records.
+    /// Whether a quorum of nodes both has free disk space and holds all committed entries. If not,
+    /// the leader must propose no more records.
     ///
     /// Without this rule, commits would rely on full disks and use up their reserved space. Once
     /// the remaining disks filled up too, no quorum could store the trim entry that frees space.

@@ -115,10 +115,10 @@ impl Core {
         self.extend_transfer();
         let steps_down = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
         if steps_down {
-            // The committed membership no longer has this leader as a voter, so it steps down (Raft
-            // paper 6). To save an election timeout, it first asks the most up-to-date follower to
-            // stand for election (thesis 4.2.2). That request must be sent before the new commit
-            // index, because a follower that knows of the commit ignores this node.
+            // This leader is not a voter in the committed membership, so it steps down (Raft paper
+            // 6). To save an election timeout, it first asks the most up-to-date follower to stand
+            // for election (thesis 4.2.2). That request must be sent before the new commit index,
+            // because a follower ignores this node once it knows that the removal is committed.
             self.hand_over_at_once();
             // Send the new commit index to all followers immediately, because this leader is
             // stepping down and will send nothing later.

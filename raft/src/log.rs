@@ -107,8 +107,8 @@ impl Log {
         index
     }
 
-    /// Removes the entries from `from` on. If that removes a membership entry, the previous
-    /// membership is in force again (Raft paper 6).
+    /// Removes the entry at index `from` and all later entries. If that removes a membership entry,
+    /// the previous membership is in force again (Raft paper 6).
     pub(crate) fn truncate(&mut self, from: Index) {
         debug_assert!(from > self.base.index && from <= self.last);
         while self.runs.back().is_some_and(|run| run.first >= from) {
@@ -157,8 +157,8 @@ impl Log {
         self.memberships = memberships;
     }
 
-    /// Finds the last entry whose index and term are at most `index` and `term`. Also returns the
-    /// index at which that entry's term begins.
+    /// Finds the last entry that has an index of at most `index` and a term of at most `term`. Also
+    /// returns the index at which that entry's term begins.
     pub(crate) fn conflict_hint(&self, index: Index, term: Term) -> ConflictHint {
         let mut end = index.min(self.last);
         for run in self.runs.iter().rev().filter(|run| run.first <= index) {
@@ -185,9 +185,9 @@ impl Log {
             if ours.at.index >= hint.first {
                 return ours.at.index;
             }
-            // In the follower's log, the conflicting term starts only after that term has ended in
-            // the leader's log. So the two logs share no entry of that term. Retry just before the
-            // leader's first entry of that term.
+            // The leader's last entry of the hinted term has a lower index than the follower's
+            // first entry of that term. So the two logs share no entry of that term. Retry just
+            // before the leader's first entry of that term.
             return ours.first.previous();
         }
         ours.at.index.min(hint.first.previous())

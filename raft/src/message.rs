@@ -92,8 +92,8 @@ pub enum Message {
         round: u64,
         /// The follower's last log index, which may not be durable yet.
         last: Index,
-        /// The highest index up to which the follower has matched its log against this leader's.
-        /// Falls to 0 when the follower restarts.
+        /// The highest index up to which the follower knows that its log matches this leader's. It
+        /// is reset to 0 when the follower restarts.
         verified: Index,
         /// Whether the follower's disk has no space for records.
         disk_full: bool,
@@ -188,16 +188,19 @@ impl Message {
 }
 
 /// A follower's status report to the leader: its wall clock and the snapshots that it stores. Raft
-/// itself does not use the report. The leader's driver also sends one to a follower whose disk is
-/// full, with the last entry that the leader has deleted in `held`.
+/// itself does not use the report.
+///
+/// The leader's driver also sends a report to a follower whose disk is full. The field `held` then
+/// contains the index of the last entry that the leader has deleted from its log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The follower's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The record offset that the newest durable snapshot of the follower's state machine has
-    /// reached; 0 if there is no snapshot.
+    /// The record offset up to which the follower's state machine is saved in a durable snapshot; 0
+    /// if there is no snapshot.
     pub snapshot: u64,
-    /// Ids of the application snapshots that the follower holds durably, ascending.
+    /// Ids of the application snapshots that the follower holds durably. The driver also encodes
+    /// other facts in this list, such as the follower's archive files and its spare disk space.
     pub held: Vec<u64>,
 }
 

@@ -33,8 +33,8 @@ pub enum Output {
     /// Write the hard state and entries to disk, sync, then call [`crate::Core::durable`]. Each
     /// write needs exactly one such call, in the order of the writes.
     Persist(Write),
-    /// Send a follower an append with the entries from `first` on, then call [`crate::Core::sent`]
-    /// exactly once.
+    /// Send a follower an append that starts with the entry at index `first`, then call
+    /// [`crate::Core::sent`] exactly once.
     ///
     /// Stop at `max_bytes`, but always include the first entry, however large. If `first > last`,
     /// send the append without entries, as a probe.
@@ -91,13 +91,13 @@ pub enum Output {
         /// The id given to [`crate::Core::read`].
         id: u64,
     },
-    /// The entries from `from` on were removed from the log. A `Persist` with their replacements
-    /// follows, unless a checkpoint replaced the whole log.
+    /// The entry at index `from` and all later entries were removed from the log. A `Persist` with
+    /// their replacements follows, unless a checkpoint replaced the whole log.
     Truncated {
         /// The index of the first removed entry; all later entries were removed too.
         from: Index,
     },
-    /// A leadership transfer ended: a new leader is known, or an election timeout has passed.
+    /// A leadership transfer ended: a new leader is known, or the transfer has timed out.
     TransferDone {
         /// The node that was asked to take over.
         to: NodeId,
@@ -141,8 +141,8 @@ pub struct Write {
 /// A problem that the operator must learn of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alarm {
-    /// A disk write has stayed unsynced for [`crate::Config::disk_stall_us`]. A leader hands over
-    /// by itself; the driver only logs the alarm.
+    /// A disk write has stayed unsynced for [`crate::Config::disk_stall_us`]. If this node leads,
+    /// the core hands over leadership. The driver only logs the alarm.
     DiskStalled {
         /// When the oldest unsynced write was handed to the driver.
         since: Tick,

@@ -1,4 +1,4 @@
-//! Timeouts that follow the round trip to each peer.
+//! Timeouts that adapt to the round-trip time to each peer.
 //!
 //! The configured timeouts suit a LAN. The driver measures the round trip to each peer, and the
 //! core lengthens every wait for that peer accordingly. Safety does not depend on any timeout, so
@@ -23,10 +23,10 @@ impl Core {
         self.round_trips_us.insert(peer, round_trip_us.min(ROUND_TRIP_MAX_US));
     }
 
-    /// How long `peer` may be silent before this node takes it for dead.
+    /// How long `peer` may be silent before this node considers it dead.
     ///
-    /// The result is four round trips and two heartbeat intervals, which is enough to retransmit a
-    /// heartbeat twice, and at least [`crate::Config::election_us`].
+    /// The timeout is four round trips plus two heartbeat intervals, which is enough to retransmit
+    /// a heartbeat twice. It is never less than [`crate::Config::election_us`].
     #[must_use]
     pub fn peer_timeout_us(&self, peer: NodeId) -> u64 {
         self.timeout_of_round_trips_us(peer, 4)
@@ -46,8 +46,9 @@ impl Core {
         self.follower_at(follower).map_or(0, |at| self.progress[at].path_bytes)
     }
 
-    /// The [`Core::path_bytes`] of the live follower that completes the nearest quorum; 0 if this
-    /// node leads no live quorum.
+    /// The bandwidth-delay product needed to reach a quorum. Live voters join the quorum in
+    /// ascending order of [`Core::path_bytes`], and the result is the value of the last one needed.
+    /// Returns 0 if this node does not lead a quorum of live nodes.
     #[must_use]
     pub fn quorum_path_bytes(&self) -> u64 {
         let path_bytes = |node: NodeId| {
@@ -63,11 +64,11 @@ impl Core {
         self.now.since(follower.heard) < self.peer_timeout_us(follower.node)
     }
 
-    /// How long a follower refuses votes after a message of its leader.
+    /// How long a follower refuses to vote after it has heard from its leader.
     ///
-    /// The time allows for one retransmission. On a long path it is much shorter than the
-    /// follower's own election timeout, so a candidate near the failed leader gets the vote before
-    /// the distant follower campaigns itself.
+    /// The time allows for one retransmission. If the round trip to the leader is long, this time
+    /// is much shorter than the follower's election timeout. A candidate near the failed leader
+    /// then gets the distant follower's vote before that follower starts an election of its own.
     pub(crate) fn leader_lease_us(&self) -> u64 {
         self.leader.map_or(self.config.election_us, |leader| self.timeout_of_round_trips_us(leader, 2))
     }
@@ -76,8 +77,9 @@ impl Core {
         self.config.append_timeout_us + 4 * self.round_trip_us(follower)
     }
 
-    /// How long a read waits for its read index. A follower's read takes up to three round trips
-    /// without any loss: one to the leader, the heartbeats in flight there, and the next ones.
+    /// How long a read waits for its read index. Even without packet loss, a follower's read can
+    /// take three round trips: one to ask the leader, one for the leader's heartbeats that are
+    /// already in flight, and one for the heartbeats that confirm the read.
     pub(crate) fn read_timeout_us(&self) -> u64 {
         let longest_us = self.round_trips_us.values().copied().max().unwrap_or(0);
         self.config.read_timeout_us + 8 * longest_us
@@ -96,5 +98,5 @@ impl Core {
 
 /// Cap on a reported round trip, so that one wild measurement delays a fail-over only by seconds.
 const ROUND_TRIP_MAX_US: u64 = 2_000_000;
-/// Number of stored round trips at which the round trips of former members are discarded.
+/// Once round-trip times are stored for this many peers, those of former members are discarded.
 const PEERS_MAX: usize = 32;

@@ -3,8 +3,8 @@
 //! Each [`Output::Persist`] is tracked until the driver reports it durable. A report "durable up to
 //! 10" may refer to an entry 10 that was replaced meanwhile (the ABA problem of asynchronous
 //! storage). So a report counts only for entries that were not truncated since, and only if the
-//! term is unchanged. A change of term causes a write of its own, whose report covers the earlier
-//! entries.
+//! term is unchanged. Ignoring a report of an earlier term loses nothing: the new term is written
+//! to disk too, and the report of that write covers the earlier entries.
 
 use crate::core::Core;
 use crate::output::{Alarm, Output, Write};
@@ -89,8 +89,8 @@ impl Core {
         self.outputs.push_back(Output::Persist(write));
     }
 
-    /// Removes the entries from `from` on. Disk writes that are still in flight then no longer
-    /// count for those indexes.
+    /// Removes the entry at index `from` and all later entries. Disk writes that are still in
+    /// flight will not mark those indexes as durable when they complete.
     pub(crate) fn truncate(&mut self, from: Index) {
         self.log.truncate(from);
         self.durable = self.durable.min(from.previous());
@@ -109,8 +109,8 @@ impl Core {
         oldest.is_some_and(|oldest| self.now.since(oldest.started) >= self.config.disk_stall_us)
     }
 
-    /// Notes that the whole process did not run for the last `pause_us`. That time does not count
-    /// towards the age of the writes in flight.
+    /// Reports that the whole process was paused for the last `pause_us` microseconds. The pause
+    /// does not count towards the age of the disk writes in flight.
     pub fn exclude_pause(&mut self, now: Tick, pause_us: u64) {
         self.observe(now);
         for pending in &mut self.pending {

@@ -53,9 +53,9 @@ pub struct Follower {
     /// The sequence number of the latest heartbeat that the follower answered; compare it with
     /// [`crate::Core::heartbeat_round`].
     pub round: u64,
-    /// The index that the follower had acknowledged before it lost entries; `None` if it lacks none
-    /// of them now. The follower does not count towards the commit quorum until its log reaches
-    /// this index again.
+    /// If the follower has lost entries that it had acknowledged: the highest index that it had
+    /// acknowledged. The follower does not count towards the commit quorum until its log reaches
+    /// this index again. `None` otherwise.
     pub lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub full: bool,
@@ -99,8 +99,8 @@ pub(crate) struct Progress {
     pub(crate) advanced_at: Tick,
     /// The sequence number of the latest heartbeat that the follower answered.
     pub(crate) round: u64,
-    /// The index that the follower had acknowledged before it lost entries; `None` if it lacks none
-    /// of them now. The follower must reach this index to count towards the commit quorum again.
+    /// If the follower has lost entries that it had acknowledged: the index that it must reach
+    /// again to count towards the commit quorum. `None` otherwise.
     pub(crate) lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub(crate) full: bool,
@@ -158,7 +158,8 @@ impl Progress {
         }
     }
 
-    /// The match index that this follower contributes to the commit quorum.
+    /// The match index that this follower contributes to the commit quorum: 0 while the follower
+    /// lacks entries that it had acknowledged.
     pub(crate) fn counted(&self) -> Index {
         if self.lost.is_some() { Index(0) } else { self.matched }
     }

@@ -58,8 +58,8 @@ pub fn agreed(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool 
 fn majority_reached<T: Ord + Copy>(voters: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> T) -> Option<T> {
     let majority = voters.len() / 2 + 1;
 
-    // Each append gets here several times, so this skips values that cannot raise the result, and
-    // stops counting at a majority.
+    // This function runs several times per append. For speed, it skips values that cannot raise the
+    // result, and stops counting at a majority.
     let mut highest = None;
     for &voter in voters {
         let candidate = value(voter);

@@ -1,10 +1,10 @@
 //! Linearizable reads without log entries or clocks (ReadIndex, thesis 6.4).
 //!
 //! The leader notes its commit index, then confirms that it still leads by a round of heartbeats
-//! that *starts after the request*. Rounds are pipelined: a read waits for a fraction of a round
-//! trip at most, and shares its round with the reads that arrive meanwhile. A follower forwards its
-//! reads to the leader. Every read is answered: it succeeds, or fails after a change of leader or a
-//! timeout.
+//! that *starts after the request*. Several rounds may be in flight, so a read waits only a
+//! fraction of a round trip for its round to start. All reads that are waiting then share that
+//! round. A follower forwards its reads to the leader. Every read is answered: it succeeds, or
+//! fails after a change of leader or a timeout.
 
 use std::collections::VecDeque;
 
@@ -24,11 +24,13 @@ const READERS: u64 = 0;
 /// Maximum number of reads waiting at one node; further reads get [`ReadError::Busy`]. Each read
 /// takes about 40 bytes, and one round of heartbeats confirms them all.
 const MAX_WAITING_READS: usize = 8_192;
-/// The number of rounds that start in the time that one round takes.
+/// How many rounds of heartbeats the leader may start per round trip, to confirm linearizable
+/// reads.
 const ROUNDS_PER_TRIP: u64 = 8;
-/// Minimum time between two rounds in flight, because each round costs every node a message.
+/// Minimum time between the starts of two overlapping rounds of heartbeats. Each round costs every
+/// node a message.
 const ROUND_SPACING_MIN_US: u64 = 1_000;
-/// Maximum number of rounds in flight. It is reached when the followers stop answering.
+/// Maximum number of heartbeat rounds in flight. It is reached when the followers stop answering.
 const ROUNDS_MAX: usize = 2 * ROUNDS_PER_TRIP as usize;
 
 #[derive(Debug, Clone)]
@@ -37,7 +39,7 @@ pub(crate) struct Reads {
     waiting: VecDeque<Waiting>,
     /// The rounds of heartbeats in flight, oldest first, with the reads that each will confirm.
     rounds: VecDeque<Round>,
-    /// The time that the last confirmed round took.
+    /// How long a quorum took to answer the last confirmed round of heartbeats.
     last_round_us: u64,
     /// Reads that this follower sent to its leader.
     forwarded: VecDeque<Forwarded>,
@@ -96,8 +98,9 @@ impl Reads {
         [waiting, in_rounds, forwarded, self.next_round_at()].into_iter().flatten().min()
     }
 
-    /// The time at which the waiting reads get a round beside those in flight. `None` if no read
-    /// waits, no round is in flight, or too many are.
+    /// When to start another round of heartbeats for the waiting reads, while earlier rounds are
+    /// still in flight. `None` if no read is waiting, if no round is in flight, or if `ROUNDS_MAX`
+    /// rounds are in flight.
     fn next_round_at(&self) -> Option<Tick> {
         let newest = self.rounds.back().filter(|_| !self.waiting.is_empty() && self.rounds.len() < ROUNDS_MAX)?;
         Some(newest.started.after((self.last_round_us / ROUNDS_PER_TRIP).max(ROUND_SPACING_MIN_US)))
@@ -203,8 +206,8 @@ impl Core {
         self.maybe_confirm_round();
     }
 
-    /// Completes the reads of each round whose heartbeat, or a later heartbeat, a quorum has
-    /// answered.
+    /// Completes the reads of every confirmed round of heartbeats. A round is confirmed once a
+    /// quorum has answered its heartbeat or a later one.
     pub(crate) fn maybe_confirm_round(&mut self) {
         while let Some(round) = self.pop_confirmed_round() {
             self.reads.last_round_us = self.now.since(round.started);

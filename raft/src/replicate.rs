@@ -23,8 +23,8 @@ const COMMIT_DELAY_US: u64 = 5_000;
 
 impl Core {
     /// Reports that the driver has handled the [`Output::Append`] with this `request` and `epoch`.
-    /// It sent the entries up to `last`, with a total of `bytes` bytes. If it sent no entries,
-    /// `last` is the append's `prev.index`.
+    /// `last` is the index of the last entry sent, and `bytes` is the total size of the entries
+    /// sent. If the driver sent no entries, `last` is the append's `prev.index`.
     pub fn sent(&mut self, now: Tick, to: NodeId, request: u64, last: Index, bytes: u64, epoch: u64) {
         self.observe(now);
         let Some(at) = self.follower_at(to) else {
@@ -90,9 +90,9 @@ impl Core {
     /// Sets the flow-control window for the follower `to`, in bytes, for the rest of this term.
     /// Ignored if `to` is not a follower.
     ///
-    /// `bytes` is the bandwidth-delay product of the path, which only the driver can measure; the
-    /// window is never smaller than [`crate::Config::window_bytes`]. A `bytes` larger than one
-    /// append also lifts the rate limit for a follower that is catching up.
+    /// `bytes` is the bandwidth-delay product of the connection, which only the driver can measure.
+    /// The window is never smaller than [`crate::Config::window_bytes`]. If the product exceeds the
+    /// maximum size of one append, the follower may also catch up without a rate limit.
     pub fn set_window(&mut self, to: NodeId, bytes: u64) {
         if let Some(at) = self.follower_at(to) {
             self.progress[at].window_bytes = bytes.max(self.config.window_bytes);
@@ -292,9 +292,9 @@ impl Core {
         let requested = follower.requested.is_some_and(|requested| now >= requested.deadline);
         if requested || follower.inflight.front().is_some_and(|sent| now >= sent.deadline) {
             if follower.state == ProgressState::Probe {
-                // Keep the follower's current epoch, because a new epoch would make the leader
-                // ignore replies to earlier probes. If the follower's disk is slower than the
-                // timeout, the leader would then never accept any reply.
+                // Probe again without increasing the probe epoch, because the leader ignores
+                // replies from earlier epochs. If every timeout began a new epoch, the leader would
+                // never accept a reply from a follower whose disk is slower than the timeout.
                 follower.forget_inflight();
             } else {
                 follower.become_probe(follower.next);

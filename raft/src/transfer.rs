@@ -2,7 +2,8 @@
 //!
 //! The leader refuses proposals, waits until the target holds its whole log *durably*, and asks it
 //! to stand for election at once. The transfer ends when a new leader is known, or after the
-//! target's [timeout](Core::peer_timeout_us). On a long path it also waits while entries commit.
+//! target's [timeout](Core::peer_timeout_us). If the round trip to the target is long, each commit
+//! during the transfer extends that timeout.
 
 use std::cmp::Reverse;
 
@@ -25,9 +26,9 @@ pub(crate) struct Transfer {
 }
 
 impl Core {
-    /// Hands leadership to `to`. Ends with [`Output::TransferDone`] at the latest one
-    /// [`Core::peer_timeout_us`] after this call or the last commit; proposals are refused
-    /// meanwhile.
+    /// Starts a transfer of leadership to the node `to`. Proposals are refused until the transfer
+    /// ends with [`Output::TransferDone`]. It ends within [`Core::peer_timeout_us`], counted from
+    /// this call or from the last commit, whichever is later.
     ///
     /// # Errors
     /// This node does not lead, a transfer is in progress, or `to` is not another voter. Nothing
@@ -54,8 +55,9 @@ impl Core {
         self.maybe_send_timeout_now();
     }
 
-    /// Gives a transfer four more round trips after each commit, because the entries in flight take
-    /// a long time on a slow link. No new entries are proposed, so the extensions end.
+    /// Extends the deadline of a leadership transfer to at least four round trips from now. Called
+    /// after each commit, because the entries in flight take a long time on a slow link. The
+    /// extensions cannot go on forever, because a transfer blocks new proposals.
     pub(crate) fn extend_transfer(&mut self) {
         if let Some(mut transfer) = self.transfer.take() {
             transfer.deadline = transfer.deadline.max(self.now.after(4 * self.round_trip_us(transfer.to)));

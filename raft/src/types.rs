@@ -42,7 +42,7 @@ impl Index {
         Index(self.0.saturating_sub(1))
     }
 
-    /// The number of entries after `earlier`, up to this index; zero when `earlier` is later.
+    /// How many entries this index is ahead of the index `earlier`; zero if it is not ahead.
     #[must_use]
     pub fn since(self, earlier: Index) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -86,7 +86,7 @@ impl Tick {
         Tick(self.0.saturating_add(us))
     }
 
-    /// Microseconds since `earlier`; zero when `earlier` is later.
+    /// The microseconds from the time `earlier` to this time; zero if that would be negative.
     #[must_use]
     pub fn since(self, earlier: Tick) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -139,7 +139,8 @@ pub enum EntryKind {
     /// Sets the members of the cluster. The new membership is in force as soon as the entry is in
     /// the log.
     Membership,
-    /// A trim of the log, or another command that may use the reserve of a full disk.
+    /// A trim of the log, or another command that a node with a full disk may write to its reserved
+    /// space.
     Trim,
     /// Opens or closes a client session, which deduplicates retried appends.
     Session,
@@ -168,7 +169,8 @@ impl Membership {
         Self { voters: voters.into_iter().collect(), ..Self::default() }
     }
 
-    /// Whether two majorities are needed (thesis 4.3, joint consensus).
+    /// Whether this is a joint membership, in which decisions need a majority of both the old and
+    /// the new voters (thesis 4.3).
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()

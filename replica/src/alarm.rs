@@ -62,13 +62,14 @@ pub enum Alarm {
     DiskStalled,
 }
 
-/// The verdict on this node's log after it was found to differ from the leader's log. The verdict
-/// comes from comparing with the other voters.
+/// The result of asking the other voters which log is right, after this node's log was found to
+/// differ from the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// A majority of the voters has a different entry than this node, so this node's log is wrong.
     Odd,
-    /// No majority confirmed either log, so an operator must find out which one is wrong.
+    /// No majority of the voters confirmed this node's log or the leader's, so an operator must
+    /// find out which log is wrong.
     Untold,
 }
 

@@ -36,7 +36,8 @@ impl fmt::Debug for Job {
     }
 }
 
-/// Completes a value from a shared copy of the tables, on the thread that calls it.
+/// A closure that finishes building a value from a shared copy of the tables. The work is done on
+/// the thread that calls the closure, instead of the replica's thread.
 pub type Deferred<T> = Box<dyn FnOnce() -> T + Send>;
 
 /// The result of a [`Job`].
@@ -51,7 +52,7 @@ pub(crate) enum Outcome {
     Answer(RequestId, Answer),
 }
 
-/// The jobs that nobody has begun yet.
+/// The queue of background jobs that have not started yet.
 #[derive(Debug, Default)]
 pub(crate) struct Background {
     jobs: VecDeque<Job>,
@@ -90,7 +91,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Runs the waiting jobs, unless the host does that.
+    /// Runs the queued jobs on this thread, unless the host runs them in the background.
     pub(crate) fn maybe_run_jobs(&mut self, now: Now) {
         while !self.ctx.background.is_hosted
             && let Some(job) = self.poll_job()

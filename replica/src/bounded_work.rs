@@ -20,14 +20,15 @@ use crate::offsets::{LogOffset, StreamOffset};
 use crate::testing::{TestNode, Work};
 use crate::{Now, Replica, RequestId};
 
-/// More rows than any input handles at once.
+/// The number of rows in the small tables. It exceeds the rows that any input handles at once.
 const FEW: u64 = 2_500;
 const MANY: u64 = 5_000;
 
 #[test]
 fn no_input_takes_more_work_with_larger_tables() {
     for ((input, few), (_, many)) in work_of_inputs(Rows::each(FEW)).into_iter().zip(work_of_inputs(Rows::each(MANY))) {
-        // Walking, copying or freeing one table would take at least a step for each row.
+        // Walking, copying or freeing a whole table would count at least one step of work per row,
+        // and so exceed this limit.
         let steps_max = few.steps + (MANY - FEW) / 2;
         assert!(many.steps < steps_max, "{input}: {few:?} with {FEW} rows in each table, {many:?} with {MANY}");
     }
@@ -44,7 +45,8 @@ fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
     let stopped = node.now;
     node.stop();
 
-    // The first leader logs one part only.
+    // Restart after a five-hour outage. The leader logs such an outage in several parts, and is
+    // stopped after the first part.
     let later = Now { wall_ms: stopped.wall_ms + 5 * HOUR_MS, ..stopped };
     let mut node = TestNode::open_without_writes(&disk, later);
     while node.replica.tables.outages.visible().unfinished_since().is_none() {
@@ -74,7 +76,7 @@ fn an_outage_still_counts_for_rows_that_a_later_one_has_reached_first() {
         node.step();
     }
 
-    // A restore or a recovery logs its outage in one piece.
+    // Log a second outage in a single entry, as a restore or a disaster recovery does.
     node.now.wall_ms += 5 * HOUR_MS;
     let entry = ControlEntry::new(Kind::COMMAND, encode_excluded(5 * HOUR_MS));
     node.input(|replica, now| replica.propose(now, entry)).expect("the node leads");
@@ -151,7 +153,8 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     node.settle();
     note("a truncation", &mut node);
 
-    // A leader of a later term offers the same state under a later entry.
+    // Simulate a leader of a later term that offers this node's own checkpoint, relabeled with a
+    // later index and term.
     let mut checkpoint = graven_snapshot::load(&disk, newest.index.0).expect("saved");
     let base = LogId { term: Term(100), index: last + 100 };
     checkpoint.base.index = base.index.0;
@@ -167,7 +170,8 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     work
 }
 
-/// The inputs that report or list. What they return is used and freed on other threads.
+/// Measures the inputs that produce reports or lists. Their results are used and freed on other
+/// threads, so that work is not counted.
 fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     let view = node.input(|replica, _| replica.table_view());
     submit(node, [put(1)]);
@@ -188,7 +192,7 @@ fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode
     note("a round of scheduled records", node);
 }
 
-/// The inputs of retention, trims and the archive.
+/// Measures the inputs that free space: retention, trims and archiving.
 fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     node.input(|replica, now| replica.due_streams(now, RequestId(1), 16));
     node.settle();
@@ -198,7 +202,7 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
     assert_eq!(slowest, StreamOffset(1));
     note("retention", node);
 
-    // Readers and the archive's thread share the list of files.
+    // Hold a reference to the archive's file list, as readers and the archiver's thread do.
     let read = node.replica.archive().clone();
     let file = archive_file(read.front);
     let replaces = file.first_offset..file.next_offset;
@@ -218,7 +222,7 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
     note("a trim", node);
 }
 
-/// The inputs that remove many rows.
+/// Measures the inputs that remove many rows from the tables.
 fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     submit(node, [StreamCommand::Drop(1)]);
     while node.replica.stream_cursors().has_dropped() {
@@ -238,7 +242,8 @@ fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Tes
 }
 
 fn finish_outage(node: &mut TestNode) {
-    // With full tables, the leader logs an outage in about 200 entries, one at each tick.
+    // With full tables, the leader needs about 200 entries to log an outage, and writes one per
+    // tick.
     for _ in 0..1000 {
         node.pass(0);
     }

@@ -38,8 +38,9 @@ pub(crate) struct Context {
     /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
     /// serves no requests and does not vote.
     pub(crate) diverged: bool,
-    /// Set while the log is a cold copy whose new history is not visible yet. The node serves no
-    /// requests meanwhile, because it would give out fences and ids of the lost history again.
+    /// Set if the operator has marked this node's files as an older copy, until the entries that
+    /// begin a new history of the log are visible. The node serves no requests meanwhile, because
+    /// it would reissue fencing tokens and ids from the lost end of the log.
     pub(crate) cold_copy: Option<ColdCopy>,
     pub(crate) effects: VecDeque<Effect>,
     pub(crate) background: Background,
@@ -115,13 +116,13 @@ impl Context {
         Rejection::NotLeader { leader: self.core.leader() }
     }
 
-    /// The rejection for a request that only the leader may handle; `None` if this node leads, and
-    /// its log is neither diverged nor a cold copy.
+    /// The rejection for a request that only the leader may handle; `None` if this node leads and
+    /// may serve. It may not serve while `diverged` or `cold_copy` is set.
     pub(crate) fn not_serving(&self) -> Option<Rejection> {
         if !self.leads() || self.diverged {
             return Some(self.not_leader());
         }
-        // Clients of all versions retry after this rejection.
+        // Use `Transferring`, because clients of all versions retry after that rejection.
         self.cold_copy.map(|_| Rejection::Transferring)
     }
 
@@ -142,13 +143,15 @@ impl Context {
         }
     }
 
-    /// Whether this node should stop keeping old files for followers, backups and the bucket.
+    /// Whether this node is so short of disk space that it should stop keeping old files for
+    /// followers, backups and the bucket.
     pub(crate) fn is_starved(&self) -> bool {
         self.disk.is_full || self.space.is_starved
     }
 
-    /// Decides whether the leader may log an entry of `frame_len` bytes for `demand`. An entry that
-    /// does not fit into the log would block all later ones.
+    /// Decides whether the leader has the disk space for an entry of `frame_len` bytes. `demand` is
+    /// the request's demand for space. An entry that does not fit into the log must be refused,
+    /// because it would block all later entries.
     #[inline]
     pub(crate) fn admit(&self, demand: Demand, frame_len: usize) -> Result<(), Rejection> {
         self.space.admit(demand)?;

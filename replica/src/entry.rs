@@ -87,7 +87,8 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     Ok(())
 }
 
-/// `first` is a stream offset for an append to a stream, else a log offset.
+/// Builds the result of the append `group`. `first` is the offset of its first record: a stream
+/// offset for an append to a stream, else a log offset.
 pub(crate) fn placed(group: &GroupHeader, index: Index, first: u64, term: u64, timestamp_ms: u64) -> Placed {
     Placed { sequence: group.sequence.unwrap_or(0), index, first, count: group.count, term, timestamp_ms }
 }

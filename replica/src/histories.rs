@@ -38,7 +38,8 @@ impl Histories {
     #[must_use]
     pub fn shared_before_ms(&self, history: u64) -> u64 {
         let next = match self.0.binary_search(&history) {
-            // The list is full, so the successor of the first history may have been forgotten.
+            // `history` is the oldest in a full list, so the history that followed it may have been
+            // forgotten. Return the time at which `history` began, which is a safe lower bound.
             Ok(0) if self.0.len() == HISTORIES_MAX => return history,
             Ok(at) => at + 1,
             Err(_) if history == 0 => 0,
@@ -49,7 +50,7 @@ impl Histories {
 }
 
 impl Table for Histories {
-    /// The timestamp of the entry.
+    /// The timestamp of the membership entry that begins a new history.
     type Command = u64;
     const KIND: Kind = Kind::Membership;
     const SECTION: Option<u32> = Some(13);
@@ -99,8 +100,8 @@ impl Replica {
     }
 }
 
-/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
-/// revisions, unless the cluster made over two million changes a second.
+/// The key-value revision to continue from after a disaster recovery at `at_ms`. It exceeds all
+/// earlier revisions, unless the cluster made over two million changes a second.
 pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
     (at_ms / 1000) << 21
 }

@@ -16,45 +16,51 @@ use crate::offsets::{LogOffset, StreamOffset};
 
 /// Questions about the features' entries and tables.
 pub(crate) trait TableHooks {
-    /// The size limit of a file into which a feature copies a part of the log.
+    /// Maximum size of an archive file, into which a part of the log is copied.
     const FILE_BYTES_MAX: u64;
-    /// The size of the entries in which a feature appends the bytes that it
-    /// [owes](Self::owed_bytes).
+    /// The size of each log entry that holds a part of the [pending copies](Self::owed_bytes) of
+    /// staged or scheduled records.
     const COPY_BYTES: u64;
 
-    /// The commands for tables in an entry with a command section.
+    /// Extracts the table commands from a transaction's log entry, each as a frame of its own.
     fn commands_in(frame: &Frame) -> Result<Vec<Frame>, FrameError>;
-    /// What the session table must remember of an entry with a command section, to answer a retry.
+    /// The header and the result that the session table stores for a transaction's log entry, so
+    /// that a retry can be answered. `None` if the entry has no session or idempotency key.
     fn attempt_in(frame: &Frame) -> Option<(GroupHeader, Placed)>;
-    /// The length of the outage that a command excludes from idle times, if it is such a command.
+    /// The length, in milliseconds, of the cluster outage that this entry records; `None` if it
+    /// records none. Expiry times are postponed by that length.
     fn outage_in(frame: &Frame) -> Option<u64>;
-    /// The offset by which the client knows an append's `first` record; `None` if that is the log's
-    /// offset.
+    /// The stream offset of `first`, the first record of an append; `None` if the append goes to no
+    /// stream, so that the client knows the record by its log offset.
     fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<StreamOffset>;
-    /// Whether an entry that may use the reserve is a feature's command, and not a trim.
+    /// Whether `body` is a feature's command rather than a trim of the log. Both use the entry kind
+    /// that may be written to a full disk's reserved space.
     fn is_feature_command(body: &[u8]) -> bool;
-    /// The feature level that `group` needs, if that is higher than `level`.
+    /// The feature level that the append `group` needs; `None` if `level` is high enough.
     fn missing_level(group: &Group, level: u32) -> Option<u32>;
 
-    /// Called before each command of the entry `index`, which has a command section.
+    /// Called before each table command of the transaction in the log entry `index` is applied.
     fn begin_command(&mut self, index: Index);
     /// Called after the log was replayed at startup.
     fn on_replayed(&mut self);
 
-    /// Encodes up to `max_bytes` of recent changes for a checkpoint; `None` if there are none.
+    /// Encodes up to `max_bytes` of the key-value table's recent changes for a checkpoint; `None`
+    /// if there are none.
     fn encode_history(&self, max_bytes: usize) -> Option<Vec<u8>>;
     /// Decodes the output of [`TableHooks::encode_history`]; `None` if it is malformed.
     fn decode_history(&mut self, bytes: &[u8]) -> Option<()>;
-    /// The size of the tables that are usually the largest in a checkpoint.
+    /// The approximate bytes that keys, streams and the list of archive files take in a checkpoint.
+    /// These tables are usually the largest.
     fn large_bytes(&self) -> u64;
-    /// The bytes that the log must still take for what the cluster has accepted.
+    /// The bytes that must still be appended to the log: the pending copies of staged batches and
+    /// scheduled records.
     fn owed_bytes(&self) -> u64;
 
-    /// The offset before which the records are kept outside the log, as readers see it.
+    /// The log offset before which all records are archived, in the state that readers see.
     fn archived_before(&self) -> LogOffset;
-    /// Like [`TableHooks::archived_before`], with the uncommitted entries.
+    /// Like [`TableHooks::archived_before`], but includes the effect of uncommitted entries.
     fn latest_archived_before(&self) -> LogOffset;
-    /// The first entry that an unfinished transaction still needs.
+    /// Index of the oldest log entry that an unfinished transaction has staged.
     fn first_staged(&self) -> Option<Index>;
     /// The name and id of each snapshot that every node must keep, as of the end of the log.
     fn kept_snapshots(&self) -> impl Iterator<Item = (&str, u64)>;
@@ -64,7 +70,7 @@ pub(crate) trait TableHooks {
 
 /// A list of files that every node must keep.
 pub(crate) struct KeptFiles {
-    /// The number by which followers report on this list.
+    /// A hash that identifies this list of files in followers' status reports.
     pub(crate) fingerprint: u64,
     pub(crate) files: u64,
 }
@@ -74,8 +80,9 @@ pub(crate) trait AppendRules {
     /// What the features have decoded from an append.
     type Route<'a>;
 
-    /// Finds out where an append goes. `meta` is the metadata of its `first` record, and
-    /// `log_offset` the offset that this record would get in the log.
+    /// Looks up the stream, if any, that an append goes to. `first` is the append's first record,
+    /// `meta` is that record's metadata, and `log_offset` is the offset that the record would get
+    /// in the log.
     fn resolve<'a>(
         &self,
         header: &GroupHeader,
@@ -83,10 +90,11 @@ pub(crate) trait AppendRules {
         meta: &'a [u8],
         log_offset: LogOffset,
     ) -> Target<Self::Route<'a>>;
-    /// The offset of an earlier attempt, if the append has a numbering of its own and is a retry.
+    /// If the append is a Kafka producer's retry, returns the stream offset at which the earlier
+    /// attempt was stored.
     fn stored_at(&self, route: &Self::Route<'_>) -> Result<Option<StreamOffset>, Rejection>;
-    /// Checks the conditions that only a new append has to meet. With the append, its entry would
-    /// be `frame_len` bytes long.
+    /// Checks the conditions that a new append must meet but a retry need not, such as disk space.
+    /// `frame_len` is the size in bytes that the log entry would have with this append.
     fn validate(
         &self,
         ctx: &Context,
@@ -94,7 +102,8 @@ pub(crate) trait AppendRules {
         route: &Self::Route<'_>,
         frame_len: usize,
     ) -> Result<(), Rejection>;
-    /// The group to log in place of `group`; `None` if it is logged unchanged.
+    /// Returns the append `group` in the form in which it is logged; `None` if it is logged
+    /// unchanged.
     fn rewrite(
         &self,
         group: &Group,
@@ -102,7 +111,8 @@ pub(crate) trait AppendRules {
         level: u32,
         timestamp_ms: u64,
     ) -> Result<Option<Group>, Rejection>;
-    /// Puts a valid append into the tables. `entry` describes the entry without this append.
+    /// Applies a validated append to the tables. `entry` describes the log entry as built so far,
+    /// without this append.
     fn accept(&mut self, target: &Target<Self::Route<'_>>, entry: &HeaderSpec);
 }
 
@@ -111,8 +121,8 @@ pub(crate) struct Target<R> {
     /// The offset that the first record would get: a stream offset for an append to a stream, else
     /// a log offset. The append's expected offset and the answer to the client are of that kind.
     pub(crate) offset: u64,
-    /// Whether the append names its destination wrongly. The answer must then reveal nothing about
-    /// that destination.
+    /// Whether the append lacks a stream name, or has a name that does not match its stream id. The
+    /// answer must then reveal nothing about the stream with that id.
     pub(crate) is_misnamed: bool,
     pub(crate) route: R,
 }
@@ -124,48 +134,56 @@ pub(crate) trait ReplicaHooks {
     fn feature_deadline(&self) -> Option<Tick>;
 
     fn on_elected(&mut self);
-    /// Called whenever this node's role changes to another than leader. Waiting requests get
-    /// `lost`.
+    /// Called whenever this node changes to any role other than leader. Waiting requests are
+    /// answered with the rejection `lost`.
     fn on_deposed(&mut self, lost: &Rejection);
     /// A majority has confirmed this leader in the heartbeat `round`.
     fn on_round_confirmed(&mut self, now: Tick, round: u64);
     fn on_round_failed(&mut self, round: u64);
 
-    /// The end of the log was removed, and the tables are rolled back.
+    /// Called after the log was truncated and the tables were rolled back.
     fn on_truncated(&mut self);
     /// A checkpoint that ends at `base` has replaced the tables.
     fn on_replaced(&mut self, base: Mark);
     /// The entries up to `index` are about to become visible; their commands are still pending.
     fn before_visible(&mut self, now: Tick, index: Index);
-    /// The entries of [`ReplicaHooks::before_visible`] are visible.
+    /// Called once the entries announced by [`ReplicaHooks::before_visible`] are visible to
+    /// readers.
     fn after_visible(&mut self, now: Tick);
-    /// Starts to fetch the files that the log names and this node lacks.
+    /// Starts fetching the snapshot files that the log refers to and this node lacks.
     fn fetch_files(&mut self, now: Tick);
     /// The first offset that the embedded state machine needs; `LogOffset::MAX` if there is none.
     fn needed_by_state_machine(&self) -> LogOffset;
 
-    /// The leader refuses appends at `time_ms`, because the disks are full.
+    /// Called while the leader refuses appends because the disks are full. `time_ms` is the
+    /// cluster's current time.
     fn on_disks_full(&mut self, time_ms: u64);
-    /// Proposes the entries that must precede all requests of a disk write. Returns their size.
+    /// Proposes the entries that must precede the clients' requests in the next disk write, such as
+    /// the record of an outage. Returns their size in bytes.
     fn propose_first(&mut self, now: Now, time_ms: u64) -> usize;
     /// Whether queued commands may be proposed now.
     fn takes_commands(&self) -> bool;
     /// See [`Leader::counts_idle_time`](crate::commands::queue::Leader::counts_idle_time).
     fn counts_idle_time(&self) -> bool;
-    /// Proposes a request's own entry. Returns its size; 0 if the request needs none.
+    /// Proposes a request that cannot share a log entry with others, such as a transaction. Returns
+    /// the entry's size in bytes; 0 if no entry was proposed.
     fn propose_alone(&mut self, now: Now, time_ms: u64, request: RequestId, entry: OwnEntry) -> usize;
     /// Proposes at most one entry on a feature's own initiative. Returns whether it has.
     fn propose_for_features(&mut self, now: Now) -> bool;
-    /// The appends of the entry `index` were accepted, but the Raft core has refused that entry.
+    /// Undoes the appends of the entry `index` in the tables, after the Raft core has refused that
+    /// entry.
     fn undo_appends(&mut self, index: Index);
 
-    /// The entries that end what must not outlast the history of `copy`.
+    /// Builds the entries to log after the cluster has gone back to the cold copy `copy`. They
+    /// remove the members of consumer groups, and revoke access tokens unless `copy` keeps them.
     fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry>;
-    /// This leader has proposed the entry that begins a history.
+    /// Called after this leader has proposed the entry that begins a new history of the log,
+    /// following a return to a cold copy.
     fn on_new_history(&mut self);
 
-    /// The number of requests that wait in a feature for a heartbeat round.
+    /// The number of renewals of locks' leases that wait for a heartbeat round to confirm this
+    /// leader.
     fn waiting_for_rounds(&self) -> usize;
-    /// The number of unfinished tasks for files that the log names.
+    /// The number of unfinished tasks for named snapshots and their files.
     fn file_tasks(&self) -> usize;
 }

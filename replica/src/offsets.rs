@@ -84,25 +84,25 @@ macro_rules! offset_arithmetic {
                 $offset(self.0 + 1)
             }
 
-            /// The offset `records` later; saturates instead of overflowing.
+            /// Adds a number of records to this offset; saturates instead of overflowing.
             #[must_use]
             pub const fn saturating_add(self, records: u64) -> $offset {
                 $offset(self.0.saturating_add(records))
             }
 
-            /// The offset `records` earlier; saturates at zero.
+            /// Subtracts a number of records from this offset; saturates at zero.
             #[must_use]
             pub const fn saturating_sub(self, records: u64) -> $offset {
                 $offset(self.0.saturating_sub(records))
             }
 
-            /// The offset `records` later; `None` if that overflows.
+            /// Adds a number of records to this offset; `None` if that overflows.
             #[must_use]
             pub fn checked_add(self, records: u64) -> Option<$offset> {
                 self.0.checked_add(records).map($offset)
             }
 
-            /// The offset `records` earlier; `None` if that is below zero.
+            /// Subtracts a number of records from this offset; `None` if the result is below zero.
             #[must_use]
             pub fn checked_sub(self, records: u64) -> Option<$offset> {
                 self.0.checked_sub(records).map($offset)

@@ -137,8 +137,8 @@ impl Replica {
         bytes
     }
 
-    /// Proposes the commands of one table. Returns the index of the entry with the draft's
-    /// body; `None` if there is no body, or the Raft core refused it.
+    /// Proposes the commands that `draft` holds for one table. Returns the index of the log entry
+    /// for `draft.body`; `None` if there is no body, or the Raft core refused the entry.
     fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<Index> {
         let Draft { body, sequel, uses_reserve, replies, deferred, unlogged } = draft;
         let kind = if uses_reserve { Kind::RESERVE_COMMAND } else { Kind::COMMAND };

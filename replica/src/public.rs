@@ -1,5 +1,5 @@
-//! The public modules whose parts lie in several folders. Code in this crate names the folders
-//! instead.
+//! Public modules that re-export items from several folders. Code in this crate imports the items
+//! from their folders instead.
 
 /// The archive: files that hold the live records of the oldest part of the log, so that the oldest
 /// segments can be deleted.

@@ -269,13 +269,13 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Handles the frames read for [`Effect::Load`]; empty if the read failed.
+    /// Handles the result of an [`Effect::Load`]. `frames` is empty if the read failed.
     pub fn loaded(&mut self, now: Now, token: u64, frames: Vec<Frame>) {
         self.sender.loaded(&mut self.ctx, now, token, frames);
         self.settle(now);
     }
 
-    /// Handles the checkpoint for [`Effect::Fetch`]; `None` if the fetch failed.
+    /// Handles the result of an [`Effect::Fetch`]. `checkpoint` is `None` if the fetch failed.
     pub fn fetched(&mut self, now: Now, token: u64, checkpoint: Option<Checkpoint>) {
         self.installs.fetched(&mut self.ctx, token, checkpoint);
         self.settle(now);

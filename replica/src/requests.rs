@@ -256,8 +256,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Like [`Replica::hold_log`], for use before the first input. It keeps a starting node from
-    /// deleting entries that are not uploaded.
+    /// Like [`Replica::hold_log`], but called before the replica gets its first input. It keeps a
+    /// starting node from deleting entries that are not uploaded to the bucket yet.
     pub fn hold_log_from_start(&mut self, after: Index, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
     }

@@ -119,7 +119,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         };
         self.len += 1;
 
-        // Ascending keys, as ids and checkpoints have them, leave full chunks behind.
+        // When appending to a full last chunk, start a new chunk instead of splitting. Keys that
+        // arrive in ascending order, such as ids or a checkpoint's rows, then fill each chunk.
         if self.chunks.is_empty() || (at == CHUNK_MAX && chunk + 1 == self.chunks.len()) {
             self.chunks.push(Chunk::new(vec![(key, value)]));
             return None;
@@ -259,7 +260,8 @@ impl<K: Ord + Clone> SharedSet<K> {
     }
 }
 
-/// A change copies at most this many entries, and the largest table has about 16,000 chunks.
+/// Maximum number of entries in a chunk, and so the most that one change copies. At this size, the
+/// largest table has about 16,000 chunks.
 const CHUNK_MAX: usize = 64;
 
 #[cfg(test)]

@@ -59,7 +59,8 @@ impl Submitter {
         Submitter { name, owner, may_consume: true }
     }
 
-    /// Marks the caller as read-only: it may not write, and its access rights name no cursor.
+    /// Marks the caller as read-only: it may not write, and its access rights do not grant it any
+    /// particular cursor.
     #[must_use]
     pub fn read_only(self) -> Submitter {
         Submitter { may_consume: false, ..self }

@@ -218,7 +218,7 @@ impl TestNode {
         matches!(self.answers.pop(), Some(Ok(Answer::Appended(_))))
     }
 
-    /// Runs the survey that retention by size is waiting for, if any.
+    /// Runs the pending size survey, if any: the measurement that retention by size waits for.
     pub(crate) fn survey_size(&mut self, records: &RecordReader) {
         if let Some(survey) = self.replica.size_survey() {
             let excess = SizeSurveyor::default().run(&survey, records).expect("no segment is deleted meanwhile");

@@ -35,7 +35,8 @@ pub enum Flaw {
     /// The file ends within its header, or is shorter than its header implies.
     #[error("it is truncated: {need} bytes needed, {have} available")]
     Short {
-        /// The length that the header, or the whole file, should have.
+        /// The expected length in bytes: of the header if the file ends within it, otherwise of the
+        /// whole file.
         need: usize,
         /// The length that the file actually has; less than `need`.
         have: usize,
@@ -55,8 +56,8 @@ pub enum Flaw {
     /// A length stored in the file is out of bounds, or contradicts the file's size.
     #[error("its {part} has an invalid length")]
     Length {
-        /// One of "state", "chunk", "footer" and "file"; or "name" if the file's name has the wrong
-        /// log index.
+        /// The part whose length is invalid: "state", "chunk", "footer" or "file". The value "name"
+        /// means that the log index in the file's name is wrong.
         part: &'static str,
     },
     /// A newer version of the software wrote the file, in a format that this version cannot read.
@@ -143,7 +144,8 @@ impl Checkpoint {
     }
 }
 
-/// Verifies the footer, and that its length and digest match `content`, the rest of the file.
+/// Verifies the footer's checksum, and checks the length and digest in the footer against
+/// `content`, the rest of the file.
 fn verify_footer(content: &[u8], footer: &[u8]) -> Result<(), Flaw> {
     if !footer.starts_with(DONE) || !is_sealed(footer) {
         return Err(Flaw::Sum { part: "footer" });

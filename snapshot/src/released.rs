@@ -38,9 +38,9 @@ pub struct Released {
     /// Term, running hash and next record offset of the last deleted entry, if known. These values
     /// allow recovery even if the log's first file and the checkpoint are both damaged.
     pub base: Option<LogBase>,
-    /// The file stores its content twice; this is the number of damaged copies.
+    /// How many of the file's two copies of the compaction record are damaged.
     pub damaged: usize,
-    /// Whether the two copies of the content of the file `released` are equal.
+    /// Whether the file's two copies of the compaction record are equal.
     alike: bool,
 }
 
@@ -70,9 +70,10 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
 }
 
 /// Repairs the file `released`, which records how far the log was compacted. Rewrites both copies
-/// of the file's content if one copy is damaged or outdated. `base` is the entry just before the
-/// log's first entry. If the file holds only the index of `base`, the other fields of `base` are
-/// added.
+/// of the file's content if one copy is damaged or outdated.
+///
+/// `base` describes the entry just before the log's first entry. If the file stores only that
+/// entry's index, this function adds the term, running hash and other fields from `base`.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -130,7 +131,8 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
     };
     let file = file.map_err(failed("open", NAME))?;
 
-    // Write whole blocks: a partial write to an unreadable block would fail.
+    // Write whole disk blocks. Writing part of a block would make the system read the block first,
+    // which fails if the block is unreadable.
     let mut bytes = encode(index, base);
     bytes.resize(BLOCK_BYTES as usize, 0);
     for block in 0..2 {

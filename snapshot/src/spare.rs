@@ -1,20 +1,23 @@
 //! Keeps space for the next checkpoint on a disk that is filling up.
 //!
-//! A log is deleted only up to a checkpoint. If segments and archive files took the last free
-//! bytes, a node could neither save nor install a checkpoint, and would stay full.
+//! Old log entries can be deleted only up to a checkpoint. If segments and archive files took the
+//! last free bytes, a node could neither save nor install a checkpoint, and its disk would stay
+//! full.
 
 use graven_wal::{Disk, DiskFile, WriteMode};
 
 use crate::store::{CheckpointError, failed, name_of, remove_if_there, stored};
 
-/// A file without content, which is deleted when a checkpoint does not fit.
+/// The name of the reserve file, which only occupies disk space. It is deleted to make room when a
+/// checkpoint does not fit.
 pub(crate) const SPARE: &str = "checkpoint.reserve";
 
-/// A disk with more free space needs no reserve file.
+/// The reserve file is created only if the disk has fewer free bytes than this.
 const SCARCE_BYTES: u64 = 1 << 30;
 
-/// Sets aside somewhat more space than the newest checkpoint takes, if space is scarce and that
-/// much is free.
+/// Preallocates a reserve file that is somewhat larger than the newest checkpoint, so that the next
+/// checkpoint will fit. Does nothing if the disk has plenty of free space, or too little for the
+/// file.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], but not for a full disk.
@@ -37,7 +40,7 @@ pub fn keep_spare<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
     }
 }
 
-/// The bytes that [`keep_spare`] has set aside.
+/// The size in bytes of the reserve file that [`keep_spare`] created; 0 if there is none.
 pub fn spare_bytes<D: Disk>(disk: &D) -> u64 {
     size_of(disk, SPARE)
 }

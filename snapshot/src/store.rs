@@ -96,9 +96,9 @@ pub fn stage<D: Disk>(disk: &D, checkpoint: &Checkpoint) -> Result<(), Checkpoin
     save_as(disk, checkpoint, STAGED)
 }
 
-/// Completes or rolls back the install of a checkpoint that [`stage`] wrote. If the checkpoint ends
-/// at `base`, the index just before the log's first entry, the checkpoint file gets its final name.
-/// Otherwise the file is removed. Also removes a checkpoint that a crash left half-written.
+/// Completes or rolls back the install of a checkpoint that [`stage`] wrote. `base` is the index
+/// just before the log's first entry. If the checkpoint ends at `base`, its file gets its final
+/// name. Otherwise the file is removed. Also removes a checkpoint that a crash left half-written.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -141,7 +141,8 @@ fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(),
 
     if written.as_ref().is_err_and(CheckpointError::is_full) {
         remove_if_there(disk, UNFINISHED)?;
-        // Segments would take the reserve's space, and a later checkpoint may be smaller.
+        // Recreate the reserve file, although this checkpoint did not fit. Otherwise log segments
+        // would take the freed space, which may suffice for a later, smaller checkpoint.
         keep_spare(disk)?;
     }
     written

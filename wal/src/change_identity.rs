@@ -121,8 +121,8 @@ impl IdentityChange {
         disk.sync_dir()
     }
 
-    /// Writes the new identity into a segment's header block, durably. Skips files without a header
-    /// block of this log.
+    /// Writes the new identity into a segment's header block, durably. Does nothing if the file has
+    /// no valid header block with the old or the new identity.
     fn rewrite<D: Disk>(&self, disk: &D, id: u64, options: &Options) -> Result<(), OpenError> {
         let mode = options.sync.mode_of_others();
         let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;

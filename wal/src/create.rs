@@ -96,8 +96,8 @@ fn first_segment<D: Disk>(
             salt,
             segment: 1,
             position,
-            // Nothing is synced yet when these records are written: the whole file is synced once,
-            // before the file gets its final name.
+            // The watermark (the synced length of the file) is 0, because the whole file is synced
+            // only once, just before it gets its final name.
             watermark: 0,
             known_commit: 0,
             head_crc: head_crc(frame.head()),

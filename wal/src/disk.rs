@@ -64,9 +64,9 @@ pub trait Disk: Clone + Send + Sync + 'static {
 
     /// Durably removes a leftover temporary file, if there is one, before its name is used again.
     ///
-    /// The directory sync matters: unsynced name changes survive a power failure independently. If
-    /// a later rename survived without this removal, the rename would publish the old, incomplete
-    /// file.
+    /// The removal is synced, because a power failure can keep any subset of unsynced directory
+    /// changes. If a later rename of that name survived but this removal did not, the old,
+    /// incomplete file would get the final name.
     ///
     /// # Errors
     /// A disk error.
@@ -108,8 +108,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn lock_holder(&self, name: &str) -> io::Result<Option<u32>>;
 
-    /// Whether the open `file` was deleted, or `name` now leads to another file. Writes to such a
-    /// file succeed, and are lost at the next start.
+    /// Whether the open `file` was deleted, or `name` refers to a different file. Writes to such a
+    /// file succeed, but are lost when the node restarts.
     ///
     /// # Errors
     /// A disk error.
@@ -123,8 +123,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Limits the results of [`Disk::free_bytes`] on this handle and its clones, because a quota
-    /// allows less than the file system reports. `u64::MAX` removes the limit.
+    /// Caps the value that [`Disk::free_bytes`] returns, on this handle and its clones. Used when a
+    /// quota allows less space than the file system reports. `u64::MAX` removes the cap.
     fn cap_free_bytes(&self, _bytes: u64) {}
 
     /// An unpredictable random number. Part of this trait so that simulated disks can derive it
@@ -183,8 +183,8 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Truncates a removed file at `from` to free its space, unless another handle protects the
-    /// file with [`DiskFile::hold`]. Returns whether it truncated the file.
+    /// Truncates a removed file to the length `from`, to free disk space. Does nothing if another
+    /// handle protects the file with [`DiskFile::hold`]. Returns whether it truncated the file.
     fn give_back(&self, _from: u64) -> bool {
         false
     }
@@ -234,8 +234,8 @@ pub trait DiskMap: Send + Sync + 'static {
     /// immutable prefix, and `to` must not exceed it.
     fn slice(&self, from: u64, to: u64, written: u64) -> Bytes;
 
-    /// Copies bytes from `at`; cheaper than [`DiskMap::slice`] for the few bytes of a record's
-    /// header.
+    /// Fills `into` with the bytes at file position `at`. Cheaper than [`DiskMap::slice`] for a few
+    /// bytes, such as a record's header. `written` is the length of the file's immutable prefix.
     fn copy(&self, at: u64, into: &mut [u8], written: u64);
 
     /// Loads the bytes `from..to` into memory, so that later reads do not wait for the disk.
@@ -283,8 +283,8 @@ pub enum WriteMode {
 }
 
 /// The block size of direct I/O. This size suffices for common devices; smaller writes would force
-/// some devices into a read-modify-write. A file that needs larger blocks counts as one without
-/// direct I/O.
+/// some devices into a read-modify-write. If a file needs larger blocks, direct I/O counts as
+/// unsupported for it.
 pub const DIRECT_BYTES: u64 = 4096;
 
 /// Why [`Disk::lock`] failed: contention, or an I/O error.
@@ -443,8 +443,8 @@ impl Disk for RealDisk {
         let noted =
             lock.file.set_len(0).and_then(|()| lock.file.write_all(format!("{}\n", std::process::id()).as_bytes()));
         match noted {
-            // Ignore a failure to write the process id: the lock is held anyway, and a full disk
-            // must not keep a node from starting.
+            // If the disk is too full to store the process id, continue: the lock is held anyway,
+            // and a full disk must not keep a node from starting.
             Err(error) if is_full(&error) => {}
             noted => noted?,
         }
@@ -499,13 +499,14 @@ fn is_on_btrfs(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|stat| i64::from(stat.f_type) & 0xffff_ffff == BTRFS)
 }
 
-/// Allocates the first `len` bytes of a shorter file, unless that would leave almost no space.
+/// Extends the file to `len` allocated bytes. Fails if that would leave almost no free space.
 ///
-/// btrfs charges metadata to a quota even for a write in place. So an allocation that just fits
-/// would make the next write to the log fail.
+/// Some space must stay free, because btrfs counts metadata against a quota even for a write in
+/// place. After an allocation that just fits, the next write to the log would fail.
 #[cfg(target_os = "linux")]
 fn allocate_with_slack(file: &File, len: u64) -> io::Result<()> {
-    /// Several times the metadata that btrfs reserves for a write and its sync.
+    /// Space that must stay free after the allocation: several times the metadata that btrfs
+    /// reserves for a write and its sync.
     const SLACK_BYTES: u64 = 1 << 20;
 
     let allocated = rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, SLACK_BYTES)
@@ -560,8 +561,8 @@ fn no_direct() -> io::Error {
     )
 }
 
-/// Whether a file system supports direct I/O. Some in-memory file systems accept `O_DIRECT` without
-/// an effect.
+/// Whether the file system of `dir` supports direct I/O. False for tmpfs and ramfs, which may
+/// accept `O_DIRECT` but ignore it.
 #[cfg(target_os = "linux")]
 fn knows_direct(dir: &Path) -> io::Result<bool> {
     const TMPFS: i64 = 0x0102_1994;
@@ -576,8 +577,8 @@ fn knows_direct(_: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The alignment that direct I/O on `file` needs; 0 if the kernel does not tell. Kernels that old
-/// have no sectors that are larger than a page.
+/// The alignment in bytes that direct I/O on `file` needs; 0 if the kernel does not report it. A
+/// kernel that is too old to report it does not support sectors larger than a page.
 #[cfg(target_os = "linux")]
 fn direct_alignment(file: &File) -> u64 {
     use rustix::fs::{AtFlags, StatxFlags, statx};
@@ -596,7 +597,8 @@ fn direct_alignment(_: &File) -> u64 {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
-    /// Whether each write ends with a sync. On macOS `O_DSYNC` does not flush the drive's cache.
+    /// Whether each write is followed by an explicit sync. Needed for durable writes on macOS,
+    /// where `O_DSYNC` does not flush the drive's cache.
     syncs_writes: bool,
 }
 
@@ -606,7 +608,7 @@ impl RealFile {
     }
 }
 
-/// The most slices of one vectored write on Linux and macOS (`IOV_MAX`).
+/// Maximum number of slices in one vectored write on Linux and macOS (`IOV_MAX`).
 const MAX_SLICES: usize = 1024;
 
 impl DiskFile for RealFile {
@@ -665,9 +667,9 @@ impl DiskFile for RealFile {
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::NotFound.into()),
             // The file was removed after it was opened, and may have been truncated since.
             _ if self.file.metadata()?.nlink() == 0 => Err(io::ErrorKind::NotFound.into()),
-            // The shared lock only keeps a removed file from being truncated under its reader. If
-            // `flock` does not work here, the reader is safe too: truncation needs an exclusive
-            // lock.
+            // Succeed even if `flock` is not supported. The shared lock only keeps a removed file
+            // from being truncated during a read, and truncation needs an exclusive lock, which
+            // would fail too.
             _ => Ok(()),
         }
     }
@@ -691,8 +693,8 @@ impl DiskFile for RealFile {
         }
 
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            // This file system lacks `fallocate`, so only set the length. Zero-filling the segment
-            // later claims the space.
+            // This file system lacks `fallocate`, so only set the length. The space is allocated
+            // later, when the segment is filled with zeros.
             Err(Errno::OPNOTSUPP) if self.len()? < len => self.file.set_len(len),
             Err(Errno::OPNOTSUPP) => Ok(()),
             done => Ok(done?),

@@ -34,7 +34,8 @@ pub enum Location {
 }
 
 impl Location {
-    /// Converts the `segment` and `at` fields of an error; segment 0 stands for the directory.
+    /// Builds a location from the `segment` and `at` fields of an error. Segment 0 stands for the
+    /// directory.
     pub(crate) fn of(segment: SegmentId, at: u64) -> Location {
         if segment.0 == 0 { Location::Directory } else { Location::Segment { segment, at } }
     }
@@ -68,7 +69,8 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Damage to the range `bytes` of a segment file, which makes the entries `lost` unreadable.
+    /// Describes damage in a segment file. `bytes` is the damaged byte range, and `lost` is the
+    /// range of log indexes that cannot be read as a result.
     pub(crate) fn new(segment: u64, bytes: Range<u64>, lost: RangeInclusive<u64>, what: &'static str) -> Damage {
         let (first_index, last_index) = lost.into_inner();
         Damage { segment: SegmentId(segment), from: bytes.start, to: bytes.end, first_index, last_index, what }
@@ -85,7 +87,8 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Why a log could not be created. A directory that was empty before holds no log afterwards.
+/// Why a log could not be created. If the directory was empty, a failed creation leaves no log in
+/// it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CreateError {
@@ -184,7 +187,8 @@ pub enum OpenError {
     MissingSegment {
         /// The id of the missing segment; the lowest one if several are missing.
         segment: SegmentId,
-        /// The index after the last log entry that could be read before the missing segment.
+        /// The log index at which the gap begins: one more than the last readable entry before the
+        /// missing segment.
         first_index: u64,
     },
     /// Bytes that were synced have changed on the disk. See [`crate::repair`].
@@ -196,7 +200,8 @@ pub enum OpenError {
     WrongChain {
         /// The segment in which the mismatch was found.
         segment: SegmentId,
-        /// Byte position of the entry's record in the file; 0 if the segment header mismatches.
+        /// Byte position of the entry in the segment file; 0 if the mismatch is in the segment's
+        /// header.
         at: u64,
         /// Index of the entry that does not follow from the preceding entries.
         index: u64,

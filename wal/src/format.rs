@@ -11,15 +11,15 @@ pub(crate) const FORMAT_VERSION: u32 = 1;
 /// Size of the header block at the start of a segment file. Most disks write this many bytes at
 /// once.
 pub(crate) const OPENING_BYTES: u64 = 4096;
-/// Alignment of records in a segment file. After damage, only multiples of this value must be
-/// searched for records.
+/// Alignment of records in a segment file. A search for the next record after damaged bytes needs
+/// to check only multiples of this value.
 pub(crate) const BOUNDARY: u64 = 64;
 /// Size of the fixed header ("prefix") that precedes each record in a segment file.
 pub(crate) const PREFIX_BYTES: usize = 64;
 /// Payload size of the fixed-size record kinds: hard state, reset and trailer.
 pub(crate) const SMALL_PAYLOAD: usize = 64;
-/// A hard state is written twice, in different blocks of this size, so that one bad block cannot
-/// destroy both copies.
+/// The disk block size that separates the two copies of a hard state (term and vote). The copies
+/// lie in different blocks, so that one bad block cannot destroy both.
 pub(crate) const TWIN_BLOCK: u64 = 4096;
 /// Size of a hard-state, reset or trailer record: prefix and payload.
 pub(crate) const SMALL_RECORD: u64 = PREFIX_BYTES as u64 + SMALL_PAYLOAD as u64;
@@ -32,7 +32,7 @@ pub(crate) const POINT_SPACING: u64 = 128 << 10;
 pub(crate) const OPENING_MAGIC: [u8; 8] = *b"GRVNSEG\0";
 /// Byte position of cluster id, incarnation and node id in a segment's header block.
 pub(crate) const IDENTITY_AT: usize = 32;
-/// Size of the identity: cluster, incarnation and node id.
+/// Size of the log's identity in a segment's header block: cluster id, incarnation and node id.
 pub(crate) const IDENTITY_BYTES: usize = 40;
 const PREFIX_MAGIC: [u8; 4] = *b"GRVR";
 /// Encoded size of one point of the sparse index in a segment's footer.
@@ -252,7 +252,8 @@ impl Prefix {
     }
 }
 
-/// Size of a record with this payload, including padding.
+/// Bytes that a record with a payload of `payload_len` bytes takes in a segment file, including its
+/// prefix and padding.
 pub(crate) fn extent(payload_len: usize) -> u64 {
     (PREFIX_BYTES as u64 + payload_len as u64).next_multiple_of(BOUNDARY)
 }
@@ -351,8 +352,9 @@ pub(crate) struct Footer {
     pub(crate) hard_state: HardState,
     pub(crate) known_commit: u64,
     /// Whether the next segment's file was durable at its full length when this footer was written.
-    /// If true, a shorter next file is damaged. Old versions wrote false; in that case, a next file
-    /// that is too short for a header block counts as never used.
+    /// If true, a next file that is shorter than its full length is damaged. Old versions always
+    /// wrote false. If false, a next file that is too short for a header block counts as never
+    /// used.
     pub(crate) successor_ready: bool,
     pub(crate) runs: Vec<TermRun>,
     pub(crate) memberships: Vec<u64>,
@@ -362,7 +364,8 @@ pub(crate) struct Footer {
 }
 
 impl Footer {
-    /// Size of a footer's payload with this many term runs, membership entries and index points.
+    /// Size of a footer's payload, given its numbers of term runs (ranges of entries with the same
+    /// Raft term), membership entries and index points.
     pub(crate) fn payload_len(runs: usize, memberships: usize, points: usize) -> usize {
         FOOTER_FIXED + 2 * BASE_BYTES + runs * 16 + memberships * 8 + points * POINT_BYTES
     }

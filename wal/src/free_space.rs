@@ -11,7 +11,7 @@ use crate::segment_fill::least_capacity;
 /// control entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeSpace {
-    /// `None` while new segments can be allocated, so that there is no limit.
+    /// The space that is left; `None` (no limit) as long as new segments can be allocated.
     left: Option<Left>,
     /// Size of the largest segment that can be allocated without deleting spare segments, if known.
     largest_segment: Option<u64>,
@@ -21,7 +21,8 @@ pub struct FreeSpace {
 struct Left {
     /// Bytes left in the active segment.
     active: u64,
-    /// Number of spare segments, not counting the one reserved for a full disk.
+    /// Number of spare (preallocated, still unused) segments. Does not count the last one, which is
+    /// reserved for hard states and control entries.
     segments: u64,
     segment_bytes: u64,
     full: bool,
@@ -41,9 +42,12 @@ impl FreeSpace {
         FreeSpace { left: None, largest_segment: None }
     }
 
-    /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. An
-    /// entry cannot span segments, so the disk counts as full if both amounts are below `margin`,
-    /// or below an eighth of a segment.
+    /// Creates an estimate of limited space. `active` is the number of free bytes in the active
+    /// segment, and `segments` the number of spare (preallocated) segments.
+    ///
+    /// The disk counts as full if neither the active segment nor the spare segments have enough
+    /// space: `margin` bytes, but at least an eighth of a segment. The two amounts are not added,
+    /// because an entry cannot span segments.
     pub(crate) fn left(active: u64, segments: u64, segment_bytes: u64, margin: u64) -> FreeSpace {
         let full = active.max(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
         FreeSpace {
@@ -71,16 +75,17 @@ impl FreeSpace {
         FreeSpace { largest_segment: Some(bytes), ..self }
     }
 
-    /// Whether a leader should accept a new frame of `frame_len` bytes. Unlike
-    /// [`FreeSpace::reserve`], this check assumes that no spare segment is deleted, because spare
-    /// segments are the safety margin for entries in flight.
+    /// Whether a leader should accept a new frame of `frame_len` bytes. Stricter than
+    /// [`FreeSpace::reserve`]: an oversized frame is refused if spare segments would have to be
+    /// deleted to make space for it. The spare segments are the safety margin for entries in
+    /// flight.
     #[must_use]
     pub fn admits(mut self, frame_len: usize) -> bool {
         self.largest_segment.is_none_or(|largest| least_capacity(frame_len) <= largest) && self.reserve(frame_len)
     }
 
-    /// Reserves space for a frame of `frame_len` bytes, after all frames reserved before. Returns
-    /// whether it fits. The log may have slightly more space than estimated.
+    /// Reserves space for a frame of `frame_len` bytes, in addition to all earlier reservations.
+    /// Returns whether the frame fits. The log may have slightly more space than estimated.
     pub fn reserve(&mut self, frame_len: usize) -> bool {
         let Some(left) = &mut self.left else { return true };
         let bytes = extent(frame_len);
@@ -102,8 +107,8 @@ impl FreeSpace {
     }
 }
 
-/// Upper bound on the footer size for `bytes` of records: 1 KiB for fixed fields and terms, plus
-/// twice the expected size of the sparse index.
+/// Upper bound on the size of a segment's footer, if the segment holds `bytes` bytes of records:
+/// 1 KiB for fixed fields and Raft terms, plus twice the expected size of the sparse index.
 fn footer_bytes(bytes: u64) -> u64 {
     1024 + bytes / 2048
 }

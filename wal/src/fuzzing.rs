@@ -158,7 +158,8 @@ fn change(disk: &SimDisk, mut bytes: &[u8]) {
     }
 }
 
-/// Corrects the checksum of the header block, or of the record prefix at this position.
+/// Corrects the checksum that covers byte `at` of a segment file: the checksum of the header block,
+/// or of a record prefix.
 fn correct_checksum(all: &mut [u8], at: usize) {
     let (start, len) = match at {
         at if at < OPENING_BYTES as usize => (0, OPENING_BYTES as usize - 4),

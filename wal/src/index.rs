@@ -57,7 +57,8 @@ impl SegmentIndex {
         self.points.first().map(|point| (point.index, self.last))
     }
 
-    /// Looks up the segment's last index point whose key is at most `at_most`.
+    /// Looks up the segment's last index point for which `key` returns a value of `at_most` or
+    /// less.
     pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
         let view = Arc::clone(&self.view);
         let last = self.last;
@@ -70,8 +71,8 @@ impl SegmentIndex {
         Some(Lookup { view, last, point: found })
     }
 
-    /// Drops the segment's sparse index from memory, once the footer holds a copy at file position
-    /// `at`.
+    /// Drops the segment's sparse index from memory. Call this after the footer was written; `at`
+    /// is the file position of the footer's copy of the index.
     pub(crate) fn leave_points_in_file(&mut self, at: u64) {
         if let Points::Resident(points) = &self.points
             && let Some(first) = points.first().copied()
@@ -205,7 +206,8 @@ impl PointsInFile {
     }
 
     /// Reads the index points from the footer, which may block on the disk. Avoid calling this
-    /// method with the index locked; only the rare overwrite of entries does so.
+    /// method while holding the lock of the sparse index. The only exception is the rare case that
+    /// entries are overwritten.
     fn read(&self, source: &Source) -> io::Result<EncodedPoints> {
         source.slice(self.at, self.end()).map(EncodedPoints)
     }
@@ -238,7 +240,7 @@ impl EncodedPoints {
 /// lookup after the index is unlocked, because completing it may read the disk.
 pub(crate) struct Lookup {
     view: Arc<View>,
-    /// Index of the last entry in the segment that was found.
+    /// Log index of the last entry of the segment that the lookup selected.
     pub(crate) last: u64,
     point: FoundPoint,
 }
@@ -264,8 +266,8 @@ impl Lookup {
         }
     }
 
-    /// Finds the last index point whose key is at most `at_most`. `key` must be the function that
-    /// was passed to [`LogIndex::look_up`].
+    /// Completes the lookup: finds the last index point for which `key` returns a value of
+    /// `at_most` or less. `key` must be the function that was passed to [`LogIndex::look_up`].
     ///
     /// # Errors
     /// If the segment cannot be read, or its footer was damaged after it was verified.
@@ -349,8 +351,8 @@ impl Located {
 }
 
 impl LogIndex {
-    /// Indexes an entry written at `position` of the last segment. First removes any entries with
-    /// the same or a higher index.
+    /// Adds an entry to the sparse index. The entry was written at the file position `position` of
+    /// the last segment. First removes any entries with the same or a higher log index.
     pub(crate) fn push(&mut self, header: &Header, position: u64) {
         let supersedes = header.index <= self.last;
         if supersedes {
@@ -408,8 +410,8 @@ impl LogIndex {
         self.look_up(|point| point.index, index).filter(|lookup| index <= lookup.last)
     }
 
-    /// Looks up the last index point whose key (index, offset or timestamp) is at most `at_most`.
-    /// The key must never decrease along the log.
+    /// Looks up the last index point for which `key` returns a value of `at_most` or less. `key`
+    /// selects the point's log index, offset or timestamp, and must never decrease along the log.
     pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
         self.segments[self.last_segment(|point| key(point) <= at_most)?].look_up(key, at_most)
     }
@@ -445,8 +447,9 @@ impl LogIndex {
         runs
     }
 
-    /// The smallest number of segments at the start that can be deleted to trim the log before
-    /// `index`; `None` if no deletion is possible. All their entries must be below `index`.
+    /// The smallest number of oldest segments that can be deleted together; `None` if no deletion
+    /// is possible. All entries of those segments must be below `index`, and recovery must still be
+    /// able to tell where the log begins.
     pub(crate) fn releasable(&self, index: u64) -> Option<usize> {
         for (count, segment) in (1..self.segments.len()).zip(&self.segments) {
             if segment.range().is_some_and(|(_, last)| last >= index) {
@@ -459,10 +462,12 @@ impl LogIndex {
         None
     }
 
-    /// Whether recovery could tell where the log begins without the segments before position `at`.
+    /// Whether recovery could still tell where the log begins if the first `at` segments were
+    /// deleted.
     ///
-    /// Recovery learns the start from a reset record, or from the first segment's header block.
-    /// That header is outdated if the entry that it names was overwritten later.
+    /// Recovery learns the start from a reset record, or from the first segment's header block. The
+    /// header block names the log's last entry at the time when the segment was begun, and is
+    /// outdated if that entry was overwritten later.
     fn can_begin_at(&self, at: usize) -> bool {
         let rest = &self.segments[at..];
         let first_remaining = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);

@@ -143,8 +143,8 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
             Err(OpenError::Damaged(found)) => {
                 damage.push(found);
                 replay.holes = true;
-                // Skip the damaged segment: resume from the entry named in the next segment's
-                // header.
+                // Skip the damaged segment. Resume after its last entry, which the next segment's
+                // header block names.
                 if let Some(next) = next.and_then(Surveyed::good) {
                     replay.tail = next.base;
                     replay.index.last = next.base.index;
@@ -200,7 +200,7 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     })
 }
 
-/// Completes `segments` with the entries and the written length that `replay` found in each.
+/// Fills in each segment's range of entries and written length, from the results in `replay`.
 fn fill_in_entries(segments: &mut [SegmentInfo], replay: &Replay) {
     for segment in &replay.index.segments {
         if let Some(info) = segments.iter_mut().find(|info| info.id.0 == segment.view.id) {
@@ -211,8 +211,8 @@ fn fill_in_entries(segments: &mut [SegmentInfo], replay: &Replay) {
     }
 }
 
-/// Reports the unreadable disk blocks that `damage` does not cover yet. These blocks held no log
-/// entries.
+/// Builds damage reports for the unreadable disk blocks that are not in the list `damage` yet.
+/// These blocks held no log entries.
 fn refused_elsewhere<D: Disk>(disk: &TolerantDisk<D>, damage: &[Damage], last_index: u64) -> Vec<Damage> {
     let damage_of = |refused: UnreadableRange| {
         let UnreadableRange { name, from, to } = refused;

@@ -1,9 +1,10 @@
 //! Deletes several segments at the start of the log as one atomic step.
 //!
-//! A segment that supersedes entries of its predecessor cannot be the first of a log, so a crash
-//! must never leave it without that predecessor. The oldest file is therefore renamed to a marker
-//! that names the first segment to keep. While the marker exists, all segments before that one are
-//! ignored, and opening the log finishes their deletion.
+//! If a segment overwrites entries of its predecessor, the log cannot begin with that segment. So a
+//! crash must never leave it without its predecessor. The deletion therefore starts by renaming the
+//! oldest segment to a marker file, whose name holds the id of the first segment to keep. While the
+//! marker exists, all segments with lower ids are ignored, and opening the log finishes their
+//! deletion.
 
 use std::io;
 use std::ops::Range;
@@ -21,12 +22,13 @@ pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>) -> io::Result<()> {
     finish(disk)
 }
 
-/// Finishes the deletion that a marker announces, if there is one.
+/// If a marker file exists, deletes the segments before the one that it names, and then the marker.
 pub(crate) fn finish<D: Disk>(disk: &D) -> io::Result<()> {
     let names = disk.list()?;
     let Some(kept) = first_kept(&names) else { return Ok(()) };
 
-    // The marker must be durable before the first deletion, and must outlast the last one.
+    // The marker file must be durable before the first segment is deleted. It may be removed only
+    // after all deletions are durable.
     disk.sync_dir()?;
     for name in names.iter().filter(|name| segment_of(name).is_some_and(|id| id < kept)) {
         disk.remove(name)?;
@@ -37,7 +39,8 @@ pub(crate) fn finish<D: Disk>(disk: &D) -> io::Result<()> {
     disk.sync_dir()
 }
 
-/// The id of the log's first segment, if `names` includes a marker.
+/// The id of the first segment to keep, if the directory listing `names` has the marker file of an
+/// unfinished deletion.
 pub(crate) fn first_kept(names: &[String]) -> Option<u64> {
     names.iter().filter_map(|name| u64::from_str_radix(name.strip_prefix(MARKER_PREFIX)?, 16).ok()).max()
 }

@@ -57,7 +57,7 @@ pub struct Wal<D: Disk> {
 /// The in-memory copy of a segment that has been sealed.
 pub(crate) struct RetiredMirror {
     pub(crate) mirror: Mirror,
-    /// Shows whether readers still use the copy.
+    /// Weak reference to the in-memory copy, which shows whether readers still use it.
     pub(crate) lease: Lease,
     pub(crate) written: u64,
 }
@@ -111,7 +111,7 @@ impl<F: DiskFile> Active<F> {
 pub(crate) static PADDING: [u8; 4096] = [0; 4096];
 
 impl<D: Disk> Wal<D> {
-    /// Creates a log with the entries `first` in an empty directory, durably.
+    /// Durably creates a log in an empty directory. `first` holds the log's initial entries.
     ///
     /// After a crash during creation, [`Wal::open`] reports an empty directory, and `create` can be
     /// called again.
@@ -248,9 +248,9 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Whether the last sync is not yet recorded in the log. Recovery needs that record to tell
-    /// damage from a torn write. If true, the caller should call [`Wal::write_sync_point`] unless
-    /// the caller writes something else within 10 ms.
+    /// Whether the log lacks a record which attests that the last sync happened. Recovery needs
+    /// such a record to tell damage from a torn write. If true, the caller should call
+    /// [`Wal::write_sync_point`], unless it writes something else within 10 ms.
     #[must_use]
     pub fn sync_point_due(&self) -> bool {
         let Active { written, synced, proven, .. } = self.active;
@@ -328,8 +328,8 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Zero-fills a part of the active segment's unused space, if the segment became active before
-    /// its zero-filling was complete. Allocating spare segments has priority. Returns whether
-    /// anything was written.
+    /// its zero-filling was complete. Does nothing while a spare segment still has to be allocated.
+    /// Returns whether anything was written.
     fn fill_active(&mut self, budget_bytes: u64) -> Result<bool, Failure> {
         let mut from = self.active.filled.max(self.active.written);
         if self.options.sync.mode() == WriteMode::Direct {
@@ -348,9 +348,10 @@ impl<D: Disk> Wal<D> {
     /// Whether the caller should refuse new client records, because no further segment can be
     /// allocated and the allocated segments are nearly used up.
     ///
-    /// The result becomes true when about 16 MiB are still left for entries in flight, if that much
-    /// was allocated. Appends fail only when they would need the last spare segment, which is
-    /// reserved. The result becomes false once another segment can be allocated.
+    /// The result becomes true early, while about 16 MiB of the allocated space are still left for
+    /// entries in flight (less if less was allocated). Appends fail only when they would need the
+    /// last spare segment, which is reserved. The result becomes false once another segment can be
+    /// allocated.
     #[must_use]
     pub fn disk_full(&self) -> bool {
         self.free_space().is_full()
@@ -362,9 +363,9 @@ impl<D: Disk> Wal<D> {
         if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
     }
 
-    /// Checks that the active segment is still in the data directory, and creates deleted spare
-    /// segments and a deleted lock file again. Call it regularly: writes to a deleted file succeed,
-    /// and would be acknowledged.
+    /// Checks that the active segment is still in the data directory. Also recreates spare segments
+    /// and the lock file if they were deleted. Call this method regularly: writes to a deleted file
+    /// succeed, and would be acknowledged.
     ///
     /// # Errors
     /// The active segment or its directory was deleted, moved or replaced, or the disk fails. The
@@ -372,13 +373,14 @@ impl<D: Disk> Wal<D> {
     pub fn check_in_place(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         let id = self.active.view.id;
-        // A file system that fails here also fails the next write.
+        // Ignore an error of this check: on a failing file system, the next write fails too.
         if self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
             let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
             return Err(self.close_for(Failure::at("check", id, 0)(cause)));
         }
 
-        // Without the file, a second process could open the log. A failure is retried next time.
+        // Recreate a deleted lock file, or a second process could open the log. If that fails, the
+        // next call retries.
         if self.disk.open(LOCK_NAME, None).is_err_and(|cause| cause.kind() == io::ErrorKind::NotFound)
             && let Ok(lock) = self.disk.lock(LOCK_NAME)
         {
@@ -387,10 +389,11 @@ impl<D: Disk> Wal<D> {
         self.pool.replace_deleted().map_err(|failure| self.close_for(failure))
     }
 
-    /// Measures how many bytes the log and the files beside it can still grow, while all spare
-    /// segments stay ready. Unlike the file system's free space, the result falls evenly with the
-    /// appends. `None` if the file system does not report its free space. After a failed
-    /// allocation, the result respects the [quota](Wal::quota) that the failure has shown.
+    /// Measures by how many bytes the log and the other files in its directory can still grow,
+    /// without using up the space for spare segments. The file system's free space drops a segment
+    /// at a time, but this result falls evenly with the appends. `None` if the file system does not
+    /// report its free space. If a failed allocation has revealed a [quota](Wal::quota), the result
+    /// stays within that quota.
     ///
     /// If space is scarce, surplus spare segments are deleted, because other files cannot use them.
     ///
@@ -411,9 +414,9 @@ impl<D: Disk> Wal<D> {
         Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
     }
 
-    /// Whether too little space is preallocated for entries in flight, although [`Wal::free_space`]
-    /// still reports no limit. The next [`Wal::prepare`] then allocates more, or finds the disk
-    /// full.
+    /// Whether the space preallocated for entries in flight is too small, while no allocation has
+    /// failed yet, so that [`Wal::free_space`] still reports no limit. The next [`Wal::prepare`]
+    /// then allocates more, or finds the disk full.
     #[must_use]
     pub fn lacks_margin(&self) -> bool {
         self.pool.wants_space() && !self.pool.no_space() && self.allocated_space().is_full()
@@ -580,7 +583,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Rotates to the next segment if a metadata record does not fit into the active segment.
-    /// `span` gives the record's size from its file position.
+    /// `span` computes the record's size in bytes, given the file position at which it would start.
     fn make_room(&mut self, span: impl Fn(u64) -> u64) -> Result<(), AppendError> {
         if self.fill().takes(span(self.active.written)) {
             return Ok(());
@@ -751,12 +754,12 @@ pub(crate) fn settled_options(options: &Options) -> Result<Options, InvalidOptio
 /// Maximum segment size. The format would allow 256 GiB: a hard-state record stores its file
 /// position in 32 bits, in units of 64 bytes.
 const MAX_SEGMENT_BYTES: u64 = 64 << 30;
-/// With less free space than this many segments, no surplus of spare segments is kept.
+/// Surplus spare segments are deleted when the free disk space is less than this many segments.
 const SCARCE_SEGMENTS: u64 = 6;
-/// Free space below which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
-/// flight to this log, and sends more entries until the leader learns that the disk is full. The
-/// margin also covers space wasted at the ends of small segments, and one entry of the largest
-/// size.
+/// Free space below which [`Wal::disk_full`] becomes true. The margin covers the entries that still
+/// arrive: a leader may have 5 MiB in flight, and keeps sending until it learns that this disk is
+/// full. The margin also covers space wasted at the ends of small segments, and one entry of the
+/// largest size.
 const FULL_MARGIN_BYTES: u64 = (16 << 20) + (256 << 10);
 
 impl<D: Disk> std::fmt::Debug for Wal<D> {

@@ -26,8 +26,8 @@ use crate::disk::{DiskMap, Lease};
 /// A mapped segment file.
 pub(crate) struct FileMap {
     raw: Arc<MmapRaw>,
-    /// Cached `Bytes` that cover the part of the file that had been written when the cache was last
-    /// updated. Most reads only take a slice of these bytes.
+    /// Cached `Bytes` for the written part of the file, so that most reads only take a slice of
+    /// them. The cache is extended when a read goes beyond its end.
     known: RwLock<Bytes>,
     /// The mapped file; `None` for the anonymous memory that mirrors a segment under direct I/O.
     file: Option<File>,
@@ -68,8 +68,8 @@ impl Mirror {
 
     /// Whether this memory is free of borrows by readers, so that the next segment may reuse it.
     pub(crate) fn is_unborrowed(&mut self) -> bool {
-        // Unlike reading the reference count, `get_mut` synchronises: all reads through dropped
-        // references happen before the memory is written again.
+        // Use `get_mut`, not the reference count, because `get_mut` synchronises with readers: all
+        // their reads happen before the memory is written again.
         Arc::get_mut(&mut self.raw).is_some()
     }
 
@@ -167,8 +167,8 @@ impl FileMap {
         })
     }
 
-    /// Counts `loads` more bytes as faulted in, and releases the map's pages once the count has
-    /// reached [`GIVE_BACK_BYTES`].
+    /// Adds the byte count `loads` to the number of bytes faulted in. Releases the map's pages once
+    /// that number has reached [`GIVE_BACK_BYTES`].
     fn maybe_give_back(&self, loads: u64) {
         if self.loaded.fetch_add(loads, Ordering::Relaxed) < GIVE_BACK_BYTES {
             return;
@@ -264,8 +264,9 @@ impl DiskMap for FileMap {
         let mut at = from as usize / page * page;
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
-            // Limit `len` using the smallest page size, because under emulation the kernel's pages
-            // may be smaller than `page`. The limit is still a multiple of `page`.
+            // Limit `len` so that `pages` has a byte for every page, even of the smallest size:
+            // under emulation the kernel's pages may be smaller than `page`. The limit is still a
+            // multiple of `page`.
             let len = (to - at).min(PAGES_AT_ONCE * PAGE as usize);
             // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary.
             // `mincore` writes one byte per page, and `len` covers at most `pages.len()` pages.
@@ -290,15 +291,15 @@ impl DiskMap for FileMap {
 
     fn is_unborrowed(&mut self) -> bool {
         *self.known.get_mut().unwrap_or_else(PoisonError::into_inner) = Bytes::new();
-        // Unlike reading the reference count, `get_mut` synchronises: all reads through borrowed
-        // bytes happen before writes into the reused file. `get_mut` also fails while a weak
+        // Use `get_mut`, not the reference count, because `get_mut` synchronises with readers: all
+        // their reads happen before writes into the reused file. `get_mut` also fails while a weak
         // reference (`Lease`) exists, so callers must drop all leases first.
         Arc::get_mut(&mut self.raw).is_some()
     }
 }
 
-/// Pages of [`PAGE`] bytes per `mincore` call: enough for most ranges between two points of the
-/// sparse index.
+/// Number of pages (of [`PAGE`] bytes) that one `mincore` call checks. That covers most byte ranges
+/// between two points of the sparse index.
 #[cfg(target_os = "linux")]
 const PAGES_AT_ONCE: usize = 128;
 

@@ -40,7 +40,8 @@ pub(crate) struct Surveyed {
     /// Whether the file holds records that carry the file's segment id. Recovery searches for
     /// records only if the header block is missing, damaged or left over from another segment.
     pub(crate) records: RecordsIn,
-    /// The end position of a possibly torn first write into the file; 0 if no records were found.
+    /// The end position of the first write into the file, which may be torn; 0 if the search for
+    /// records found none.
     pub(crate) used_to: u64,
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
 }
 
 /// Opens a log whose directory the caller has locked. Works even while a change of the log's
-/// identity is unfinished. `options` must come from [`settled_options`].
+/// cluster or node identity is unfinished. `options` must come from [`settled_options`].
 pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> Result<(Wal<D>, Recovered), OpenError> {
     let ids = list_segments_under_change(&disk)?;
     check_direct(&disk, &segment_name(ids[0]), &options)?;
@@ -261,8 +262,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Bad => OpeningIs::Broken,
             OpeningFound::Newer(_) => OpeningIs::Newer,
             OpeningFound::Good(opening) if opening.identity != *identity => OpeningIs::Foreign,
-            // A reused file still has the header block of a trimmed segment, which is normal. A
-            // header block that names any other segment means that the file was renamed or copied.
+            // A recycled file still has the header block of a trimmed segment, whose id is below
+            // all ids in use. Any other wrong id means that the file was renamed or copied.
             OpeningFound::Good(opening) if opening.segment != segment.id && opening.segment < lowest => {
                 OpeningIs::Recycled
             }
@@ -282,10 +283,10 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
 
 /// Detects lost segments at the end of the log, where no gap in the ids reveals them.
 ///
-/// A segment is sealed only after its successor's file was created. So a missing or truncated file
-/// after a sealed segment may have held entries. The exception is a footer of an old version,
-/// without [`crate::format::Footer::successor_ready`]: a short file after such a footer was never
-/// used.
+/// A segment is sealed only after the next segment's file was created. So if the file after a
+/// sealed segment is missing or truncated, it may have held entries. There is one exception: if the
+/// footer lacks [`crate::format::Footer::successor_ready`], as in an old format version, a short
+/// file after it was never used.
 ///
 /// A segment is first written only after its predecessor was sealed and synced. So a torn first
 /// write in a file that does not directly follow a sealed segment means that durable entries are
@@ -400,8 +401,8 @@ fn settle<D: Disk>(
         synced: ended.at,
         proven: ended.proven,
         sealed: ended.sealed,
-        // A recycled file was written to its end in its earlier use. For any other file, only the
-        // bytes up to the end of the log are known to be written.
+        // A recycled file was completely written in its earlier use. Any other file is known to be
+        // written only up to the end of the log.
         filled: if ended.recycled { ended.capacity } else { ended.at },
         recycled: ended.recycled,
         mirror,
@@ -489,8 +490,8 @@ fn reopen<D: Disk>(
     Ok((file, Some(mirror)))
 }
 
-/// Overwrites a torn write with zeros, so that a later recovery does not find the torn write's
-/// records after newly appended records.
+/// Overwrites a torn write with zeros. Otherwise a later recovery could find leftover records of
+/// the torn write after the newly appended records.
 fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), OpenError> {
     let zeroes = vec![0; STEP_BYTES.min((used_to - at) as usize)];
     let mut next = at;
@@ -517,8 +518,8 @@ fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, Op
 /// Chunk size for reading, rewriting and zeroing ranges of a segment.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Adds the spare segment files of the previous run to the pool. Removes spare files whose ids are
-/// not consecutive, because using them would leave a gap in the segment ids.
+/// Adds the spare segment files found in the directory to the pool. Removes spare files whose ids
+/// are not consecutive, because using them would leave a gap in the segment ids.
 fn take_prepared<D: Disk>(
     disk: &D,
     pool: &mut Pool<D>,

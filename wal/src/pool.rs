@@ -138,9 +138,9 @@ impl<D: Disk> Pool<D> {
         self.no_space
     }
 
-    /// Adds a spare file from the previous run to the pool; the file must have the next consecutive
+    /// Adds a spare file that recovery found to the pool; the file must have the next consecutive
     /// segment id. Returns false if the file is too short and the disk is too full to extend it.
-    /// [`Pool::create`] retries later.
+    /// [`Pool::create`] then tries to extend the file later.
     pub(crate) fn take_over(
         &mut self,
         found: &FoundPrepared,
@@ -211,8 +211,8 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
-    /// Makes sure that the next spare files have at least these capacities, and that `spare` more
-    /// files follow them. Allocates or extends files as needed.
+    /// Makes sure that the pool has one file for each element of `capacities`, with at least that
+    /// size, followed by `spare` further files. Allocates or extends files as needed.
     pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize, counters: &Counters) -> Result<(), Failure> {
         while self.waiting.len() < capacities.len() + spare {
             Counters::add(&counters.late_allocations, 1);
@@ -249,9 +249,9 @@ impl<D: Disk> Pool<D> {
         Ok(())
     }
 
-    /// Deletes spare files from the end of the pool to free `bytes` for an entry that is larger
-    /// than a segment. Returns false, and deletes nothing, if fewer than `keep` files would be
-    /// left.
+    /// Deletes spare files from the end of the pool to free at least `bytes` bytes, for example for
+    /// an entry that is larger than a segment. Returns false, and deletes nothing, if fewer files
+    /// than `keep` would be left.
     fn delete_spares(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
         let count = usize::try_from(bytes.div_ceil(self.segment_bytes)).unwrap_or(usize::MAX);
         let Some(left) = self.waiting.len().checked_sub(count).filter(|left| *left >= keep) else { return Ok(false) };
@@ -281,13 +281,13 @@ impl<D: Disk> Pool<D> {
         self.no_space &= self.waiting.len() < target;
     }
 
-    /// Deletes the recycled files beyond the target.
+    /// Deletes the spare files that exceed the number that the pool keeps ready (`target`).
     pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
         let surplus = self.waiting.len().saturating_sub(self.target) as u64;
         self.delete_spares(surplus * self.segment_bytes, self.target, counters).map(drop)
     }
 
-    /// Creates the spare files again that somebody has deleted.
+    /// Recreates spare files that were deleted from outside while the log was open.
     pub(crate) fn replace_deleted(&mut self) -> Result<(), Failure> {
         for prepared in &mut self.waiting {
             let Prepared { id, capacity, .. } = *prepared;
@@ -296,7 +296,8 @@ impl<D: Disk> Pool<D> {
                 continue;
             }
 
-            // Closing the deleted file first frees the space for the new one.
+            // Replacing `*prepared` closes the deleted file. Do that before allocating the new
+            // file, which may need the freed space.
             let file = self.disk.create(&name, self.mode).map_err(Failure::at("create", id, 0))?;
             *prepared = Prepared::fresh(id, file, capacity);
 
@@ -340,8 +341,8 @@ impl<D: Disk> Pool<D> {
         }
 
         let done = self.waiting.len() >= self.target && self.waiting.iter().all(Prepared::is_ready);
-        // Clear the disk-full flag once all spare files are ready. Recycled files can fill the pool
-        // even if the disk has no free space.
+        // Clear the disk-full flag once all spare files are ready. That can happen without a
+        // successful allocation, because recycled files refill the pool.
         self.no_space &= !done;
         Ok(if done { PrepareState::Ready } else { PrepareState::More })
     }

@@ -1,11 +1,13 @@
 //! Corrects the free space for limits that the file system does not report, such as quotas.
 //!
-//! When a segment cannot be allocated although the file system reports free space, the size of the
-//! directory at that moment becomes its limit. Nobody could set space aside for such a limit. So
-//! the log gives up some spare segments, whose space lets callers finish their work and free more.
+//! When a segment cannot be allocated although the file system reports free space, the log takes
+//! the directory's size at that moment as the quota. Callers could not reserve space for a quota
+//! that was unknown. So the log deletes some spare segments, which gives callers the space to
+//! finish their work and free more.
 //!
-//! Callers then stay below the limit, and no allocation would show that it was raised. So a *probe*
-//! regularly allocates more than the limit allows. If that succeeds, the limit is forgotten.
+//! Callers then stay below the quota, so their allocations would never show that the quota was
+//! raised. To find out, the log regularly runs a *probe*: a test allocation of more than the quota
+//! allows. If the probe succeeds, the log forgets the quota.
 
 use std::sync::atomic::Ordering;
 
@@ -14,48 +16,54 @@ use crate::error::AppendError;
 use crate::format::segment_of;
 use crate::log::Wal;
 
-/// The file of a probe. It has this name only while it is empty.
+/// Name of the temporary file for a test allocation. The file is unlinked before it gets any space.
 const PROBE: &str = "space.probe";
-/// A nearly full file system may refuse an allocation that is somewhat smaller than its free space.
+/// A failed allocation indicates a quota only if the reported free space exceeds two segments plus
+/// this margin. A nearly full file system may refuse an allocation that is somewhat smaller than
+/// its free space.
 const TOLERANCE_BYTES: u64 = 16 << 20;
-/// Under a quota, the log gives up half of the space that it keeps for entries in flight.
+/// Under a quota, the space reserved for entries in flight shrinks by this amount, which is half of
+/// the reserve.
 const SURRENDERED_BYTES: u64 = 8 << 20;
-/// The number of measurements between two probes: five seconds, on a node with little space.
+/// Number of free-space measurements between two probes for a raised quota. On a node with little
+/// space, that many measurements take five seconds.
 const PROBE_EVERY: u32 = 50;
-/// No probe runs while more than this is free below the limit, because it would have to be larger.
+/// The log probes for a raised quota only while at most this much of the quota is free, because a
+/// probe must allocate more than the free amount.
 const PROBED_FREE_BYTES_MAX: u64 = 1 << 30;
-/// The files beside the log are measured less often if there are many: on average, this many in
-/// each measurement.
+/// Average number of files whose size is read per free-space measurement. A directory with more
+/// files is listed only once in several measurements.
 const FILES_PER_MEASUREMENT: usize = 64;
 
-/// A limit on the size of the data directory, which the file system does not report.
+/// A limit on the size of the data directory that the file system enforces but does not report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quota {
-    /// The size that the directory had when an allocation failed.
+    /// The estimated quota: the size of the data directory when an allocation failed.
     pub limit_bytes: u64,
-    /// How much the directory can still grow.
+    /// How many bytes the data directory can still grow before it reaches the quota.
     pub free_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct QuotaWatch {
     found: Option<Quota>,
-    /// The size of the files beside the log.
+    /// Total size of the files in the data directory that are not segments.
     other_bytes: u64,
-    /// The number of measurements before the next look at those files, and before the next probe.
+    /// Number of free-space measurements left until `other_bytes` is refreshed. `until_probe`
+    /// counts down likewise to the next probe for a raised quota.
     until_listing: usize,
     until_probe: u32,
 }
 
 impl<D: Disk> Wal<D> {
-    /// The limit that [`Wal::measure_free_bytes`] has found, if any.
+    /// The disk quota that [`Wal::measure_free_bytes`] has detected, if any.
     #[must_use]
     pub fn quota(&self) -> Option<Quota> {
         self.quota.found
     }
 
-    /// The free bytes of the file system or of the quota, whichever is less. `None` if the file
+    /// The free bytes on the file system or under the quota, whichever is less. `None` if the file
     /// system does not report its free space.
     pub(crate) fn free_bytes_within_quota(&mut self) -> Result<Option<u64>, AppendError> {
         self.disk.cap_free_bytes(u64::MAX);
@@ -80,7 +88,7 @@ impl<D: Disk> Wal<D> {
         Ok(Some(reported.min(allowed)))
     }
 
-    /// How much less space the log keeps for entries in flight than it does without a quota.
+    /// Bytes by which a quota reduces the space reserved for entries in flight; 0 without a quota.
     pub(crate) fn surrendered_bytes(&self) -> u64 {
         if self.quota.found.is_some() { SURRENDERED_BYTES } else { 0 }
     }
@@ -97,8 +105,9 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether no segment can be allocated, although one should fit. The probe rules out that space
-    /// was freed since the failure.
+    /// Whether the log has hit a quota: a segment could not be allocated, although the `reported`
+    /// free bytes should suffice. A test allocation confirms the failure, because space may have
+    /// been freed in the meantime.
     fn has_met_quota(&self, reported: u64) -> bool {
         let segment_bytes = self.options.segment_bytes;
         self.pool.no_space()
@@ -107,7 +116,7 @@ impl<D: Disk> Wal<D> {
             && probe(&self.disk, segment_bytes).is_err_and(|error| is_full(&error))
     }
 
-    /// Runs a probe if one is due, and returns whether it has succeeded.
+    /// Whether a test allocation beyond the quota succeeds. Returns false if no such probe is due.
     fn is_quota_raised(&mut self) -> bool {
         let Some(quota) = self.quota.found.filter(|quota| quota.free_bytes <= PROBED_FREE_BYTES_MAX) else {
             return false;
@@ -117,18 +126,20 @@ impl<D: Disk> Wal<D> {
             return false;
         }
 
-        // The true limit may be up to a segment higher, and file systems count blocks.
         self.quota.until_probe = PROBE_EVERY;
+        // Allocate well beyond the estimated quota. The true quota may be up to a segment higher,
+        // and file systems count whole blocks.
         let beyond = 2 * self.options.segment_bytes + SURRENDERED_BYTES / 2;
         probe(&self.disk, quota.free_bytes + beyond).is_ok()
     }
 
-    /// The size of the directory's files.
+    /// Total size of the files in the data directory, including deleted segments that readers still
+    /// map.
     fn used_bytes(&mut self) -> u64 {
         if self.quota.until_listing > 0 {
             self.quota.until_listing -= 1;
         } else if let Ok(names) = self.disk.list() {
-            // A file may be deleted meanwhile.
+            // A file that was deleted after the listing counts as empty.
             let size = |name: &String| self.disk.open(name, None).and_then(|file| file.len()).unwrap_or(0);
             self.quota.other_bytes = names.iter().filter(|name| segment_of(name).is_none()).map(size).sum();
             self.quota.until_listing = names.len() / FILES_PER_MEASUREMENT;
@@ -137,8 +148,8 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Allocates `bytes`, and frees them again. The file loses its name first, so that no crash can
-/// leave its space in use.
+/// Tests whether `bytes` bytes can be allocated, and frees them again. The temporary file is
+/// unlinked before the allocation, so that a crash cannot leak its space.
 fn probe<D: Disk>(disk: &D, bytes: u64) -> std::io::Result<()> {
     remove_if_there(disk, PROBE)?;
     let file = disk.create(PROBE, WriteMode::Buffered)?;
@@ -156,7 +167,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A log with as many spare segments as a node has, whose disk lacks space for the last one.
+    /// Creates a log that wants as many spare segments as a real node, on a disk that has no space
+    /// for the last of them.
     fn log_at_its_limit(disk: &SimDisk, segment_bytes: u64) -> Wal<SimDisk> {
         let prepared_segments = 1 + (17 * MIB).div_ceil(segment_bytes) as usize;
         let options = Options { segment_bytes, prepared_segments, ..Options::default() };

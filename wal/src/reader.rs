@@ -140,7 +140,8 @@ impl LogReader {
         Some(SegmentId(self.look_up(index).ok()?.segment()))
     }
 
-    /// How old the segment with entry `index` is, which tells whether a read may wait for the disk.
+    /// The age of the segment that holds entry `index`. The age tells whether reading that entry
+    /// may wait for the disk.
     #[must_use]
     pub fn age(&self, index: u64) -> Age {
         self.age_of(|first| first.index > index)
@@ -180,8 +181,8 @@ impl LogReader {
     }
 
     /// Reads the bytes that [`crate::Wal::append_bytes`] stored at `index`, and verifies their
-    /// checksum. They are not copied: the result keeps its segment mapped, even after the segment
-    /// is released.
+    /// checksum. The bytes are not copied: the result keeps its segment mapped, even after the
+    /// segment is deleted.
     ///
     /// # Errors
     /// If the log does not have the entry, the entry is damaged, or it is not a single record.
@@ -334,9 +335,10 @@ impl LogReader {
         self.find(located, |header| header.timestamp_ms >= timestamp_ms)
     }
 
-    /// The entry stored at or near byte position `byte` of the log, counted as in
-    /// [`ReaderStats::bytes`]. Used to sample the log evenly. Returns `None` if the position is
-    /// beyond the end of the log, or in a segment without entries.
+    /// The entry stored at or near byte position `byte` of the log. Positions count the written
+    /// bytes of all segments, as [`ReaderStats::bytes`] does. Used to sample the log evenly.
+    /// Returns `None` if the position is beyond the end of the log, or in a segment without
+    /// entries.
     ///
     /// # Errors
     /// As [`LogReader::frame`].
@@ -358,9 +360,10 @@ impl LogReader {
         frame_of(&located.source, &entry).map(Some)
     }
 
-    /// Lists candidate trim points up to the entry `upto`, ascending: the start of each segment,
-    /// the index points that are in memory (one per 128 KiB), and `upto` itself. `upto` must be in
-    /// the log. Reads from the disk only around `upto`.
+    /// Lists the points at which the log could be trimmed, in ascending order up to the entry
+    /// `upto`. The list has the start of each segment, the sparse index points that are in memory
+    /// (one per 128 KiB), and `upto` itself. `upto` must be in the log. Reads from the disk only
+    /// around `upto`.
     ///
     /// # Errors
     /// [`ReadError::Damaged`].
@@ -469,8 +472,8 @@ impl LogReader {
         Ok(nearer(self.locate(wanted)?, wanted))
     }
 
-    /// Scans forward from `located`, and returns the index of the first entry that `wanted`
-    /// accepts.
+    /// Scans forward from the position `located`, and returns the index of the first entry for
+    /// which the predicate `wanted` is true.
     fn find(&self, mut located: Located, wanted: impl Fn(&Header) -> bool) -> Result<Option<u64>, ReadError> {
         loop {
             let entry = walk(&located, |entry| wanted(&entry.header) || entry.header.index + 1 >= located.until)?;
@@ -491,7 +494,7 @@ struct SegmentStart {
     id: u64,
     /// File position of the segment's first entry.
     position: u64,
-    /// Size of the log before the segment's first entry.
+    /// Size in bytes of the log before the segment's first entry.
     bytes_before: u64,
 }
 

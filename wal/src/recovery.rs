@@ -85,9 +85,10 @@ pub(crate) enum Verdict {
     NewerVersion,
 }
 
-/// Decides what recovery does at a position where a record should begin. `here` classifies the
-/// bytes at that position. `link` says how an entry at that position relates to the earlier
-/// entries. `after` classifies the bytes that follow an invalid record.
+/// Decides what recovery does at a position where a record should begin. In the table, column
+/// `here` classifies the bytes at that position. Column `link` says how an entry at that position
+/// relates to the earlier entries. Column `after` classifies the bytes that follow an invalid
+/// record.
 ///
 /// | here | link | after | verdict |
 /// |---|---|---|---|
@@ -160,8 +161,8 @@ pub(crate) struct FoundSegment {
     pub(crate) records: RecordsIn,
 }
 
-/// Whether a segment file holds records that carry its segment id, although the file has no valid
-/// header block for that id.
+/// Whether a file has records with its own segment id. Recovery searches for such records only if
+/// the file has no valid header block for that id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordsIn {
     None,
@@ -192,9 +193,10 @@ pub(crate) enum SegmentVerdict {
     NewerVersion,
 }
 
-/// Decides how recovery treats a segment file. `opening` is the state of its header block, and
-/// `position` says whether the previous file exists. `begun later` says whether a later segment is
-/// in use.
+/// Decides how recovery treats a segment file. In the table, column `opening` is the state of the
+/// file's header block. Column `position` says whether the previous file exists (in line) or not
+/// (after a gap). Column `begun later` says whether a later segment is in use. Column `records`
+/// says whether records were found despite an invalid header block, and whether they prove a sync.
 ///
 /// | opening | position | begun later | records | verdict |
 /// |---|---|---|---|---|

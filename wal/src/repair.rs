@@ -80,8 +80,8 @@ pub const BATCH_BYTES: usize = 4 << 20;
 /// Maximum number of entries returned by [`LogRepair::memberships`]. The newest membership entries
 /// suffice to find the addresses of the other nodes.
 pub const MOST_MEMBERSHIPS: usize = 32;
-/// Repair skips membership entries above this size when it looks for peers; real membership entries
-/// are smaller.
+/// Maximum size of a membership entry that a repair reads to find the other nodes. Real membership
+/// entries are smaller.
 const MEMBERSHIP_BYTES: usize = 1 << 20;
 /// Sentinel for the size of a damaged range whose length is unknown, such as a missing file.
 pub(crate) const NO_LAST: u64 = u64::MAX;
@@ -103,8 +103,8 @@ pub struct Place {
 /// Damage in a log, and the entries needed to repair it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hole {
-    /// The segment to name in reports. If `places` has several damaged ranges, this is the segment
-    /// of the first range that is large enough to have held an entry.
+    /// The segment shown in damage reports. If `places` has several damaged ranges, this is the
+    /// segment of the first range that is large enough to have held an entry.
     pub segment: SegmentId,
     /// Position of the first damaged byte in the file of `segment`.
     pub from: u64,
@@ -230,9 +230,9 @@ impl<D: Disk> LogRepair<D> {
         LogRepair::open_behind(disk, options, None)
     }
 
-    /// Like [`LogRepair::open`], but also detects lost segments at the start of the log. The log
-    /// must hold all entries after `origin`; missing entries are reported as damage. For a log that
-    /// was never trimmed, pass `Some(LogBase::default())`.
+    /// Like [`LogRepair::open`], but also detects lost segments at the start of the log. The log is
+    /// expected to hold every entry after the entry `origin`; missing entries are reported as
+    /// damage. For a log that was never trimmed, pass `Some(LogBase::default())`.
     ///
     /// # Errors
     /// As [`LogRepair::open`].
@@ -331,10 +331,10 @@ impl<D: Disk> LogRepair<D> {
         self.known_commit
     }
 
-    /// Supplies fetched entries for the damage at position `hole` of [`LogRepair::holes`]. The
-    /// entries must be in order, and start at the index that [`LogRepair::wanted`] returns. Pass an
-    /// empty slice if the damage lost no entries. Damaged files are replaced durably as soon as all
-    /// their entries are available.
+    /// Supplies fetched entries for one damaged range; `hole` is its position in
+    /// [`LogRepair::holes`]. The entries must be in order, and start at the index that
+    /// [`LogRepair::wanted`] returns. Pass an empty slice if the damage lost no entries. Damaged
+    /// files are replaced durably as soon as all their entries are available.
     ///
     /// # Errors
     /// [`RepairError::Refused`] for the first frame that does not fit. Earlier frames are kept,
@@ -481,8 +481,8 @@ impl<D: Disk> LogRepair<D> {
             let tail = builder.whole.last().map_or(0, |last| last.tail.index);
             let highest_term = self.state.highest.term.max(self.hard_state.term);
             let index = self.state.highest.index.max(tail);
-            // Once the damaged bytes are replaced, nothing shows that a vote may have been lost. So
-            // record the possible loss in the marker file first.
+            // The damaged bytes are the only evidence that a vote may have been lost. So record the
+            // possible loss in the marker file before they are replaced.
             Marker {
                 last_kept: tail,
                 highest_index: index,
@@ -539,8 +539,8 @@ struct Found {
 /// The working state of a repair: the damage found, and the progress of the replacement segments.
 struct RepairState<D: Disk> {
     holes: Vec<Hole>,
-    /// For each hole (element of `holes`), the position in `gaps` of the hole's range of missing
-    /// entries; `None` if the hole lost no entries.
+    /// Maps each element of `holes` to the position in `gaps` of its missing entries; `None` if the
+    /// hole lost no entries.
     gap_of: Vec<Option<usize>>,
     gaps: Vec<Filling>,
     /// One builder for each group of segments that must be replaced together.
@@ -596,8 +596,9 @@ fn examine<D: Disk>(
         && segments[0].id > 1
     {
         let first_id = segments[0].id;
-        // Segment files are missing at the start of the log. If the log was never trimmed, all ids
-        // from 1 are missing; otherwise only the directly preceding segment is known to be missing.
+        // Segment files are missing at the start of the log. If the log was never trimmed, all
+        // earlier segments are missing, back to id 1. Otherwise only the segment just before
+        // `first_id` is known to be missing.
         let lost = if origin.index == 0 { first_id.saturating_sub(LOST_FIRST_MAX).max(1) } else { first_id - 1 };
         segments.splice(0..0, (lost..first_id).map(|id| lost_segment(id, true, "the file is missing")));
         start = origin;
@@ -624,9 +625,9 @@ fn begins_after(segment: &Segment, start: &LogBase) -> bool {
     !segment.file_exists || segment.opening.is_some() || continues
 }
 
-/// Drops the entries up to `origin` from a segment whose header block is lost. Those entries are
-/// already trimmed, and cannot be verified without the header. Returns false, changing nothing, if
-/// the segment's entry at that index differs from `origin`.
+/// Drops the entries up to the entry `origin` from a segment whose header block is lost. Those
+/// entries are already trimmed, and cannot be verified without the header. Returns false, changing
+/// nothing, if the segment has a different entry at `origin.index`.
 fn begin_after<D: Disk>(
     tolerant: &TolerantDisk<D>,
     segment: &mut Segment,
@@ -647,8 +648,9 @@ fn begin_after<D: Disk>(
     Ok(true)
 }
 
-/// Maximum number of lost segment files to recreate at the start of a log, because each file takes
-/// its full size on disk. If more files were lost, their entries are put into fewer files.
+/// Maximum number of lost segment files to recreate at the start of a log. The limit saves disk
+/// space, because each file is allocated at full size. If more files were lost, their entries are
+/// packed into this many files.
 const LOST_FIRST_MAX: u64 = 64;
 
 /// Reads all segments that were in use. A missing file yields a completely damaged segment.

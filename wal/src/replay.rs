@@ -39,8 +39,8 @@ pub(crate) struct Replay {
     pub(crate) unanchored: Option<Unanchored>,
 }
 
-/// An entry whose predecessor was in a deleted segment. Such an entry is an error unless a reset
-/// record follows and discards it.
+/// An entry whose predecessor was in a deleted segment, so that its chain hash cannot be checked.
+/// Such an entry is an error unless a later reset record discards it.
 #[derive(Clone, Copy)]
 pub(crate) struct Unanchored {
     pub(crate) segment: u64,
@@ -340,8 +340,8 @@ impl Replay {
         }
     }
 
-    /// Classifies the bytes at the scan position, and the rest of the file, as input for
-    /// [`verdict`].
+    /// Classifies the bytes at the scan position, and those in the rest of the file. The result is
+    /// the input of the decision table [`verdict`].
     fn found<D: Disk>(
         &self,
         disk: &D,
@@ -420,7 +420,8 @@ impl Replay {
         scanner: &mut Scanner<'_, D::File>,
         index: u64,
     ) -> Result<Option<LogBase>, OpenError> {
-        // Ask the index first, because an unanchored entry may have superseded the base.
+        // Search the sparse index before falling back to the log's base (the entry before its first
+        // entry). An unanchored entry may have overwritten the base.
         let Some(lookup) = self.index.locate(index) else {
             return Ok((index == self.index.base.index).then_some(self.index.base));
         };
@@ -474,8 +475,8 @@ impl Replay {
     /// The indexes of the log entries lost in a damaged byte range. `last` is the last log index in
     /// the damaged range, and `term` is the Raft term of the intact data after the range.
     ///
-    /// If the term changed, a new leader's entries in the damage may have replaced earlier entries.
-    /// All uncommitted entries then count as lost.
+    /// If the term changed across the damage, the damaged bytes may have held a new leader's
+    /// entries that replaced earlier entries. All uncommitted entries then count as lost.
     fn lost_up_to(&self, last: u64, term: u64) -> RangeInclusive<u64> {
         let settled = self.known_commit.max(self.index.base.index).min(self.tail.index);
         let superseded = term != self.tail.term || last < self.tail.index;
@@ -505,7 +506,7 @@ fn footer_bytes_at_most(capacity: u64) -> usize {
     (capacity / POINT_SPACING) as usize * POINT_BYTES + FOOTER_MORE_BYTES
 }
 
-/// Allowance for everything in a footer but its sparse index: fixed fields, terms and memberships.
+/// Estimated size of a footer's fixed fields, terms and memberships: all but its sparse index.
 const FOOTER_MORE_BYTES: usize = 4 << 10;
 
 fn footer_by_trailer<F: DiskFile>(

@@ -66,8 +66,9 @@ impl<D: Disk> Wal<D> {
     /// Deletes the oldest segment if all its entries are below the index given to
     /// [`Wal::release_from_now`]. Returns whether a segment was deleted.
     ///
-    /// If later segments have superseded entries of the oldest one, they can only be deleted
-    /// together. The oldest one then stays until their entries are below that index too.
+    /// If later segments have overwritten entries of the oldest segment, all these segments can
+    /// only be deleted together. The oldest segment then stays until the entries of the later
+    /// segments are below that index too.
     ///
     /// # Errors
     /// The first error closes the log for good.
@@ -75,9 +76,10 @@ impl<D: Disk> Wal<D> {
         self.release_step_with(|_, _| ())
     }
 
-    /// Like [`Wal::release_step`], but returns the deleted file if no reader maps it. The file's
-    /// space is freed when the handle is dropped, or in steps by [`DiskFile::give_back`]. Segments
-    /// that are deleted together are freed at once.
+    /// Like [`Wal::release_step`], but returns an open handle to the deleted file, if no reader
+    /// maps the file. The file's space is freed when the handle is dropped, or gradually by
+    /// [`DiskFile::give_back`]. If several segments are deleted together, no handle is returned,
+    /// and their space is freed at once.
     ///
     /// # Errors
     /// As [`Wal::release_step`].
@@ -146,7 +148,8 @@ impl<D: Disk> Wal<D> {
         // A lease is a weak reference to a memory map, and shows whether readers still use the map.
         let leases = released.view.release();
         let has_no_readers = leases.iter().all(|lease| lease.strong_count() == 0);
-        // Order all reads through the dropped memory maps before any write into the reused file.
+        // The fence makes all reads through the dropped memory maps happen before any write into
+        // the recycled file.
         fence(Ordering::Acquire);
         let recycled = if has_no_readers {
             self.pool.recycle(id, capacity, &self.counters)
@@ -305,8 +308,8 @@ impl<D: Disk> Wal<D> {
         Mirror::new(capacity)
     }
 
-    /// Gives the readers of the just sealed segment a separate memory map. Until now the readers
-    /// used the writer's map or, with direct I/O, the in-memory copy.
+    /// Gives the readers of the segment that was just sealed their own memory map. While the
+    /// segment was active, they used the writer's map or, with direct I/O, the in-memory copy.
     fn remap_for_readers(&mut self) {
         let mirror = self.active.mirror.take();
         let Active { view, written, .. } = &self.active;
@@ -373,6 +376,6 @@ impl<D: Disk> Wal<D> {
 
 struct EncodedFooter {
     payload: Vec<u8>,
-    /// Number of points of the sparse index, which are the last part of the payload.
+    /// Number of sparse index points, which are stored at the end of `payload`.
     points: usize,
 }

@@ -217,8 +217,8 @@ fn place_of<D: Disk>(
             let Some((found, opening)) = found.and_then(|found| Some((found, found.good()?))) else {
                 return Ok(Some((damage.segment.0, 0)));
             };
-            // Replay what is left of the shortened file, by pretending that its length is the
-            // segment's capacity.
+            // The file is shorter than its header block says. Replay the remaining bytes, using the
+            // file's length as the segment's capacity.
             let short = Opening { capacity: found.len, ..*opening };
             match replay.segment(disk, &short, found.len, None) {
                 Ok(()) => replay.ended.as_ref().map(|ended| (found.id, ended.at)),
@@ -228,9 +228,9 @@ fn place_of<D: Disk>(
         }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
-        // Truncate the log at the mismatching entry. Truncation does not help if the entry is
-        // before the log's base (`unanchored`), because replay has already applied the entries
-        // after it.
+        // Truncate the log at the entry whose chain hash does not match. That does not help for an
+        // entry from before the start of the log (`unanchored`), because replay has already applied
+        // the entries after it.
         OpenError::WrongChain { segment, at, .. } if replay.unanchored.is_none() => Some((segment.0, *at)),
         _ => None,
     })
@@ -243,9 +243,9 @@ struct Seen {
     highest_index: u64,
 }
 
-/// Searches a segment, from position `from` on, for intact hard states and entry headers. If the
-/// header block is lost, hard states from an earlier use of the file count too: keeping an old vote
-/// is harmless, but losing a vote is unsafe.
+/// Searches a segment for intact hard states and entry headers, starting at file position `from`.
+/// If the header block is lost, hard states left over in a recycled file count too: keeping an old
+/// vote is harmless, but losing a vote is unsafe.
 fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenError> {
     let mut seen = Seen::default();
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
@@ -333,7 +333,8 @@ impl Work {
             salt: self.opening.salt,
             segment: id,
             position: self.kept,
-            // Mark all earlier bytes as synced: the file gets its final name only after a sync.
+            // Declare all earlier bytes as synced. That is safe, because the file gets its final
+            // name only after a sync.
             watermark: self.kept,
             known_commit: self.known_commit,
             head_crc: (self.kept / BOUNDARY) as u32,

@@ -102,7 +102,7 @@ pub(crate) struct RestOfFile {
 }
 
 impl RestOfFile {
-    /// The end of the range to erase for a torn write that began at `at`.
+    /// The end position of the bytes that recovery must erase, for a torn write that began at `at`.
     pub(crate) fn cut_to(&self, at: u64) -> u64 {
         if self.stale {
             // In a reused file, nonzero bytes may be old data. Count as torn only this segment's
@@ -169,8 +169,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         }
     }
 
-    /// Whether the record prefixes in `from..to` are all intact and show only log entries. The
-    /// payloads may be damaged.
+    /// Whether the byte range `from..to` is exactly filled with log entries whose record prefixes
+    /// are intact. The payloads may be damaged.
     pub(crate) fn frames_fill(&mut self, from: u64, to: u64) -> io::Result<bool> {
         let mut at = from;
         while at < to {
@@ -236,8 +236,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         };
         Ok(match prefix.kind {
             RecordKind::Frame => self.frame(prefix)?.map(|header| (Content::Frame(header), None)),
-            // A hard state record stores its own file position (in `head_crc`). Verify that
-            // position, because recovery writes to it to repair a damaged copy.
+            // A hard-state record stores its own file position in the field `head_crc`. Verify the
+            // stored position, because recovery writes there when it repairs a damaged copy.
             RecordKind::HardState if prefix.copy == 0 && u64::from(prefix.head_crc) * BOUNDARY != prefix.position => {
                 Err(Flaw::Bad("a hard state that names another place"))
             }
@@ -409,7 +409,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     /// Searches a file that has lost its header block for records that carry the file's segment id.
-    /// Also returns the position at which a torn first write into the file would end.
+    /// Also returns the end of the bytes to erase, in case those records are a torn first write.
     pub(crate) fn records(&mut self) -> io::Result<(RecordsIn, u64)> {
         let whole = self.len;
         let start = OPENING_BYTES.min(whole);
@@ -421,8 +421,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         }
 
         let rest = self.scan_rest(start)?;
-        // `Scanner::scan_rest` skips the record at `start`, so separately read the synced file
-        // position (watermark) that this record stores.
+        // `Scanner::scan_rest` skips the record at `start`. So read that record's watermark (the
+        // file position that it reports as synced) separately.
         let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
         let proven = rest.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, rest.cut_to(start)))

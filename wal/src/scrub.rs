@@ -23,7 +23,7 @@ use crate::scan::{Content, Probe, Scanner};
 use crate::types::LogBase;
 use crate::view::UNREADABLE;
 
-/// The description of the damage of a deleted segment.
+/// The damage message for a segment whose file is missing.
 pub(crate) const MISSING: &str = "the file is missing";
 
 /// Object-safe access to segment files, so that readers need not be generic over the [`Disk`].
@@ -117,8 +117,8 @@ pub enum ScrubError {
     /// [`crate::repair::SegmentRepair`].
     #[error("{damage}")]
     Damaged {
-        /// The damaged bytes. The reported entries may extend to the end of the segment, because
-        /// scrubbing stops at the first damage.
+        /// The damaged byte range and the affected entries. The entries may extend to the end of
+        /// the segment, because scrubbing stops at the first damage.
         damage: Box<Damage>,
         /// The position from which to continue scrubbing: the start of the next segment.
         skip: ScrubPosition,
@@ -203,7 +203,8 @@ impl LogReader {
         let present = self.files().segment_ids()?;
         absent.retain(|id| !present.contains(id));
 
-        // A segment may have been trimmed in the meantime.
+        // Confirm each missing file by a scrubbing step, because its segment may have been trimmed
+        // in the meantime.
         let confirm = |segment| match self.scrub(ScrubPosition { segment, inside: None }, 0) {
             Err(ScrubError::Damaged { damage, .. }) => Some(*damage),
             _ => None,

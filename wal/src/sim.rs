@@ -84,8 +84,7 @@ struct State {
     random: u64,
     capacity: Option<u64>,
     faults: Vec<ScheduledFault>,
-    /// Injected faults. Each is paired with the number of the modifying disk call (counted by
-    /// `changes`) that it makes fail.
+    /// Injected faults, each paired with the value of the counter `changes` at which it strikes.
     change_faults: Vec<(u64, Fault)>,
     calls: BTreeMap<Op, u64>,
     changes: u64,
@@ -110,8 +109,8 @@ enum NameChange {
 }
 
 impl SimDisk {
-    /// Creates an empty directory. `seed` determines the disk's random numbers, and how many bytes
-    /// a failed write still writes.
+    /// Creates an empty directory. `seed` determines the disk's random numbers, including the
+    /// number of bytes that a failed write leaves in the file.
     #[must_use]
     pub fn new(seed: u64) -> SimDisk {
         SimDisk::with(State { random: seed, ..State::default() })
@@ -184,9 +183,9 @@ impl SimDisk {
         found
     }
 
-    /// Like [`SimDisk::crash`], but the caller picks the surviving changes: `keep` is called with
-    /// each position in the list [`SimDisk::unsynced`]. Injected faults and a scheduled power cut
-    /// are not copied.
+    /// Like [`SimDisk::crash`], but the caller picks the surviving changes. The change at position
+    /// `n` of [`SimDisk::unsynced`] survives if `keep(n)` is true. Injected faults and a scheduled
+    /// power cut are not copied.
     #[must_use]
     pub fn crash_keeping(&self, mut keep: impl FnMut(usize) -> bool) -> SimDisk {
         let state = self.state();
@@ -231,8 +230,8 @@ impl SimDisk {
         state.change_faults.push((at, fault));
     }
 
-    /// Cuts the power after this many more modifying calls: all further calls fail. The test can
-    /// then continue with [`SimDisk::crash`].
+    /// Schedules a power cut. The argument `changes` is the number of modifying calls that still
+    /// succeed; all later modifying calls fail. The test can then continue with [`SimDisk::crash`].
     pub fn power_off_after(&self, changes: u64) {
         let mut state = self.state();
         state.power_off_after = Some(state.changes + changes);
@@ -259,7 +258,7 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// Makes the limit of [`SimDisk::full`] a quota, which [`Disk::free_bytes`] does not show.
+    /// Hides the space limit of [`SimDisk::full`] from [`Disk::free_bytes`], to simulate a quota.
     pub fn hide_capacity(&self) {
         self.state().hides_capacity = true;
     }

@@ -13,7 +13,8 @@ use crate::error::{AppendError, CreateError, OpenError};
 use crate::log::Wal;
 use crate::types::{Identity, Options};
 
-/// The ids of real clusters are random.
+/// The default identity of a standalone log. It does not collide with real clusters, whose ids are
+/// random.
 const STANDALONE: Identity = Identity { cluster: u128::from_be_bytes(*b"a standalone log"), node: 1, incarnation: 1 };
 
 impl Wal<RealDisk> {
@@ -80,7 +81,7 @@ fn create_directory(dir: &Path) -> io::Result<()> {
         _ => {}
     }
 
-    // Without this sync, a power failure could lose the directory's name and so the whole log. The
-    // name of an existing directory may be unsynced too.
+    // Sync the parent directory, or a power failure could lose `dir` and with it the whole log. Do
+    // so even if `dir` existed, because its directory entry may not be synced yet.
     RealDisk::open(dir.join("..")).sync_dir()
 }

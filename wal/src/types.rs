@@ -13,8 +13,8 @@ pub struct Identity {
     pub cluster: u128,
     /// The node's id in the cluster, from 1.
     pub node: u64,
-    /// Chosen at random when this data directory was created. This number distinguishes the
-    /// original node from a node whose directory was wiped or copied.
+    /// A random number, chosen when this data directory was created. It distinguishes the original
+    /// node from a node whose directory was wiped or copied.
     pub incarnation: u128,
 }
 
@@ -116,7 +116,7 @@ pub struct LogBase {
 }
 
 impl LogBase {
-    /// The state of a log whose last entry has this header.
+    /// The position in the log of the entry with this header.
     #[must_use]
     pub fn after(header: &graven_frame::Header) -> LogBase {
         LogBase {
@@ -136,8 +136,8 @@ pub struct Waypoint {
     pub index: u64,
     /// Log offset of the first client record after this possible trim position.
     pub next_offset: u64,
-    /// Size in bytes of the log up to this waypoint (possible trim position). Only differences
-    /// between waypoints from the same call of [`crate::LogReader::waypoints`] are meaningful.
+    /// Size in bytes of the log up to this possible trim position. Only the differences between
+    /// sizes from the same call of [`crate::LogReader::waypoints`] are meaningful.
     pub bytes: u64,
     /// Upper bound on the timestamps of all entries before this possible trim position.
     pub timestamp_ms: u64,

@@ -28,7 +28,8 @@ const MAPS_MAX: usize = 8;
 
 /// Read-ahead size after a seek. It is small, because often only a record header is read.
 const LOOK_UP_BYTES: u64 = 8 << 10;
-/// Read-ahead size for sequential reads. It equals the amount that a subscription reads at a time.
+/// Read-ahead size for sequential reads. It matches the batch size in which a client's subscription
+/// reads the log.
 const READ_ON_BYTES: u64 = 64 << 10;
 
 /// The damage message for a read that failed with a media error such as `EIO`.
@@ -121,8 +122,8 @@ impl View {
         }
     }
 
-    /// Closes the readers' handle (`View`) to a segment that was removed from the log's index.
-    /// Returns weak references that stay alive as long as any reader can still read the file.
+    /// Closes this handle after its segment was removed from the log's index. Returns weak
+    /// references that stay alive as long as any reader can still read the segment's file.
     pub(crate) fn release(self: Arc<View>) -> Vec<Lease> {
         let view: Arc<dyn std::any::Any + Send + Sync> = Arc::clone(&self) as _;
         let lease = Arc::downgrade(&view);

@@ -6,9 +6,10 @@
 //! its CRC, segment id, salt and position are right, so bytes in a payload cannot be mistaken for a
 //! record.
 //!
-//! Overwritten entries may lie between two points, but their log index is never below that of the
-//! second point (`until`), because an entry that overwrites others always gets its own index point.
-//! So up to `until`, indexes, offsets and timestamps never decrease.
+//! The search ends at the log index of the second index point, called `until`. Overwritten entries
+//! may lie between the two points, but never with an index below `until`, because an entry that
+//! overwrites others always gets its own index point. So up to `until`, indexes, offsets and
+//! timestamps never decrease.
 
 use graven_frame::{HEADER_BYTES, Header, decode_header};
 
@@ -36,8 +37,9 @@ const NEAR_KEYS: u64 = 3;
 /// records can only be scanned forwards.
 const AIM_LOW_BYTES: u64 = 512;
 
-/// Advances `located` by interpolation search to the last entry whose key is at most `wanted`, or
-/// to shortly before that entry. Best effort: damaged records are left for [`walk`] to report.
+/// Moves the scan position `located` forward by interpolation search. The target is the last entry
+/// whose key (index, offset or timestamp) is at most `wanted`; the search may stop shortly before
+/// it. Best effort: damaged records are left for [`walk`] to report.
 pub(crate) fn approach(
     located: &mut Located,
     wanted: u64,
@@ -119,8 +121,8 @@ fn is_at(prefix: &Prefix, source: &Source, at: u64) -> bool {
     prefix.salt == source.view.salt && prefix.segment == source.view.id && prefix.position == at
 }
 
-/// Scans entry headers from `located` on, and returns the first entry for which `stop` is true.
-/// `stop` must accept an entry before index `located.until`.
+/// Scans entry headers, starting at the position `located`, and returns the first entry for which
+/// `stop` is true. `stop` must be true for some entry with an index below `located.until`.
 pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&ScannedEntry) -> bool) -> Result<ScannedEntry, ReadError> {
     let source = &located.source;
     let written = source.written;

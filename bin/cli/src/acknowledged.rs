@@ -18,7 +18,7 @@ pub(crate) struct Acknowledged {
     term: Option<u64>,
 }
 
-/// The kind of destination, which decides the format of the report.
+/// Where `graven append` sends the records. Decides the format of the printed offsets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Destination {
     LogOrStream,

@@ -54,7 +54,7 @@ pub(crate) struct Append {
     /// Append records of this size instead of lines
     #[arg(long, value_name = "BYTES", value_parser = parse_chunk)]
     chunk: Option<usize>,
-    /// Records in one atomic call [default: all that wait, up to 1M]
+    /// Records in one atomic call [default: all input read but not yet sent, up to 1 MiB]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     batch: Option<u32>,
     /// Print `FIRST..LAST` for each acknowledged call
@@ -66,7 +66,7 @@ pub(crate) struct Append {
     /// Append only if the first record gets this offset
     #[arg(long, value_name = "OFFSET")]
     expect: Option<u64>,
-    /// Append to this stream, which is created if it does not exist; the offsets are its own
+    /// Append to this stream, created if needed; offsets count within the stream, not the log
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
     /// Append to this topic, each record to the partition of its key; atomic for each partition
@@ -87,7 +87,7 @@ pub(crate) struct Append {
     /// raw (the input is the payloads) or json (lines as `graven read --format json` prints them)
     #[arg(long, value_enum, default_value = "raw", hide_possible_values = true)]
     format: Format,
-    /// Append only while the lock with this fence is held: $GRAVEN_FENCE under `graven lock`
+    /// Append only while the lock with this fencing token is held ($GRAVEN_FENCE in `graven lock`)
     #[arg(long, value_name = "FENCE", value_parser = parse_fence)]
     lock: Option<u64>,
     /// Store the records now, and append them at this time, as in @2027-01-31T12:00:00Z
@@ -244,7 +244,7 @@ impl Append {
         })
     }
 
-    /// Creates the stream or topic after an input without records, unless it exists.
+    /// Creates the target stream or topic unless it exists. Called when the input had no records.
     async fn create_empty(&self, client: &Client) -> CliResult {
         if let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) {
             client.stream(name).create(StreamAttributes::default()).await?;
@@ -302,8 +302,8 @@ impl Append {
         }
     }
 
-    /// The destination and time for scheduled records; `None` unless the records are scheduled for
-    /// a stream or a topic.
+    /// Where and when the records of `--at` or `--in` are to be appended. `None` without these
+    /// options, or if the target is neither a stream nor a topic.
     fn schedule(&self) -> Option<Schedule> {
         let (name, placement) = match self.only_stream() {
             Some(stream) => (stream, Placement::Stream),
@@ -336,7 +336,8 @@ async fn check_receipts(client: &Client) -> CliResult {
 /// Where the records go.
 enum Route {
     Log,
-    /// All records go to one stream. Holds the partition number to report.
+    /// All records go to one stream. The number is the partition under which their offsets are
+    /// printed.
     Stream(u32, NamedStream),
     /// The records go to a topic, and each record's key selects the partition.
     ByKey(TopicWriter),
@@ -398,11 +399,11 @@ struct Run {
     out: Out,
     acknowledged: Acknowledged,
     destination: Destination,
-    /// The partitions of the batches that are not acknowledged yet.
+    /// The partition number of each batch that was sent and is not acknowledged yet, oldest first.
     sent: mpsc::Receiver<u32>,
     progress: Progress,
     acks: bool,
-    /// Set with `--receipt`.
+    /// Where to request a receipt for each acknowledged batch; `None` without `--receipt`.
     receipts: Option<ReceiptSource>,
     json: bool,
 }
@@ -475,8 +476,8 @@ impl Run {
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
 
         if let Some(ReceiptSource { client, stream }) = &self.receipts {
-            // Later batches may be stored too, so a failure here must not report the outcome
-            // *refused*.
+            // If a receipt cannot be fetched or printed, report the outcome *unknown* instead of
+            // *refused*, because later batches may be stored too.
             let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
             for first in (ack.first..=ack.last).step_by(RECEIPT_RECORDS_MAX as usize) {
                 let count = (ack.last - first + 1).min(RECEIPT_RECORDS_MAX.into());

@@ -73,7 +73,8 @@ async fn archive_now(client: &Client, global: &Global) -> CliResult<ArchiveProgr
         }
 
         let next = client.run(&ArchiveNow(Some(last.goal))).await?;
-        // Attempts that fail again and again are work, but no progress.
+        // The leader's work counter also rises with each failed attempt, so the counter shows
+        // progress only while the leader waits for nothing.
         let is_working = next.work != last.work && next.waits_for.is_none();
         if is_working || (next.front, next.step) != (last.front, last.step) {
             last_progress = Instant::now();
@@ -87,7 +88,8 @@ async fn archive_now(client: &Client, global: &Global) -> CliResult<ArchiveProgr
     Ok(last)
 }
 
-/// Waits until every reachable node uses the archive file that archiving step `step` wrote.
+/// Waits until every reachable node uses the archive file that was written by the archiving pass
+/// with the sequence number `step`.
 async fn until_in_use(client: &Client, step: u64) {
     while client.status().await.nodes.iter().any(|node| numbers(node).is_some_and(|[.., own, _]| own < step)) {
         tokio::time::sleep(FOLLOWERS_POLL).await;

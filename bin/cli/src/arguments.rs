@@ -91,8 +91,8 @@ fn allow_dashes(command: Command, escape: Escape) -> Command {
         if arg.is_last_set() && escape == Escape::EndsOptions {
             return arg.last(false).trailing_var_arg(true);
         }
-        // If `--` only ends the options, nothing separates an optional argument from the program to
-        // run, so make the argument required.
+        // Make the positional arguments required. If `--` only ends the options, clap could not
+        // tell an optional argument from the name of the program to run.
         if arg.is_positional() && needs_program && escape == Escape::EndsOptions {
             arg = arg.required(true);
         }

@@ -18,7 +18,7 @@ use super::{Global, context};
     after_help = "Example: graven audit --since 24h\n\nThe cluster keeps the newest 10,000 events. Needs the role admin."
 )]
 pub(crate) struct Audit {
-    /// Only events from this time on, as in 2027-01-31T12:00:00Z, or of the last 24h
+    /// Only events since this time (2027-01-31T12:00:00Z), or within this duration (24h)
     #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     since: Option<u64>,
 }

@@ -1,9 +1,10 @@
-//! `graven certs authority`: replaces the cluster's certificate authority while the cluster keeps
-//! running.
+//! `graven certs authority`: replaces the cluster's certificate authority (CA) while the cluster
+//! keeps running.
 //!
 //! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
-//! trusts and which certificate the member presents. This method also works with nodes of earlier
-//! versions. It needs the CA's key, so about an outside authority the members are asked instead.
+//! trusts and which certificate the member presents, even if the member runs an earlier version.
+//! These handshakes need the CA's key. The key of an external CA (an "outside authority") is not
+//! available, so in that case the members' status reports are read instead.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -32,7 +33,8 @@ use super::{Global, init, out, requests};
 
 /// Nodes reload changed certificate files within this time.
 const RELOAD_WAIT: Duration = Duration::from_secs(6);
-/// The file in the second authority's directory that marks its requests as written.
+/// A marker file in the new CA's directory. It records that the certificate signing requests for
+/// that CA have been written.
 const REQUESTED: &str = "requested";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -44,16 +46,16 @@ const PROBE_PAUSE: Duration = Duration::from_millis(500);
     after_help = "Example: graven certs authority --renew --dir cluster\n\nEach step prints which files to copy where. Nodes and graven's own clients load them while they run; most HTTP and Kafka clients need a restart."
 )]
 pub(crate) struct Replace {
-    /// Create a second authority that is trusted beside the first, which goes on signing
+    /// Create a second authority and trust both; the first one keeps signing
     #[arg(long)]
     renew: bool,
-    /// Let the second one sign; exit 4 names members that do not trust it yet
+    /// Sign with the second authority; exit 4 lists the members that do not trust it yet
     #[arg(long)]
     switch: bool,
-    /// End the first one; exit 4 names who still uses it
+    /// Stop trusting the first authority; exit 4 lists who still uses it
     #[arg(long)]
     retire: bool,
-    /// Go back to the first one
+    /// Cancel the replacement, and go back to the first authority
     #[arg(long)]
     cancel: bool,
     /// Retire the first authority even if it is in use, locking out those who still use it
@@ -67,7 +69,8 @@ pub(crate) struct Replace {
     dir: PathBuf,
 }
 
-/// What a member is expected to do with an authority.
+/// What a member is checked for: that it trusts a CA, or that it also has a certificate from that
+/// CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expected {
     Trusts,
@@ -75,7 +78,7 @@ enum Expected {
     Presents,
 }
 
-/// The members that do not do as [`Expected`], and those that do not answer.
+/// The names of the members that failed the [`Expected`] check, and of those that did not answer.
 #[derive(Debug, Default)]
 struct Probed {
     refused: Vec<String>,
@@ -155,7 +158,8 @@ impl Replace {
         )
     }
 
-    /// Fails if the cluster answers, and may have nodes that refuse an outside authority.
+    /// Fails if the cluster's feature level is too low for an external CA. If the cluster does not
+    /// answer, only prints a note.
     async fn check_level(&self, global: &Global) -> CliResult {
         let Ok(client) = self.connect(global).await else {
             out::note(global, "the cluster does not answer; upgrade all nodes before they get the new ca.crt");
@@ -174,15 +178,17 @@ impl Replace {
         }
     }
 
-    /// Writes a request for each node in the directory and for the admin, once for each `second`.
-    /// Returns the paths of the requests.
+    /// Writes a certificate signing request for the admin and for each node in the cluster's
+    /// directory, unless the requests for the new CA `second` were already written. Returns the
+    /// requests' paths.
     fn write_requests(&self, second: &Signer) -> CliResult<Vec<String>> {
         let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut files: Vec<_> =
             homes.map(|home| home.path().join("graven.toml")).filter(|file| file.exists()).collect();
         files.sort();
 
-        // Repeating the step must not replace keys whose requests may be with the authority.
+        // A repeated `--renew` must not generate new keys, because the external CA may already have
+        // the signing requests for the existing keys.
         if !self.second().join(REQUESTED).exists() {
             for file in &files {
                 let config = NodeConfig::load(file).map_err(Failure::config)?;
@@ -313,7 +319,8 @@ impl Replace {
                 replace_users_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
             }
             for file in [AUTHORITY_KEY, CLUSTER_ID, AUTHORITY_CERTIFICATE] {
-                // An authority has either a key or, if it is an outside one, the cluster's id.
+                // The cluster's own CA has a key file, and an external CA has a file with the
+                // cluster's id instead. Remove whichever file the new CA lacks.
                 if second.join(file).exists() {
                     replace_users_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
                 } else if ca.join(file).exists() {
@@ -358,7 +365,8 @@ impl Replace {
         let is_of_second =
             |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
         let mut nodes: Vec<String> = homes.filter(is_of_second).map(|home| quoted(&home)).collect();
-        // Under an outside authority, the admin's certificate cannot be reissued here.
+        // If the old CA is external, this command cannot reissue the admin's certificate. List that
+        // certificate for the user to renew, unless the old CA has signed it.
         let admin = self.dir.join("client.crt");
         if first.authority().is_none() && self.has_admin() && !is_signed(&admin, &self.ca()) {
             nodes.push(quoted(&admin));
@@ -397,7 +405,9 @@ impl Replace {
         context::connect(&Global { client, ..global.clone() }).await
     }
 
-    /// Finds the members that do not do with `signer` what is `expected`, even after a reload.
+    /// Finds the members that do not trust the CA `signer`, or, if `expected` requires it, do not
+    /// present a certificate from that CA. Gives the members time to reload their certificate
+    /// files.
     async fn probe(
         &self,
         client: &Client,
@@ -456,8 +466,8 @@ impl Replace {
         Ok(probed)
     }
 
-    /// Writes the trusted authorities into the cluster directory's `ca.crt`, and returns that
-    /// file's name.
+    /// Writes the certificates of all trusted CAs into the cluster directory's `ca.crt`. Returns
+    /// that file's path, quoted for a shell.
     fn publish(&self) -> CliResult<String> {
         let file = self.dir.join(AUTHORITY_CERTIFICATE);
         let authority = Signer::load(self.ca()).map_err(Failure::usage)?;
@@ -466,7 +476,7 @@ impl Replace {
     }
 
     /// Reissues the cluster directory's admin certificate from the CA that currently signs new
-    /// certificates, unless that is an outside one.
+    /// certificates. Does nothing if that CA is external.
     fn reissue_own(&self) -> CliResult {
         let signer = Signer::load(self.ca()).map_err(Failure::usage)?;
         let Some(authority) = signer.authority().filter(|_| self.has_admin()) else { return Ok(()) };
@@ -474,7 +484,7 @@ impl Replace {
         replace(&issued, &self.dir.join("client.crt"), &self.dir.join("client.key"))
     }
 
-    /// Whether the cluster directory's `client.crt` is still that of the admin.
+    /// Whether the cluster directory's `client.crt` still has the name `admin` and the admin role.
     fn has_admin(&self) -> bool {
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
         tls::check([self.dir.join("client.crt")]).is_ok_and(|reports| reports.iter().any(is_admin))
@@ -509,7 +519,8 @@ fn load(dir: &Path) -> CliResult<Signer> {
     Signer::load_one(dir).map_err(Failure::usage)
 }
 
-/// Asks the members about the authority with this `fingerprint`.
+/// Checks in each member's status report that the member trusts the CA with this `fingerprint`, or
+/// has a certificate from it, as `expected` says. Retries for `RELOAD_WAIT` while any member fails.
 async fn ask(client: &Client, members: &[MemberEntry], fingerprint: &str, expected: Expected) -> Probed {
     let field = if expected == Expected::Trusts { TRUSTED_AUTHORITIES } else { CERTIFICATE_AUTHORITY };
     let deadline = Instant::now() + RELOAD_WAIT;

@@ -35,7 +35,7 @@ pub(crate) struct Backup {
     /// Check every byte of an existing backup, and start a node from a copy; needs no cluster
     #[arg(long, conflicts_with = "node")]
     verify: bool,
-    /// Add to an existing backup what is new
+    /// Update an existing backup with the data that is new since it was made
     #[arg(long, conflicts_with = "verify")]
     update: bool,
     /// Copy from this node instead of any
@@ -122,7 +122,8 @@ impl Observer for Global {
     }
 }
 
-/// A backup to stdout is never retried, because written output cannot be taken back.
+/// Writes a backup to stdout as a tar archive. Never retries, because written output cannot be
+/// taken back.
 async fn copy_to_stdout(copier: &Copier<'_>) -> CliResult<Manifest> {
     let stream = copier.client.backup(copier.node).await?;
     let dir = std::env::temp_dir().join(format!("{STAGING}{:016x}", rand::random::<u64>()));
@@ -166,7 +167,8 @@ async fn hold_log(client: Client, node: Option<String>) {
 }
 
 const HOLD_EVERY: Duration = Duration::from_secs(1);
-/// Long enough to dial a distant node, and short enough to renew the other nodes' pins in time.
+/// Timeout for one round of the requests that pin the nodes' files during a backup. It allows for
+/// connecting to a distant node, but ends before the pins on the other nodes expire.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Maximum number of times that a backup renews its pin on the nodes' files, which covers about
 /// half an hour. After that, a stalled reader of stdout no longer keeps the nodes from freeing disk
@@ -231,7 +233,7 @@ fn contents(manifest: &Manifest) -> String {
     format!("{records}{snapshots}{state_file}, {bytes} bytes, of cluster {cluster_id:032x}")
 }
 
-/// Warns the user of the named snapshots that a backup lacks, if there are any.
+/// Warns the user that the backup lacks the snapshots in `names`, unless the list is empty.
 pub(crate) fn note_skipped(names: &[String], global: &Global) {
     let names = names.join(", ");
     if !names.is_empty() {

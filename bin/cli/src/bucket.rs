@@ -31,10 +31,12 @@ enum Action {
     Verify,
 }
 
-/// How often to ask again while no node reports uploads.
+/// Interval at which the cluster's status is polled until a leader reports its uploads to the
+/// bucket.
 const LEADER_POLL: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// The leader's uploads, with the keys of `graven bucket status --json`.
+/// The state of the leader's uploads to the bucket. The field names are the JSON keys of
+/// `graven bucket status --json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Uploads {
     url: String,
@@ -49,7 +51,7 @@ pub(crate) struct Uploads {
     failing: Vec<FailingTask>,
 }
 
-/// A needed object that is missing, damaged or refused.
+/// An object that the cluster needs from the bucket, but that is missing, damaged or refused.
 #[derive(Debug, Serialize)]
 struct Finding {
     object: String,
@@ -62,7 +64,8 @@ struct FailingTask {
     problem: String,
 }
 
-/// Parses one of [`BUCKET_LISTS`].
+/// Parses the status field `field`, which is one of [`BUCKET_LISTS`]. Each line has an object or a
+/// task, a tab, and a problem.
 fn list<T>(node: &NodeStatus, field: &str, item: impl Fn(String, String) -> T) -> Vec<T> {
     let Some(Some(NodeValue::Text(text))) = node.more.get(field) else { return Vec::new() };
     let lines = text.lines().filter_map(|line| line.split_once('\t'));
@@ -78,14 +81,16 @@ pub(crate) fn url(node: &NodeStatus) -> Option<String> {
     text(node, BUCKET_URL)
 }
 
-/// Warns of a node that cannot read its archive, because `[bucket]` was removed.
+/// Returns a warning if `node` cannot read its archive because the section `[bucket]` was removed
+/// from its configuration.
 pub(crate) fn needs_bucket(node: &NodeStatus) -> Option<String> {
     let why = text(node, BUCKET_PROBLEM).filter(|_| url(node).is_none())?;
     Some(format!("{} cannot read old records: {why}", node.name))
 }
 
 impl Uploads {
-    /// `None` if no node reports uploads.
+    /// Extracts the upload state from the node with the highest term that reports one. `None` if no
+    /// node does.
     pub(crate) fn of(status: &ClusterStatus) -> Option<Uploads> {
         let of_node = |node: &NodeStatus| {
             let number =
@@ -111,7 +116,8 @@ impl Uploads {
         reports.max_by_key(|(rank, _)| *rank).map(|(_, uploads)| uploads)
     }
 
-    /// A clause about the recovery point.
+    /// Describes the age of the recovery point (the latest restorable moment), for use in a
+    /// message.
     pub(crate) fn age(&self) -> String {
         let seconds = self.lag_ms / 1000;
         match self.recovery_point_ms {

@@ -1,5 +1,5 @@
-//! `graven certs`: certificates of nodes and clients, issued by the authority in `DIR/ca`, or
-//! requested from an outside one.
+//! `graven certs`: creates certificates for nodes and clients. The certificate authority in
+//! `DIR/ca` signs them, or the command writes signing requests for an external authority.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -81,7 +81,8 @@ enum Action {
         /// PEM files
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// The certificates are for http.certificate or kafka.certificate, and need no identity
+        /// The certificates are for http.certificate or kafka.certificate, so they need not
+        /// identify a node or client
         #[arg(long)]
         port: bool,
     },
@@ -98,14 +99,14 @@ enum TokenAction {
     },
 }
 
-/// The names to which a client is restricted.
+/// The options that restrict a client to certain streams, keys, locks, elections and cursors.
 #[derive(Debug, Args)]
 struct Restriction {
     /// Allow only these streams, keys, locks and elections: a name, or a prefix that ends with /
     /// or *, such as 'shop.*'. May be repeated
     #[arg(long, value_name = "PREFIX")]
     only: Vec<String>,
-    /// Like --only, for reading. May be repeated
+    /// Like --only, but allow only reading. May be repeated
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
     /// Allow this cursor in the streams of --read; a final * stands for any rest. May be repeated
@@ -124,7 +125,8 @@ impl Restriction {
     }
 }
 
-/// The options for making a certificate of a cluster.
+/// The options that name the cluster's directory, and choose between a certificate and a signing
+/// request.
 #[derive(Debug, Args)]
 struct Cluster {
     /// The directory that `graven init` or `graven dev` made
@@ -170,7 +172,8 @@ impl Cluster {
         Signer::load(self.dir.join("ca")).map_err(Failure::usage)
     }
 
-    /// The authority that is to sign here and now; `None` with `--request`.
+    /// The local CA that signs the new certificate. `None` with `--request`, which leaves the
+    /// signing to an external CA.
     fn authority<'a>(&self, signer: &'a Signer) -> CliResult<Option<&'a Authority>> {
         match signer.authority() {
             _ if self.request => Ok(None),
@@ -300,7 +303,8 @@ impl Cluster {
     }
 }
 
-/// Long enough for two dials and a request, at round trips of 600 ms.
+/// Timeout for fetching the list of members. It allows for two connection attempts and a request,
+/// at a round-trip time of 600 ms.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
@@ -322,7 +326,7 @@ pub(crate) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliRes
         replace_users_file(path, pem.as_bytes(), mode)
             .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
     }
-    // Best effort: an earlier request is for a key that is gone now.
+    // Remove any old signing request (best effort), because its key has just been replaced.
     let _ = fs::remove_file(certificate.with_extension("csr"));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `graven certs check`: reports what a node or a client would make of certificate and key files.
+//! `graven certs check`: reports whether a node or a client could use the given certificate and key
+//! files.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ pub(crate) fn check(files: &[PathBuf], leaves: Leaves, global: &Global) -> CliRe
     for (at, inspected) in found.iter().enumerate() {
         let file = &inspected.report.file;
         let is_first = at == 0 || found[at - 1].report.file != *file;
-        // If an authority comes first, the fault is the order, and not the key.
+        // If a CA certificate precedes the leaf certificate in its file, skip the key check. The
+        // key would not match, but the real fault is the order of the certificates.
         let is_misordered = inspected.is_authority() && has_holder(file, &found);
         let keys = if is_first && !is_misordered { keys_of(file, files, &found) } else { Vec::new() };
         let key_flaw = || keys.iter().find_map(|key| tls::check_key(file, key).err()).map(|cause| cause.to_string());
@@ -38,9 +40,11 @@ pub(crate) fn check(files: &[PathBuf], leaves: Leaves, global: &Global) -> CliRe
     Err(Failure::new(ErrorCode::Unauthenticated, message).with("unusable", flaws.len()))
 }
 
-/// The keys to compare with the certificate in `file`. A key among `files` belongs to the last
-/// holder before it, or else to the first. Without any, `NAME.key` beside `NAME.crt` counts,
-/// whatever it holds, if this user may read it.
+/// The key files to compare with the certificate in `file`.
+///
+/// A key among `files` belongs to the nearest leaf certificate before it, or to the first leaf
+/// certificate if none precedes it. If no key was given for `NAME.crt`, the `NAME.key` beside it is
+/// used, provided that this user may read it. The contents of that file are not checked here.
 fn keys_of(file: &Path, files: &[PathBuf], found: &[Inspected]) -> Vec<PathBuf> {
     let mut owner = files.iter().find(|file| has_holder(file, found)).or(found.last().map(|last| &last.report.file));
     let mut keys = Vec::new();
@@ -63,7 +67,7 @@ fn keys_of(file: &Path, files: &[PathBuf], found: &[Inspected]) -> Vec<PathBuf> 
     keys
 }
 
-/// Whether `file` has a certificate that is not an authority's.
+/// Whether `file` contains a leaf certificate, that is, one that is not a CA certificate.
 fn has_holder(file: &Path, found: &[Inspected]) -> bool {
     found.iter().any(|one| one.report.file == file && !one.is_authority())
 }

@@ -32,8 +32,8 @@ pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], glob
     let is_swap = has_swapped_addresses(&in_file, &endpoints);
     let line = endpoints_line(endpoints);
     if is_swap {
-        // The swap may be a mistake. The leader would then correct the membership, but nothing
-        // would correct a rewritten file.
+        // Leave the file unchanged, because the members' swapped addresses may be a mistake. The
+        // leader would then correct the membership, but nothing would correct a rewritten file.
         note(global, format_args!("if the nodes have swapped addresses, {} should say {line}", file.display()));
         return Ok(());
     }
@@ -45,8 +45,8 @@ pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], glob
     Ok(())
 }
 
-/// The endpoints of the members `after`. A member that has not moved keeps its address from the
-/// file, which may be a NAT address.
+/// The client file's endpoints after the members have changed from `before` to `after`. A member
+/// that has not moved keeps its address from the file, which may be a NAT address.
 fn updated_endpoints(in_file: &Endpoints, before: &[MemberEntry], after: &[MemberEntry]) -> Endpoints {
     let mut endpoints = Endpoints::new();
     for member in after {
@@ -97,7 +97,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("client.toml");
 
-        // Every usual umask narrows 0o666.
+        // 0o666 shows that the mode is set explicitly: any usual umask would clear some of its
+        // bits.
         for mode in [0o600, 0o666] {
             fs::write(&file, "endpoints = {}\n").expect("a file");
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("a mode");

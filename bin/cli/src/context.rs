@@ -80,7 +80,7 @@ pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
     Ok(Client::connect_over_quic(client_config(global)?).await?)
 }
 
-/// Like [`connect`], but begins on TCP, which is all that appends need.
+/// Like [`connect`], but connects over TCP first, because appends do not need QUIC.
 pub(crate) async fn connect_for_appends(global: &Global) -> CliResult<Client> {
     Ok(Client::connect(client_config(global)?).await?)
 }
@@ -172,7 +172,7 @@ pub(crate) fn without_s3_client(level: LevelFilter) -> Targets {
     Targets::new().with_default(level).with_target("object_store", LevelFilter::OFF)
 }
 
-/// SIGINT and SIGTERM, for commands that clean up or end normally at a signal.
+/// Handlers for SIGINT and SIGTERM, for commands that clean up or exit normally when signalled.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,

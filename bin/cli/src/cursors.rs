@@ -50,8 +50,8 @@ pub(crate) enum Action {
     Get {
         /// The cursor
         name: String,
-        /// Print this if there is no such cursor: an offset, or start or end for `graven read
-        /// --from`
+        /// What to print if the cursor does not exist: an offset, start or end, as
+        /// `graven read --from` takes them
         #[arg(long, value_name = "WHERE", value_parser = parse_default)]
         default: Option<String>,
     },
@@ -77,7 +77,7 @@ pub(crate) enum Action {
         #[arg(value_name = "OFFSET", value_parser = parse_position)]
         offset: From,
     },
-    /// Move records of a work queue to STREAM/failed, whoever holds them
+    /// Move records of a work queue to STREAM/failed, even if a worker holds them
     #[command(after_help = "Example: graven cursor skip billing 17 --stream orders")]
     Skip {
         /// The cursor
@@ -86,12 +86,12 @@ pub(crate) enum Action {
         #[arg(required = true, value_name = "OFFSET")]
         offsets: Vec<u64>,
     },
-    /// Give out now the records of a work queue that wait for redelivery
+    /// Redeliver a work queue's waiting records now, without their delay
     #[command(after_help = "Example: graven cursor retry billing --stream orders")]
     Retry {
         /// The cursor
         name: String,
-        /// The records; without them all that wait
+        /// The records' offsets; if omitted, all records that wait for redelivery
         #[arg(value_name = "OFFSET")]
         offsets: Vec<u64>,
     },

@@ -231,8 +231,8 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
     }
 }
 
-/// Returns an error if the log's first segments are missing: the log must begin right after entry
-/// `due`, but begins later.
+/// Returns an error if the log's first segments are missing. `due` is the index of the entry after
+/// which the log must begin at the latest.
 fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
     let segment = SegmentId(log.segments.first().map_or(1, |first| first.id.0.saturating_sub(1)));
     (due < log.base.index).then_some(OpenError::MissingSegment { segment, first_index: due + 1 })

@@ -153,8 +153,8 @@ pub(crate) async fn keep_committed(
     loop {
         is_last = is_last || tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
         let offset = unsure.unwrap_or_else(|| delivered.offset());
-        // A topic's cursors get a final update even if the log offset is unchanged, because they
-        // may have to skip trimmed records.
+        // Update a topic's cursors one last time even if no further record was delivered, because
+        // the cursors may have to move past trimmed records.
         let is_due = offset > committed || is_last && matches!(cursor.cursor, Target::Topic(_));
         let result = if is_due { cursor.commit(committed, offset).await } else { Ok(()) };
         match result {

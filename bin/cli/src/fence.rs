@@ -21,7 +21,7 @@ pub(crate) struct Fence {
 enum Action {
     /// Print the highest fence so far, 0 if there is none
     Get,
-    /// Set the fence, also to a lower one; 0 allows every append
+    /// Set the fence to any value, even a lower one; 0 allows every append
     #[command(
         after_help = "Example: graven fence set 7\n\nFor a fence that was set too high by mistake. A writer that was kept out may append again: stop it first. Needs the role admin."
     )]

@@ -122,8 +122,8 @@ fn start_guard(
     }
     guard.arg("--").args(command);
     guard.envs(fence.map(|fence| ("GRAVEN_FENCE", fence.to_string())));
-    // Returning drops the `Command`, which closes this process's copy of the guard process's end of
-    // the socket.
+    // The guard's end of the socket becomes its stdin. This process closes its own copy of that end
+    // when the `Command` is dropped on return.
     guard.stdin(Stdio::from(OwnedFd::from(socket))).spawn()
 }
 

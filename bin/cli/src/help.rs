@@ -1,4 +1,4 @@
-//! The list of commands in `graven --help`, under headings, which clap does not offer.
+//! Groups the commands in `graven --help` under headings. clap has no such feature.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,8 @@ struct Group {
     commands: &'static [&'static str],
 }
 
-/// A command that is missing here is listed under [`OTHER`].
+/// The headings of `graven --help`, each with its commands. A command that is missing here is
+/// listed under [`OTHER`].
 const GROUPS: [Group; 7] = [
     Group { heading: "Run nodes", commands: &["dev", "init", "start"] },
     Group { heading: "Write and read", commands: &["append", "read", "stream", "cursor", "work", "transact"] },
@@ -22,7 +23,7 @@ const OTHER: &str = "Other";
 /// Replaces the section "Commands" in clap's help for the whole program. Each command keeps the
 /// lines that clap has aligned and wrapped for it. The help of a subcommand is returned unchanged.
 pub(crate) fn with_headings(help: &str) -> String {
-    // Only the list of the whole program begins with `dev`.
+    // Recognise the top-level help by its first command, `dev`. No list of subcommands begins so.
     let Some((before, rest)) = help.split_once("Commands:\n").filter(|(_, rest)| rest.starts_with("  dev")) else {
         return help.to_owned();
     };

@@ -21,7 +21,7 @@ use super::{Global, requests};
 pub(crate) struct Init {
     #[command(flatten)]
     files: ClusterFiles,
-    /// The address of a single --node that is given by name only
+    /// The node's address, if there is a single --node and it has no =HOST:PORT
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Create the directory of one more node of the cluster in DIR, for `graven member add`
@@ -109,7 +109,7 @@ impl ClusterFiles {
         Ok(NewCluster { dir: self.dir.clone(), nodes, settings: self.settings() })
     }
 
-    /// The outside authority, if `--authority` names one.
+    /// Loads the root certificate of the external CA that `--authority` names, if any.
     pub(crate) fn root(&self) -> CliResult<Option<OutsideRoot>> {
         requests::load_root(self.authority.as_deref())
     }
@@ -132,7 +132,8 @@ fn requests_of(created: &Created) -> Vec<String> {
     requests::beside(&created.node_files, Some(&created.client_file))
 }
 
-/// Adds the key `requests` to a command's JSON, if there are any.
+/// Adds the paths of certificate signing requests, if any, to a command's JSON output as
+/// `requests`.
 pub(crate) fn with_requests(mut value: Value, requests: Vec<String>) -> Value {
     if !requests.is_empty() {
         value["requests"] = requests.into();

@@ -39,7 +39,7 @@ pub(crate) enum Split {
 }
 
 impl Split {
-    /// The JSON variant of this way of splitting the input.
+    /// Converts `Lines` and `Whole` to their variants for JSON input.
     pub(crate) fn for_json(self) -> Split {
         match self {
             Split::Lines => Split::JsonLines,
@@ -164,9 +164,9 @@ const LARGE_CALL_BYTES: usize = 16 << 20;
 /// sending task busy while the next input is read.
 const WAITING_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
-/// Upper bound on the size of a `read --format json` line, as a multiple of its record's size. Such
-/// a line contains the record's headers three times, and a tiny header is ten times as large in
-/// JSON.
+/// Maximum ratio between the size of a `read --format json` line and the size of its record. The
+/// worst case is a record with tiny headers: JSON makes each ten times as large, and the line
+/// contains the headers three times.
 const JSON_GROWTH_MAX: usize = 24;
 /// With `--batch`: how long a batch that is not full waits for more records. The documentation
 /// promises at most 20 ms.
@@ -400,8 +400,8 @@ impl Splitter {
         &mut self.buffer[self.filled..]
     }
 
-    /// Accounts for `read` new bytes in the buffer, and calls `each` for every record that is now
-    /// complete.
+    /// Processes the bytes that were just read into the buffer; `read` is their count. Calls the
+    /// callback `each` for every record that they complete.
     fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
         self.filled += read;
         let mut start = 0;
@@ -464,8 +464,8 @@ impl Splitter {
 mod tests {
     use super::*;
 
-    /// Runs a splitter over `input`, fed in pieces of `step` bytes. Returns the records and the
-    /// result.
+    /// Feeds `input` to a splitter, `step` bytes at a time. Returns the records found, and the
+    /// splitter's error, if any.
     fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), Unfit>) {
         let mut splitter = Splitter::new(how, limit);
         let mut found = Vec::new();

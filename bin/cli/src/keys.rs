@@ -92,7 +92,7 @@ enum Action {
         /// The prefix; without it all keys are watched
         #[arg(default_value = "")]
         prefix: String,
-        /// Begin after this change, not now
+        /// Begin after this revision, instead of now
         #[arg(long, value_name = "REVISION")]
         from: Option<u64>,
     },

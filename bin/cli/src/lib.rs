@@ -165,7 +165,7 @@ pub(crate) struct Global {
     /// Print errors only, no notes
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
-    /// Log what happens to stderr
+    /// Write diagnostic messages to stderr
     #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
     /// Whether the command line has `--timeout`.

@@ -31,7 +31,7 @@ pub(crate) struct Lock {
     options: HoldOptions,
 }
 
-/// Run a command while being the leader of an election, follow its leaders, or list all
+/// Run a command as an election's leader, watch who leads, or list all elections
 #[derive(Debug, Args)]
 #[command(
     override_usage = "graven elect [OPTIONS] <NAME> <VALUE> -- <COMMAND>...\n       graven elect <NAME> --observe\n       graven elect list",
@@ -40,7 +40,7 @@ pub(crate) struct Lock {
 pub(crate) struct Elect {
     /// The name of the election
     name: String,
-    /// What others see of the leader
+    /// The value that observers see while this process is the leader
     value: Option<String>,
     /// Print a line for each leader
     #[arg(long, conflicts_with_all = ["value", "command"])]
@@ -54,7 +54,7 @@ struct HoldOptions {
     /// How long the lock stays taken when this host cannot reach the cluster any more
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Give up when it is not free within this time [default: never]
+    /// Give up if the lock is not free within this time [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// The command
@@ -124,8 +124,8 @@ impl HoldOptions {
         value: &str,
         begun: Instant,
     ) -> CliResult<graven_net::client::Held> {
-        // A claim takes about as long as opening the session did. It gets that time even with a
-        // shorter `--wait`, so that a free lock is always taken.
+        // Acquiring a free lock takes about as long as opening the session did. The deadline allows
+        // for that even if `--wait` is shorter, so that a free lock is always acquired.
         let request_time = begun.elapsed().min(SESSION_WAIT_MIN);
         let until = self.wait.map(|wait| (begun + wait).max(Instant::now() + CLAIM_WAIT_MIN + 2 * request_time));
 
@@ -155,7 +155,7 @@ impl HoldOptions {
     }
 }
 
-/// The result of `work`, or `None` after the deadline `until`.
+/// Awaits the future `work`; `None` if the deadline `until` passes first.
 async fn within<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
     match until {
         Some(until) => tokio::time::timeout_at(until, work).await.ok(),
@@ -163,9 +163,10 @@ async fn within<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Opt
     }
 }
 
-/// The shortest wait for a session: a dial of the leader and a commit, at round trips of 600 ms.
+/// Minimum timeout for opening a session, even if `--wait` is shorter. Enough to dial the leader
+/// and commit one entry at a round-trip time of 600 ms.
 const SESSION_WAIT_MIN: Duration = Duration::from_secs(4);
-/// The shortest wait for a claim, which covers a slow sync.
+/// Minimum timeout for acquiring a lock, even if `--wait` is shorter. Enough for a slow fsync.
 const CLAIM_WAIT_MIN: Duration = Duration::from_millis(100);
 /// Timeout for looking up who holds a lock. The answer only improves an error message.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -79,7 +79,7 @@ enum Action {
         #[command(flatten)]
         loss: Loss,
     },
-    /// Give a member another address, also when it is down or has moved already
+    /// Change a member's address, even if the member is down or has already moved
     #[command(
         after_help = "Example: graven member update n2 --address 10.0.0.9:5470\n\nThe other nodes and the clients then look for the member there. The node itself listens where [listen] in its graven.toml says: change that, and [advertise], and start it. Needs a majority of the voters."
     )]
@@ -90,17 +90,17 @@ enum Action {
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
     },
-    /// Use the features of a new version now, once all members run it
+    /// Enable a new version's features at once; all members must already run that version
     #[command(
         after_help = "Example: graven member finish-upgrade\n\nWithout this command the cluster does so an hour after the last member was upgraded. From then on no member can go back to the older version. A member that was not upgraded, or has not been heard of: exit 4."
     )]
     FinishUpgrade,
 }
 
-/// The option of the commands that change the voters.
+/// The `--allow-loss` option, shared by the commands that change the set of voters.
 #[derive(Debug, Clone, Copy, Args)]
 struct Loss {
-    /// Proceed without snapshots, states and archive files that no running member has
+    /// Do not wait for snapshots, state machine states and archive files that no running member has
     #[arg(long)]
     allow_loss: bool,
 }
@@ -118,8 +118,8 @@ impl Member {
             }
             let before = client.members().await?.members;
             self.execute(&client, global).await?;
-            // The membership change is committed, even if a new leader does not answer this query
-            // for the members in time.
+            // Ignore a failure to list the members, for example after a leader change: the
+            // membership change is already committed.
             match client.members().await {
                 Ok(after) => client_file::follow_members(&before, &after.members, global),
                 Err(_) => Ok(()),
@@ -258,8 +258,8 @@ fn parse_zone(text: &str) -> Result<String, String> {
     check_zone(text).map(|()| text.to_owned()).map_err(|why| format!("the zone {why}"))
 }
 
-/// Gives a new node its zone. A member keeps the zone that it has, so that a repeated command
-/// changes nothing.
+/// Assigns `zone` to a node that is being added. An existing member keeps its zone, so that
+/// repeating the command changes nothing.
 async fn maybe_assign_zone(
     client: &Client,
     name: &str,
@@ -320,15 +320,16 @@ async fn ask_new_node<T>(
     })
 }
 
-/// How much a member lacks. Lags are compared by their log entries first.
+/// How many log entries and files a member still lacks. Ordered by `entries` first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Lag {
     entries: u64,
     files: u64,
 }
 
-/// Retries a change of voters until the new voters have the log and the files beside it. Fails if
-/// the awaited member neither reduces its lag nor receives any bytes for `--timeout`.
+/// Retries a change of voters until the new voters have caught up on the log, the snapshots and the
+/// archive files. Fails if the lagging member neither reduces its lag nor receives any bytes for
+/// `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, global: &Global) -> CliResult {
     let mut min_lag = Lag { entries: u64::MAX, files: 0 };
     let mut received = BTreeMap::new();
@@ -356,7 +357,8 @@ async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, glob
             last_progress = Instant::now();
         }
 
-        // The lag alone says little: entries and files have any size, and appends go on.
+        // Received bytes count as progress too. The lag may not shrink for a long time, because one
+        // entry or file can be large, and clients keep appending.
         if let Some(member) = error.details.get("member").and_then(Value::as_str)
             && let Some(bytes) = bytes_received(client, member, lag).await
             && received.insert(member.to_owned(), bytes).is_some_and(|before| before != bytes)
@@ -371,15 +373,17 @@ async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, glob
     }
 }
 
-/// A counter of the bytes that `member` has received of what it lacks; `None` if it does not tell.
+/// A counter of the bytes that `member` has received while catching up; `None` if the member does
+/// not answer.
 async fn bytes_received(client: &Client, member: &str, lag: Lag) -> Option<u64> {
     if !client.nodes().iter().any(|node| node == member) {
-        // A status tells the client the addresses of new members.
+        // Querying the status makes the client learn the addresses of new members.
         client.status().await;
     }
     let values = tokio::time::timeout(REPORT_TIMEOUT, client.node_values(member)).await.ok()?.ok()?;
 
-    // New records do not help a member that lacks only files.
+    // Log writes count as progress only if the member lacks no files, because new records do not
+    // bring it closer to having those files.
     let counts = |name: &str| name == "fetched_bytes_total" || (name == "log_written_bytes_total" && lag.files == 0);
     let counters = values.metrics.iter().filter_map(|(name, value)| match value {
         NodeValue::Number(bytes) if counts(name) => Some(*bytes),

@@ -53,7 +53,7 @@ impl Out {
         })
     }
 
-    /// Tracks which records the reader of stdout has received, from the record `offset` on.
+    /// Starts tracking which records the reader of stdout has consumed, beginning at `offset`.
     pub(crate) fn track(&mut self, offset: u64) -> Arc<Delivered> {
         Arc::clone(self.delivered.insert(Arc::new(Delivered::new(&self.file, offset))))
     }
@@ -230,7 +230,7 @@ pub(crate) fn note(global: &Global, text: impl Display) {
     }
 }
 
-/// Says so in a note if this build is not optimised.
+/// Prints a warning if this build is not optimised.
 pub(crate) fn note_slow_build(global: &Global) {
     if let Some(warning) = crate::version::SLOW_BUILD {
         note(global, warning);

@@ -43,8 +43,8 @@ pub(crate) struct Read {
     /// First record: start, end, OFFSET, -N (the last N) or @TIME
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
     from: From,
-    /// Start behind the record with this id; exit 4 if another record has its offset. For a topic
-    /// or a prefix, give LOG_OFFSET-TIMESTAMP
+    /// Start after the record with this id; exit 4 if another record has its offset. For a topic or
+    /// a prefix, give LOG_OFFSET-TIMESTAMP
     #[arg(long, value_name = "ID", value_parser = RecordId::parse, conflicts_with_all = ["from", "cursor"])]
     after: Option<RecordId>,
     /// Start at this cursor, and move it past the records that the next program has received. A new
@@ -63,19 +63,19 @@ pub(crate) struct Read {
     /// Read from this node only
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Fail if there is no leader, instead of reading what a node knows
+    /// Fail if there is no leader, instead of reading one node's possibly stale log
     #[arg(long)]
     linearizable: bool,
     /// Read this stream only, with its own offsets
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
-    /// Read all partitions of this topic, in the order and with the offsets of the log
+    /// Read all partitions of this topic, in log order and with log offsets
     #[arg(long, value_name = "NAME", conflicts_with = "stream")]
     topic: Option<String>,
     /// Read only this partition of the topic, with its own offsets
     #[arg(long, value_name = "N", requires = "topic", conflicts_with_all = ["stream", "prefix"])]
     partition: Option<u32>,
-    /// Read all streams whose names begin with this, in the order and with the offsets of the log
+    /// Read all streams whose names begin with this, in log order and with log offsets
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["stream", "topic", "cursor"])]
     prefix: Option<String>,
     /// Skip records that were trimmed, instead of failing
@@ -337,7 +337,7 @@ async fn follow(
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
 }
 
-/// Adds the next step to a node's refusal of a start that was trimmed.
+/// Adds the advice to use `--skip-trimmed` to a `Trimmed` error.
 fn advise_skipping(mut failure: Failure) -> Failure {
     if let Failure::Error(error) = &mut failure
         && error.code == ErrorCode::Trimmed
@@ -362,7 +362,8 @@ async fn check_node(client: &Client, name: &str) -> CliResult {
     Ok(())
 }
 
-/// Tells the user what a read of compacted streams may lack if it begins at the offset `from`.
+/// Warns if a read of compacted streams that starts at the offset `from` may miss deletions, or
+/// fails with `--strict`. Compaction has removed tombstones before the offset `tombstones_end`.
 fn check_compacted_start(args: &Read, from: u64, tombstones_end: u64, global: &Global) -> CliResult {
     if let From::Last(count @ 2..) = args.from
         && let Some(name) = &args.stream
@@ -386,7 +387,7 @@ fn check_compacted_start(args: &Read, from: u64, tombstones_end: u64, global: &G
     Ok(())
 }
 
-/// Resolves when the clock passes `time`. Never resolves for `None`.
+/// Resolves at `time`, in Unix milliseconds. Never resolves for `None`.
 async fn passed(time: Option<u64>) {
     match time {
         Some(time) => tokio::time::sleep(Duration::from_millis(time.saturating_sub(now_ms()))).await,
@@ -422,8 +423,9 @@ struct Plan {
     until: Option<u64>,
 }
 
-/// Resolves `--from` and `--until` against `known`, the offsets that exist. Returns `None` if there
-/// is nothing to read. The node decides whether the start was trimmed.
+/// Converts `--from` and `--until` to offsets, given the range of existing offsets `known`. Returns
+/// `None` if there is nothing to read. Whether the start offset was trimmed is left to the node to
+/// check.
 fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let Range { start: first, end: next } = known;
     let offset = match args.from {
@@ -462,8 +464,9 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     Ok(Some(Plan { start, until }))
 }
 
-/// Detects a read that reconnects without progress. The subscription alone would retry forever,
-/// because a node that waits for its bucket sends heartbeats before it fails.
+/// Detects a read that keeps reconnecting without progress. The subscription's own timeout misses
+/// one such case: a node that cannot reach its S3 bucket sends heartbeats before it fails, so the
+/// subscription would retry forever.
 #[derive(Default)]
 struct Stall {
     /// The read position at the latest reconnect.
@@ -473,7 +476,8 @@ struct Stall {
 }
 
 impl Stall {
-    /// Notes a reconnect at the offset `next`, which `notice` describes. Fails after `patience`.
+    /// Records a reconnect at the read position `next`. Fails if the position has not advanced for
+    /// longer than `patience`; the error then includes the text `notice`.
     fn check(&mut self, next: u64, patience: Option<Duration>, notice: &str) -> CliResult {
         if self.offset != next {
             *self = Stall { offset: next, since: None };
@@ -487,7 +491,7 @@ impl Stall {
     }
 }
 
-/// Prints records up to `until`.
+/// Prints the subscription's records before the offset `until`.
 ///
 /// # Cancel safety
 /// The next call continues at the same record.
@@ -526,7 +530,8 @@ async fn stream(
             Some(Err(error)) => return Err(error.into()),
             Some(Ok(Item::Records(records))) => {
                 printer.records(&records, until)?;
-                // The output may have ended before these records.
+                // If `--count` or `--until` ended the output, some of these records may be
+                // unprinted, so the read position does not move past them.
                 printer.next = if printer.left > 0 { records.last() + 1 } else { records.first() };
             }
             // Ignore a trim that removed only records before the read position.

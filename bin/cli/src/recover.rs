@@ -1,5 +1,6 @@
 //! `graven recover`: creates a new cluster from one node, when a majority of the voters is lost.
-//! With `--cold-copy`, it marks a node that was put back to an older copy along with all others.
+//! `--cold-copy` is for a different case, in which all nodes' directories were restored from older
+//! copies. It marks one such node, so that the cluster does not reuse fencing tokens or revisions.
 
 use std::path::PathBuf;
 
@@ -29,13 +30,13 @@ pub(crate) struct Recover {
     /// Recover, and lose the acknowledged records that only the lost nodes had
     #[arg(long)]
     accept_data_loss: bool,
-    /// Keep the cluster, whose nodes were all put back to older copies, and begin a new history
+    /// Mark this node after all nodes were put back to older copies; the cluster is kept
     #[arg(long, conflicts_with = "accept_data_loss")]
     cold_copy: bool,
-    /// Keep the access tokens, also those whose revocation only the lost nodes had
+    /// Keep the access tokens, even those whose revocation was stored only on the lost nodes
     #[arg(long)]
     keep_tokens: bool,
-    /// Trust this root of an outside authority, and write requests (.csr) instead of certificates
+    /// Trust this external CA's root, and write signing requests (.csr) instead of certificates
     #[arg(long, value_name = "ROOT.crt", conflicts_with = "cold_copy")]
     authority: Option<PathBuf>,
 }
@@ -129,8 +130,8 @@ fn mark_cold_copy(config: &NodeConfig, tokens: Tokens, global: &Global) -> CliRe
     out::print_done(global, &json!({"name": name, "voided_tokens": voided}), text)
 }
 
-/// Describes the steps of a recovery, and what may be lost. `lacks` is the result of
-/// [`archive_lacks`].
+/// Describes the steps of a recovery, and what may be lost. `lacks` is the offset before which the
+/// surviving node lacks archived records, from [`archive_lacks`].
 fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool) -> String {
     if survivor.interrupted {
         return String::new();

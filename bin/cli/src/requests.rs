@@ -1,4 +1,5 @@
-//! Requests for certificates from an outside authority: the option `--authority`, and the files.
+//! Certificate signing requests (CSRs) for an external CA: the `--authority` option and the `.csr`
+//! files.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +10,14 @@ use super::Global;
 use super::error::{CliResult, Failure};
 use super::out::note;
 
-/// Loads the file that `--authority` names.
+/// Loads the external CA's root certificate from the file given with `--authority`.
 pub(crate) fn load_root(file: Option<&Path>) -> CliResult<Option<OutsideRoot>> {
     file.map(OutsideRoot::load).transpose().map_err(|cause| Failure::usage(format!("--authority: {cause}")))
 }
 
-/// Writes a new key and the request for it beside the file `certificate`, and returns the request's
-/// path. The key of a present certificate stays in the key file, after the new one.
+/// Writes a new private key and its certificate signing request next to the file `certificate`, and
+/// returns the request's path. If a certificate already exists, its key stays in the key file,
+/// after the new key.
 pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<PathBuf> {
     let key = certificate.with_extension("key");
     let request = certificate.with_extension("csr");
@@ -27,7 +29,8 @@ pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<Pa
     Ok(request)
 }
 
-/// The node whose directory is `home`, by its certificate or else by its request.
+/// Reads a node's identity from the certificate in its directory `home`, or else from the
+/// certificate signing request there.
 pub(crate) fn node_in(home: &Path) -> CliResult<NodeIdentity> {
     let certificate = home.join("node.crt");
     let reports = tls::check([&certificate]);
@@ -41,14 +44,14 @@ pub(crate) fn node_in(home: &Path) -> CliResult<NodeIdentity> {
     }
 }
 
-/// The requests that exist beside the configuration files of `nodes` and `client`.
+/// The paths of the existing `.csr` files next to the configuration files `nodes` and `client`.
 pub(crate) fn beside(nodes: &[PathBuf], client: Option<&Path>) -> Vec<String> {
     let nodes = nodes.iter().map(|file| file.with_file_name("node.csr"));
     let requests = nodes.chain(client.map(|file| file.with_file_name("client.csr")));
     requests.filter(|request| request.exists()).map(|request| request.display().to_string()).collect()
 }
 
-/// Tells the user what to do with `requests`, if there are any.
+/// Tells the user to have the CA sign the `.csr` files in `requests`, if there are any.
 pub(crate) fn note_signing(requests: &[String], global: &Global) {
     if !requests.is_empty() {
         note(global, format_args!("first {}", signing(requests)));

@@ -48,7 +48,8 @@ pub(crate) struct Restore {
 /// The part of a backup to restore.
 struct RestorePoint {
     prefix: Prefix,
-    /// The changes that the old cluster made after the end of `prefix`.
+    /// Changes that the old cluster made after the restore point, and that were meant to be
+    /// permanent: token revocations, a raised fencing token, trims and dropped streams.
     undone: Undone,
 }
 
@@ -107,7 +108,7 @@ impl Restore {
         if matches!(&done, Err(Failure::Error(error)) if is_fault_of_bucket(error.code)) && dir.exists() {
             out::note(global, format_args!("{} keeps the fetched objects for the next attempt", dir.display()));
         } else {
-            // Best effort: the directory has only copies of objects.
+            // Best effort: the directory holds only downloaded copies of the bucket's objects.
             let _ = std::fs::remove_dir_all(&dir);
         }
         done.inspect_err(|_| restoration.clean())
@@ -202,8 +203,8 @@ pub(crate) fn note_voided(tokens: &[String], global: &Global) {
     }
 }
 
-/// Tells the user how `--until` affected changes made after that point: token revocations and the
-/// fencing token stay in force, while trimmed records and dropped streams are restored.
+/// Tells the user what became of changes made after the `--until` point. Token revocations and a
+/// raised fencing token stay in force. Trimmed records and dropped streams are restored.
 fn note_undone(undone: &Undone, first: u64, global: &Global) {
     let Undone { revoked, fence, trimmed, dropped } = undone;
     if !revoked.is_empty() {

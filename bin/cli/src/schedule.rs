@@ -28,8 +28,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules all records of `queue`, prints their count and returns it. After an error or a
-    /// signal, the scheduled records are a prefix of the input.
+    /// Schedules all records in `queue` for a later append, then prints and returns their count.
+    /// After an error or a signal, the records scheduled so far are a prefix of the input.
     pub(crate) async fn run(
         &self,
         client: &Client,

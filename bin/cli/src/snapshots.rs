@@ -40,7 +40,7 @@ enum Action {
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Write the newest snapshot of a name to stdout or to a file
+    /// Write the newest snapshot with this name to stdout or to a file
     #[command(
         after_help = "Example: graven snapshot get orders --output orders.db\n\nContinue after the snapshot with `graven read --from OFFSET`. The offset is printed on stderr, and with --json and --output on stdout."
     )]
@@ -53,7 +53,7 @@ enum Action {
     },
     /// List the snapshots and the nodes that have stored each
     List,
-    /// Delete the snapshot of a name from all nodes
+    /// Delete the snapshot with this name from all nodes
     #[command(after_help = "Example: graven snapshot drop orders\n\nThe name then no longer limits `graven trim`.")]
     Drop {
         /// The name

@@ -1,4 +1,5 @@
-//! `graven space`: shows each node's disk space, and the holds that keep space from being freed.
+//! `graven space`: shows each node's disk space, and the holds: whatever keeps old data on the
+//! disk.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ pub(crate) struct NodeSpace {
     free_bytes: Option<u64>,
     pub(crate) owed_bytes: Option<u64>,
     pub(crate) room_bytes: Option<u64>,
-    /// A limit that the file system does not report. The size and the free bytes respect it.
+    /// A disk limit that the file system does not report, such as a quota. `size_bytes` and
+    /// `free_bytes` take this limit into account.
     pub(crate) quota_bytes: Option<u64>,
 }
 
@@ -53,7 +55,8 @@ impl NodeSpace {
         let free_bytes = number(node, QUOTA_FREE_BYTES).into_iter().chain(node.disk_free_bytes).min();
         let room_bytes = number(node, ROOM_BYTES).min(free_bytes);
 
-        // A node also sets aside what it has used of its current segment, to allocate the next one.
+        // The reserved space is the free space minus the room for new data. It includes space for
+        // allocating the next segment: as many bytes as the node has used of its current segment.
         let set_aside = free_bytes.zip(room_bytes).map(|(free, room)| free - room);
         let owed_bytes = if room_bytes == Some(0) { number(node, OWED_BYTES).max(set_aside) } else { set_aside };
         NodeSpace { name: node.name.clone(), size_bytes, free_bytes, owed_bytes, room_bytes, quota_bytes }
@@ -72,12 +75,14 @@ fn tables(nodes: &[NodeSpace], holds: &[Hold]) -> String {
     format!("{nodes}\n{holds}")
 }
 
-/// A hold with its name and remedy, as a part of a sentence.
+/// Formats the largest hold (something that keeps old data on the disk) for use inside a sentence:
+/// its kind, name, size and remedy.
 pub(crate) fn describe(hold: &Hold) -> String {
     format!("the largest hold ({} {:?}, {}): {}", hold.kind, hold.name, human_size(hold.bytes), hold.remedy)
 }
 
-/// Adds the name of the largest hold to a `DiskFull` error, if the client may list the holds.
+/// Extends a `DiskFull` error with the name of the largest hold, which is what keeps the most old
+/// data on the disk. Does nothing if the client may not list the holds.
 pub(crate) async fn name_hold(client: &Client, failure: Failure) -> Failure {
     let Failure::Error(mut error) = failure else { return failure };
     if error.code == ErrorCode::DiskFull
@@ -90,12 +95,13 @@ pub(crate) async fn name_hold(client: &Client, failure: Failure) -> Failure {
     Failure::Error(error)
 }
 
-/// Why a leader refuses new records.
+/// The disk space problem that makes the leader `node` refuse new records, if any.
 pub(crate) fn problem(node: &NodeStatus) -> Option<String> {
     if let Some(NodeValue::Text(text)) = node.more.get(SPACE_PROBLEM)? { Some(text.clone()) } else { None }
 }
 
-/// The line of `graven status` about `restore --until`; `None` while nothing is archived.
+/// The line of `graven status` that gives the earliest time to which a new backup could be
+/// restored; `None` while nothing is archived.
 pub(crate) fn describe_reach(leader: &NodeStatus) -> Option<String> {
     let earliest = UnixTime(number(leader, RESTORE_EARLIEST_MS)?.div_ceil(1000).cast_signed());
     Some(format!("restore --until reaches back to {earliest} in a new backup"))

@@ -30,7 +30,7 @@ pub(crate) struct Start {
     /// The node's graven.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Stop as at SIGTERM when stdin closes, so that the nodes of `graven dev` never outlive it
+    /// Shut down gracefully when stdin closes, so that `graven dev` leaves no nodes behind
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
 }
@@ -182,7 +182,7 @@ impl Replacement {
     }
 
     /// The error for a damaged data directory, with the advice to replace the node. `condition` is
-    /// put before that advice: an "if .., " clause, or empty.
+    /// either empty, or a clause that begins with "if" and is printed before the advice.
     fn of_damaged(&self, what: impl Display, condition: &str) -> Failure {
         let message = format!("{what}; {condition}{}", self.next_step());
         Failure::new(ErrorCode::Damaged, message).with("commands", self.commands.to_vec())
@@ -241,7 +241,8 @@ fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) ->
         OpenError::Missing => replacement.of_missing(format!("{dir} does not exist; is its disk mounted?")),
         OpenError::Empty => replacement.of_missing(format!("{dir} contains no log; is its disk mounted?")),
         OpenError::NotALog { .. } => replacement.of_missing(format!("{dir}: {error}")),
-        // An outside authority also signs for other clusters, so a wrong certificate gets this far.
+        // The cause may be a wrong certificate: an external CA also signs for other clusters, so
+        // another cluster's certificate passes the earlier checks.
         OpenError::WrongCluster { .. } => replacement
             .of_missing(format!("{dir}: {error}; first make sure that tls.certificate is for this cluster and node")),
         OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),

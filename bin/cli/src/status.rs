@@ -146,7 +146,8 @@ pub(crate) async fn lagging_cursors(client: &Client) -> Vec<CursorInfo> {
     asked.ok().and_then(Result::ok).unwrap_or_default().0.into_iter().filter(|cursor| cursor.lag > 0).collect()
 }
 
-/// Long enough for a linearizable read at round trips of 600 ms.
+/// Timeout for listing the lagging cursors. Enough for a linearizable read at a round-trip time of
+/// 600 ms.
 const CURSORS_TIMEOUT: Duration = Duration::from_secs(2);
 const CURSORS_SHOWN: usize = 5;
 
@@ -308,8 +309,8 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     })
 }
 
-/// How long before its expiry a certificate is reported, if its node is of an earlier version and
-/// does not judge that itself.
+/// A certificate causes a warning this long before it expires. Applies only to older nodes, which
+/// do not report an approaching expiry themselves.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
 fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {

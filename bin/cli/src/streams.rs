@@ -39,20 +39,20 @@ enum Action {
         #[arg(long)]
         topics: bool,
     },
-    /// Create a stream with a type, a retention or a time to live; the first append creates one too
+    /// Create a stream with a type, retention or time to live; a first append also creates a stream
     #[command(
         after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4."
     )]
     Create {
-        /// The name: parts with slashes between them
+        /// The stream's name; slashes separate its parts
         name: String,
         /// The media type of its records, for readers over HTTP
         #[arg(long = "type", value_name = "TYPE", default_value = "")]
         content_type: String,
-        /// Drop it when it was not used for this time
+        /// Drop the stream after it has been unused for this long
         #[arg(long, value_name = "TIME", value_parser = parse_ttl, conflicts_with = "expires")]
         ttl: Option<u32>,
-        /// Drop it at this time, as in 2027-01-31T12:00:00Z
+        /// Drop the stream at this time, as in 2027-01-31T12:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_time)]
         expires: Option<u64>,
         /// Also create NAME/1 to NAME/N-1, which Kafka's clients see as partitions of one topic
@@ -74,13 +74,13 @@ enum Action {
         name: String,
         #[command(flatten)]
         retention: Retention,
-        /// Drop it when it was not used for this time, or `never`
+        /// Drop the stream after it has been unused for this long, or `never`
         #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
         ttl: Option<Ttl>,
         /// Remove old records whose keys have later ones
         #[arg(long)]
         compact: bool,
-        /// Stop that
+        /// Turn compaction off
         #[arg(long, conflicts_with = "compact")]
         no_compact: bool,
         /// Add partitions until the topic has N; most keys then go to other partitions
@@ -101,7 +101,7 @@ enum Action {
         /// The name
         name: String,
     },
-    /// Let a stream take no more records, and end its readers
+    /// Close a stream: it accepts no more records, and its readers stop at its end
     Close {
         /// The name
         name: String,
@@ -115,7 +115,8 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct Retention {
-    /// Keep records for this time, `forever`, `until-read` by all cursors, or as the `log` does
+    /// How long to keep records: a duration, `forever`, `until-read` (by all cursors), or `log` (as
+    /// long as the log)
     #[arg(long, value_name = "AGE", value_parser = parse_keep)]
     keep: Option<Keep>,
     /// Keep the newest records up to this size, or `all`
@@ -224,7 +225,8 @@ impl Action {
                 let retention = StreamRetention { keep, keep_bytes };
 
                 let was_missing = match stream.info().await {
-                    // The refusal of the creation names the right that is really needed.
+                    // Ignore a forbidden lookup. If the creation is forbidden too, its error names
+                    // the permission that the user really needs.
                     Err(error) if error.code() == ErrorCode::Forbidden => false,
                     found => found?.is_none(),
                 };
@@ -234,7 +236,8 @@ impl Action {
                     1 => stream.create_with(attributes, retention).await?,
                     _ => stream.create_partitioned(attributes, retention, *partitions).await?,
                 };
-                // After a lost answer, a retry finds the stream that the first attempt created.
+                // If the response was lost and the request was retried, the retry finds the stream
+                // that the first attempt created. That counts as success.
                 let is_own = was_missing && client.repeated_requests() != repeated_before;
                 if !is_new && !is_own {
                     return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));

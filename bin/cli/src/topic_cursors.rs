@@ -1,4 +1,4 @@
-//! `graven cursor --topic`: a cursor in all partitions of a topic.
+//! `graven cursor --topic`: manages the cursors of one name in all partitions of a topic.
 
 use graven_net::client::{Client, TopicCursorInfo};
 use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};

@@ -26,7 +26,7 @@ use super::{Global, context, out};
 
 A condition that does not hold: exit 4."#)]
 pub(crate) struct Transact {
-    /// The file with the lines; `-` is stdin
+    /// The file with the transaction's JSON lines; `-` is stdin
     #[arg(default_value = "-")]
     file: PathBuf,
 }

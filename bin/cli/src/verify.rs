@@ -26,7 +26,7 @@ use super::{Global, backup, context, out};
     after_help = "Example: graven append --receipt contract.txt > receipt.json; graven verify receipt.json\n\nExit 0: confirmed. 3: the copy ends before the records. 4: they were trimmed, dropped or compacted since. 5: the signature is wrong, or its authority unknown. 6: the copy contradicts the receipt. With several receipts, the highest code counts."
 )]
 pub(crate) struct Verify {
-    /// A file of receipts, `-` for stdin, or the JSON of one
+    /// A file of receipts, `-` for stdin, or one receipt as JSON
     receipt: String,
     /// Ask this node [default: the leader]
     #[arg(long, value_name = "NAME", conflicts_with = "backup")]
@@ -41,7 +41,7 @@ pub(crate) struct Verify {
 
 /// What a node or a backup knows about some receipts.
 struct Answers {
-    /// One item for each receipt.
+    /// What the node or backup found for each receipt, in the order of the receipts.
     evidence: Vec<Evidence>,
     chains: Vec<Chain>,
 }
@@ -63,7 +63,8 @@ impl Verify {
             let vouched = match &trusted {
                 Some(trusted) => vouch(&certificate, trusted, trusted, chains.iter()),
                 None => {
-                    // An outside authority also signs for other clusters.
+                    // Only the cluster's own CA is trusted directly. An external CA may sign for
+                    // other clusters too, so it counts only through a chain with this cluster's id.
                     let own: Vec<_> = authorities.iter().filter(|der| is_own_authority(der)).cloned().collect();
                     let chains = chains.iter().filter(|chain| format!("{:032x}", chain.cluster) == receipt.cluster_id);
                     vouch(&certificate, &own, &authorities, chains)
@@ -130,7 +131,8 @@ impl Verify {
             });
         }
 
-        // Nodes of earlier versions know no outside authorities, and not this request either.
+        // Requests the certificate chains only if an external CA may be involved. An older node
+        // supports neither external CAs nor this request, so its refusal counts as no chains.
         let mut chains = Vec::new();
         if self.ca.is_some() || evidence.iter().flat_map(|one| &one.authorities).any(|der| !is_own_authority(der)) {
             let listed = match &self.node {
@@ -180,8 +182,8 @@ impl Verify {
     }
 }
 
-/// Checks that one of `direct` has signed `certificate`, or that one of `chains` leads from it to
-/// one of `authorities`.
+/// Checks that `certificate` is trusted: either a CA in `direct` has signed it, or one of the
+/// certificate `chains` links it to a CA in `authorities`.
 fn vouch<'a>(
     certificate: &[u8],
     direct: &[Vec<u8>],

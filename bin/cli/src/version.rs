@@ -7,8 +7,8 @@ pub(crate) const VERSION: &str = concat!(
     "\nlog format 1, client protocol graven-client/1, peer protocol graven-peer/1, configuration 1"
 );
 
-/// The warning of the commands whose speed could be taken for that of the product; `None` in an
-/// optimised build.
+/// The warning that this build is not optimised; `None` in an optimised build. Commands such as
+/// `bench` and `start` print it, so that nobody judges graven's speed by such a build.
 pub(crate) const SLOW_BUILD: Option<&str> = if graven_node::internals::IS_OPTIMISED {
     None
 } else {

@@ -1,8 +1,8 @@
 //! `graven wal`: inspects, verifies and repairs the log in a data directory.
 //!
 //! Only `repair --accept-data-loss` modifies files. Otherwise the log is scanned through
-//! [`ReadOnlyDisk`], which refuses every write. The list of `inspect --entries` is read without
-//! that wrapper, and so without its progress bar.
+//! [`ReadOnlyDisk`], which refuses every write and shows a progress bar. The exception is the entry
+//! list of `inspect --entries`, which is read directly, without a progress bar.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ enum Action {
         /// Only list the steps (the default)
         #[arg(long, conflicts_with = "accept_data_loss")]
         dry_run: bool,
-        /// Repair, and lose acknowledged entries on this node
+        /// Carry out the repair, even though this node loses acknowledged entries
         #[arg(long)]
         accept_data_loss: bool,
     },
@@ -144,7 +144,7 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
         }
     }
 
-    // If any damaged range destroyed log entries, the message names only such ranges.
+    // If any damaged range destroyed log entries, the error message omits ranges that lost none.
     let destroyed_entries = holes.iter().any(|hole| hole.needs_frames());
     let is_named = |hole: &Hole| hole.needs_frames() || !destroyed_entries;
     let named = flaws.iter().filter(|flaw| match flaw {
@@ -181,8 +181,8 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     }
 }
 
-/// How many damaged log ranges the error message names, and how many other damaged files. The
-/// command's regular output lists all of them.
+/// The error message lists at most this many damaged log ranges, and at most this many other
+/// damaged files. The command's regular output lists all of them.
 const NAMED_MAX: usize = 3;
 
 fn file_json(flaw: &Flaw) -> Value {
@@ -284,8 +284,8 @@ fn vote(vote: Option<u64>) -> String {
     vote.map_or_else(|| "no vote".to_owned(), |node| format!("vote for node {node}"))
 }
 
-/// Reads a log that a running node may be changing. An entry may be added or a segment deleted
-/// during a read, so damage counts only if two reads find it.
+/// Scans a log that a running node may be changing. The node may add an entry or delete a segment
+/// during a scan, so damage is reported only if a repeated scan finds it too.
 fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
     let mut before: Vec<Damage> = Vec::new();
     let mut gone = None;

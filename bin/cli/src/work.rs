@@ -41,7 +41,7 @@ use crate::cursors::start_of;
 /// Maximum size of `GRAVEN_KEY`. Linux refuses an environment variable larger than 128 KiB.
 const KEY_BYTES_MAX: usize = 64 << 10;
 
-/// Run a command for each record of a stream or topic, shared among all who run this
+/// Run a command for each record of a stream or topic; several workers can share the records
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("source").args(["stream", "topic"]).required(true),
@@ -49,7 +49,7 @@ const KEY_BYTES_MAX: usize = 64 << 10;
     after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once; with --to, its output is stored exactly once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
-    /// The stream; of a topic, only partition 0
+    /// The stream; for a topic's name, only partition 0
     #[arg(conflicts_with = "partition")]
     stream: Option<String>,
     /// Work on all partitions of this topic, also on those that are added later
@@ -58,24 +58,26 @@ pub(crate) struct Work {
     /// Work only on this partition of the topic
     #[arg(long, value_name = "N", requires = "topic")]
     partition: Option<u32>,
-    /// The queue: all processes with this cursor share the records
+    /// The cursor that serves as the queue; all workers with this cursor share the records
     #[arg(long, value_name = "NAME")]
     cursor: String,
     /// Within a partition, give out a record only when all earlier ones are finished. The first
     /// worker decides this for the cursor
     #[arg(long)]
     ordered: bool,
-    /// Append each line of the command's stdout to this stream, together with the acknowledgement
+    /// Append each line of the command's stdout to this stream, atomically with acknowledging the
+    /// input
     #[arg(long, value_name = "STREAM")]
     to: Option<String>,
     /// Like --to, for all partitions of a topic: each record goes to the partition of its key
     #[arg(long, value_name = "NAME")]
     to_topic: Option<String>,
-    /// The lines of the output: raw, or json with keys, headers and tombstones, as for `append`
+    /// The format of the command's stdout: raw, or json with keys, headers and tombstones, as for
+    /// `append`
     #[arg(long, value_name = "FORMAT", value_enum, requires = "output", hide_possible_values = true)]
     to_format: Option<Format>,
     /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME. For a whole topic,
-    /// OFFSET is one of the log
+    /// OFFSET is a log offset
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
     from: From,
     /// Run up to N commands at the same time
@@ -93,7 +95,7 @@ pub(crate) struct Work {
     /// How long the records stay reserved if this process dies
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
     lease: Duration,
-    /// End a command that runs longer, and count that as a failure
+    /// Stop a command that runs longer than this, and count that as a failure
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
     limit: Duration,
     /// Move a record to STREAM/failed after N failures
@@ -102,7 +104,7 @@ pub(crate) struct Work {
     /// The delay after the first failure; it doubles each time, up to an hour
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     retry: Duration,
-    /// Handle this cursor's records in STREAM/failed, one at a time, and end; exit 4 if one fails
+    /// Retry this cursor's records in STREAM/failed, one at a time, then exit; exit 4 if one fails
     #[arg(long, conflicts_with_all = ["from", "at_once", "batch", "attempts", "retry", "ordered"])]
     failed: bool,
     /// The command and its arguments
@@ -129,7 +131,7 @@ const FULL_NOTE_EVERY: Duration = Duration::from_secs(60);
 /// How often a worker checks whether a stream's work queue is full.
 const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// State shared by the concurrently running commands of this process.
+/// State shared by all workers of this process. Each worker runs one user command at a time.
 struct Shared<'a> {
     global: &'a Global,
     /// True once this process should exit, which it does as soon as its running commands have
@@ -219,7 +221,8 @@ impl Work {
         })
     }
 
-    /// The topic's name; `None` if the worker reads a single stream or partition.
+    /// The topic's name, if all of its partitions are processed; `None` for a single stream or
+    /// partition.
     fn whole_topic(&self) -> Option<&str> {
         self.topic.as_deref().filter(|_| self.partition.is_none())
     }
@@ -310,8 +313,8 @@ impl Work {
                     }
                     continue;
                 }
-                // The `--ordered` setting differs from the setting of the work queue's cursor, so
-                // retrying is useless.
+                // The cursor was set up with a different `--ordered` setting, so retrying is
+                // useless.
                 Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
                 Err(error) => {
                     tolerate_transient(error, global)?;
@@ -365,8 +368,9 @@ impl Work {
         Ok(())
     }
 
-    /// Implements `--failed`: runs the command again on the records that this cursor moved to
-    /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
+    /// Implements `--failed`: runs the command again on the records that this work queue moved to
+    /// `STREAM/failed`. Progress is stored on that stream, in a cursor with the name from
+    /// `--cursor`.
     async fn redrive(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
         let only = self.partition.unwrap_or(0);
         let partitions = match self.whole_topic() {
@@ -400,8 +404,8 @@ impl Work {
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
     }
 
-    /// Runs the command on the dead letters of one partition. Returns the number of records that
-    /// failed again.
+    /// Runs the command again on one partition's dead letters (the records in `STREAM/failed`).
+    /// Returns the number of records that failed again.
     async fn redrive_partition(&self, partition: u32, letters: &NamedStream, shared: &Shared<'_>) -> CliResult<usize> {
         let Shared { global, stop, .. } = shared;
         let mut options = self.options();
@@ -438,7 +442,8 @@ impl Work {
         Ok(count)
     }
 
-    /// Fails if dead letters remain because another `graven work --failed` holds them.
+    /// Fails if records in `STREAM/failed` remain unprocessed because another
+    /// `graven work --failed` has leased them.
     async fn check_none_left(&self, letters: &NamedStream) -> CliResult {
         let unfinished = letters.cursor(&self.cursor).info().await?.map(|info| info.unfinished).unwrap_or_default();
         let Some(last) = unfinished.iter().max_by_key(|letter| letter.until) else { return Ok(()) };

@@ -77,10 +77,11 @@ impl<M: StateMachine> Node<M> {
     /// node with the missing entries is reachable; the node's status is `recovering` meanwhile.
     ///
     /// # Errors
-    /// [`StartError`], with the message that `graven start` prints. [`StartError::Unmendable`]: the
-    /// log is damaged, every other node has answered, and none has the missing entries; nothing was
-    /// deleted. [`StartError::InDoubt`]: a vote may be lost, so replace the node.
-    /// [`StartError::Store`]: the machine's store does not belong to this log.
+    /// [`StartError`], with the message that `graven start` prints. In particular:
+    /// - [`StartError::Unmendable`]: the log is damaged, every other node has answered, and none
+    ///   has the missing entries. Nothing was deleted.
+    /// - [`StartError::InDoubt`]: the damage may have erased a vote, so replace the node.
+    /// - [`StartError::Store`]: the state machine's store does not belong to this log.
     ///
     /// # Cancel safety
     /// Dropping the future during a repair keeps what is repaired so far. Call `start` again to
@@ -112,16 +113,17 @@ impl<M: StateMachine> Node<M> {
 
     /// Appends a record, and returns the response of this node's state machine. Works on any node.
     ///
-    /// The record is sent again through elections and lost connections, and is applied exactly
-    /// once. Concurrent calls share appends. Once the record is committed, the call waits for this
-    /// node's machine, however far behind that is.
+    /// The record is resent after elections and lost connections, and is applied exactly once.
+    /// Concurrent calls are batched. Once the record is committed, the call waits until this node's
+    /// state machine has applied it, however far the state machine lags.
     ///
     /// # Errors
     /// [`NodeError::Failed`] if the leader refuses the record, if the node's session has expired,
     /// or if no leader confirms anything for 20 seconds. The outcome *refused* means that the
     /// record is not in the log, and *unknown* that it may be there, at most once.
-    /// [`NodeError::Skipped`]: it is applied, without a response. Also [`NodeError::Busy`],
-    /// [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`].
+    /// [`NodeError::Skipped`] if this node received the record within a snapshot, so that it has no
+    /// response. Also [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and
+    /// [`NodeError::Stopped`].
     ///
     /// # Cancel safety
     /// After the future was polled, dropping it does not cancel the record.
@@ -160,8 +162,8 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.propose(&meta, &payload)
     }
 
-    /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the state machine
-    /// first applies everything that was acknowledged before the call.
+    /// Runs the closure `look` on the state machine. With [`Consistency::Linearizable`], the state
+    /// machine first applies everything that was acknowledged before the call.
     ///
     /// If there is no leader, a linearizable query waits for a leader for up to 2 seconds or four
     /// times `raft.election_ms`, whichever is longer.
@@ -213,11 +215,11 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.snapshot().await
     }
 
-    /// Returns a client with the role admin, for members, transfers, status and
-    /// [backups](crate::backup::create()). It needs no client file: this node serves it in the
-    /// process, and reaches the others over its connections to them. So it works only while this
-    /// node runs and is a member. Subscriptions, snapshots and backups are always read from this
-    /// node.
+    /// Returns a client with the admin role, for membership changes, leadership transfers, status
+    /// and [backups](crate::backup::create()). The client needs no client file: this node serves it
+    /// in-process, and reaches the other nodes over its own connections. The client therefore works
+    /// only while this node runs and is a member. Subscriptions, snapshots and backups are always
+    /// read from this node.
     ///
     /// # Errors
     /// The node has stopped, or its certificate files cannot be read.
@@ -225,8 +227,9 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.admin().await
     }
 
-    /// Describes this node for [`MemberChange::Add`](crate::MemberChange::Add), with which an
-    /// [`admin`](Node::admin) on a present member adds it to the cluster.
+    /// Describes this node for [`MemberChange::Add`](crate::MemberChange::Add). To add this node to
+    /// the cluster, submit that change through the [`admin`](Node::admin) client of an existing
+    /// member.
     #[must_use]
     pub fn as_member(&self) -> NewMember {
         let config = self.0.node.config();
@@ -467,7 +470,7 @@ impl<M: StateMachine> Drop for Inner<M> {
     }
 }
 
-/// A client's call; see [`Node::on_call`].
+/// A client's request to the application's handler; see [`Node::on_call`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Call {

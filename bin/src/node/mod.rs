@@ -1,5 +1,5 @@
-//! A running node: the [`daemon`], the same as a [`Server`] in a program, or a [`Node`] with the
-//! program's state machine.
+//! Three ways to run a node: as the [`daemon`], as a [`Server`] that embeds the daemon in a
+//! program, or as a [`Node`] with the program's own state machine.
 
 pub mod daemon;
 mod embedded;

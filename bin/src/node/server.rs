@@ -1,4 +1,4 @@
-//! The whole daemon inside a program.
+//! Runs a node with all features of `graven start` inside another program.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use tokio::task::AbortHandle;
 
 use super::started::{ADDRESS_WAIT, Started, reload, start};
 
-/// A node as `graven start` runs it, with streams, HTTP and Kafka's port, and without a state
-/// machine. It runs on the program's runtime, takes no signals, and writes no pid file.
+/// An embedded node with the features of `graven start`: streams, HTTP and the Kafka port, but no
+/// state machine. It runs on the program's runtime, handles no signals, and writes no pid file.
 ///
 /// Dropping it stops the node at once, as a crash would.
 pub struct Server {

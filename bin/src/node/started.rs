@@ -54,8 +54,8 @@ impl Started {
     }
 }
 
-/// Starts the node, and retries as long as the startup fails for a temporary reason, but not
-/// longer than `patience`. `announce` is called if the node opens its client port for a repair.
+/// Starts the node, retrying temporary failures for at most `patience`. `announce` is called if the
+/// node opens its client port early, while it repairs its log.
 pub(super) async fn start(config: NodeConfig, patience: Duration, announce: Announce) -> Result<Started, StartError> {
     let began = Instant::now();
     let mut warned_at = None::<Instant>;
@@ -118,7 +118,8 @@ async fn start_once(config: NodeConfig, announce: Announce) -> Result<Started, S
 /// How long to keep retrying a startup that fails with `cause`; `None` if the error is permanent.
 fn retry_limit(cause: &StartError) -> Option<Duration> {
     match cause {
-        // The host's clock may not be set yet, or the operator is about to renew the certificate.
+        // Retry for as long as the caller allows: the host's clock may not be set yet, or the
+        // operator may be about to renew the certificate.
         StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. } | TlsError::PortNotCurrent { .. }) => {
             Some(Duration::MAX)
         }
@@ -126,8 +127,8 @@ fn retry_limit(cause: &StartError) -> Option<Duration> {
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.
         StartError::Log { source: OpenError::Locked { .. }, .. } => Some(LOCK_WAIT),
-        // The host may get the address later, for example by DHCP, or an exiting process may still
-        // hold the port.
+        // Retry if a socket cannot be bound: the host may get the address later, for example by
+        // DHCP, or an exiting process may still hold the port.
         _ => {
             let kind = cause.bind_error()?.kind();
             matches!(kind, ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse).then_some(ADDRESS_WAIT)

@@ -50,8 +50,8 @@ pub struct BulkConfig {
 }
 
 impl BulkConfig {
-    /// A configuration for fetching from node `node`, called `name`, at `address`. It has no rate
-    /// limit, a dial timeout of 3 s and a stall timeout of 10 s.
+    /// A configuration for fetching from the node with the given `address`, `name` and id (`node`).
+    /// It has no rate limit, a dial timeout of 3 s and a stall timeout of 10 s.
     #[must_use]
     pub fn new(address: impl Into<String>, name: impl Into<String>, node: u64, local: BulkIdentity) -> BulkConfig {
         BulkConfig {

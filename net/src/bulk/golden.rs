@@ -22,8 +22,8 @@ fn word(value: &impl Debug) -> String {
     text.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default().to_owned()
 }
 
-/// Compares the length-prefixed encoding of each message in `all` with its golden capture. The
-/// capture's name is `what`, the message's index in `all`, and its variant.
+/// Compares the length-prefixed encoding of each message in `all` with its golden capture. Each
+/// capture is named `{what}-{index}-{variant}`.
 fn messages<const LIMIT: usize, T>(captures: &mut Captures, what: &str, all: Vec<T>)
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,

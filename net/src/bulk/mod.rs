@@ -50,7 +50,7 @@ pub trait BulkSource: Send + Sync + 'static {
     /// this list are allowed, too.
     fn roster(&self) -> Roster;
 
-    /// Never called.
+    /// Unused: the server never calls this method.
     #[deprecated(note = "all connections have the same congestion controller")]
     fn congestion(&self) -> Congestion {
         Congestion::default()
@@ -72,8 +72,9 @@ pub trait BulkSource: Send + Sync + 'static {
         Err(Refusal::NoCheckpoint)
     }
 
-    /// Opens a checkpoint for a request. `place` is the request's metadata field. If that field
-    /// encodes a log index, the checkpoint must be at that index or a later one.
+    /// Opens the checkpoint to send in answer to a fetch request. `place` is the request's `meta`
+    /// field. If it holds a log index (8 bytes, little-endian), the checkpoint must be at that
+    /// index or a later one.
     ///
     /// # Errors
     /// As [`BulkSource::checkpoint`].
@@ -90,8 +91,9 @@ pub trait BulkSource: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// Opens a snapshot that matches `wanted`. `begun` is the metadata of a snapshot that the
-    /// fetching node has partly received, or is empty. The partly received snapshot is preferred.
+    /// Opens a snapshot that matches `wanted`. If the fetching node has partly received a snapshot,
+    /// `begun` is that snapshot's metadata, and that snapshot is preferred. Otherwise `begun` is
+    /// empty.
     ///
     /// # Errors
     /// No snapshot matches.

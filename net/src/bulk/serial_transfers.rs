@@ -82,8 +82,8 @@ impl Transfer<'_> {
     }
 }
 
-/// If one chunk takes this long, the active snapshot transfer yields to the next waiting transfer.
-/// Even a busy disk reads a chunk faster.
+/// If sending one chunk takes this long, the active snapshot transfer yields to the next waiting
+/// transfer. Even a busy disk reads a chunk in less time than this.
 const STALL: Duration = Duration::from_secs(1);
 /// Longest pause between two chunks of a snapshot transfer that waits for another transfer. Well
 /// below the receiver's timeout.

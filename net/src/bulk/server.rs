@@ -158,7 +158,8 @@ async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
     }
 }
 
-/// Answers one request, or refuses it if it has no `slot`. Then ends the stream.
+/// Answers one request, then ends the stream. `slot` is the request's permit under the concurrency
+/// limit; without a permit the request is refused as `Busy`.
 async fn serve_stream(bulk: Arc<Bulk>, slot: Option<OwnedSemaphorePermit>, mut send: SendStream, receive: RecvStream) {
     let ended = match slot {
         Some(_slot) => answer(&bulk, &mut send, receive).await,

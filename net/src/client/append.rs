@@ -20,7 +20,8 @@ pub struct AppendOptions {
     /// Append only if the first record gets this offset. Otherwise the append fails with `conflict`
     /// and the detail `next_offset`.
     pub expect: Option<u64>,
-    /// Fencing token, from 1: the append fails with `fenced` if a higher one was used before.
+    /// A fencing token, at least 1. The append fails with `fenced` if a higher token was used
+    /// before.
     pub fence: Option<u64>,
 }
 
@@ -94,8 +95,9 @@ impl Inner {
         }
     }
 
-    /// Refuses metadata above 64 KiB unless the cluster's feature level supports it. An older node
-    /// would close the connection instead, and leave the outcome unknown.
+    /// Refuses record metadata above 64 KiB unless the cluster's feature level shows that all nodes
+    /// support it. An older node would close the connection instead of refusing, and leave the
+    /// append's outcome unknown.
     pub(super) async fn check_meta(&self, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
         let is_large = batch.has_large_meta(|| conditions.head_bytes());
         if !is_large || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL {
@@ -183,8 +185,8 @@ impl Inner {
         }
 
         match self.append_together(&self.of_streams, batch.copy(), conditions).await {
-            // The refusal may be caused by an earlier append to another stream, which closed the
-            // shared session. This append is retried alone, to learn whether it is refused itself.
+            // The refusal may belong to an earlier append to another stream, whose failure closed
+            // the shared session. Retry this append on its own, to learn its real result.
             Err(failure) if is_log_condition(failure.code) && failure.outcome == Outcome::Refused => {
                 self.append_alone(batch, conditions).await
             }

@@ -192,7 +192,8 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
 
         match end {
             End::Superseded => {}
-            // The node's process may have ended, which a QUIC connection to it shows much later.
+            // The TCP connection was lost, perhaps because the node's process ended. Probe the node
+            // at once, because the QUIC connection to it would fail only much later.
             End::Lost if link.tcp().is_some() => tokio::select! {
                 () = pool.pause() => {}
                 () = pool.watch_after(Duration::ZERO, &link) => {}
@@ -225,8 +226,9 @@ enum End {
     Refused(Failure),
 }
 
-/// Resolves when the leader has a TCP connection that can take over from the QUIC connection
-/// `link`. Dials only while appends are being answered. Never resolves for any other `link`.
+/// Dials the leader over TCP, and resolves when that connection can replace the QUIC connection
+/// `link`. Dials only while appends are being answered. Never resolves unless `link` is a direct
+/// QUIC connection over the network.
 async fn connect_tcp(pool: &Arc<ConnectionPool>, link: &Link, progress: &Progress) {
     if link.tcp().is_some() || link.is_forwarded || !pool.route.is_network() {
         return std::future::pending().await;
@@ -295,7 +297,7 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
             return;
         }
 
-        // Waiting longer costs nothing while no append is held back.
+        // Keep waiting for the outstanding answers as long as that delays no unsent append.
         if !sessions.has_work() {
             continue;
         }
@@ -381,7 +383,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     end
 }
 
-/// Resolves when there is a new leader, and the former leader, to which `link` connects, has
+/// Resolves when another node has become the leader, and the former leader (the node of `link`) has
 /// stopped answering appends.
 async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
     pool.other_leader(link).await;
@@ -410,8 +412,9 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
             continue;
         }
 
-        // Any answer to an append resets the count of inconclusive liveness probes, so a slow but
-        // responsive leader is not abandoned.
+        // After several inconclusive liveness probes, dial a standby connection to another node.
+        // Any answer to an append resets the count, so a slow but responsive leader is not
+        // abandoned.
         if sessions.has_sent() && pool.is_in_doubt(link).await {
             doubts_left = doubts_left.saturating_sub(1);
             if doubts_left == 0 {
@@ -450,8 +453,8 @@ impl Progress {
     }
 }
 
-/// Mean time that a stream stays on QUIC before TCP is dialled. A client that appends only briefly
-/// is spared the handshake, and a crowd does not dial at the same moment.
+/// Mean time that an append stream stays on QUIC before the client dials TCP. The delay spares
+/// short-lived clients the handshake. It is randomised, so that many clients do not dial at once.
 const TCP_DELAY: Duration = Duration::from_secs(1);
 /// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
 /// enough to fill the flow-control window in a few writes.
@@ -462,7 +465,7 @@ const CHUNKS_PER_READ: usize = 16;
 /// outstanding answers. If they take longer while appends are queued, the switch is postponed.
 /// Enough for a few fsyncs.
 const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Minimum and maximum backoff after a postponed switch.
+/// Minimum and maximum backoff before retrying a postponed switch to another connection.
 const SWITCH_DELAY_MIN: Duration = Duration::from_millis(200);
 const SWITCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How many times per timeout period the client checks for timed-out appends. A timeout is

@@ -73,8 +73,8 @@ impl Appender {
     /// or bytes in flight is reached.
     ///
     /// # Errors
-    /// This batch was not sent. If it is too large or empty, the appender remains usable. If an
-    /// earlier batch has failed, the appender is closed.
+    /// Any error means that this batch was not sent. If the batch is too large or empty, the
+    /// appender remains usable. If an earlier batch has failed, the appender is closed.
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not sent.

@@ -250,8 +250,8 @@ impl BackupStream {
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
-            // The refusal is treated as temporary, because another node may accept the client's
-            // certificate. The retry loop gives up once every node has failed.
+            // A rejected client certificate is treated as a temporary failure, because another node
+            // may accept it. The retry loop gives up once every node has failed.
             ErrorCode::Unauthenticated if self.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;

@@ -30,7 +30,8 @@ impl Batch {
         Batch::default()
     }
 
-    /// Whether the batch has room for `bytes` more, which the header of a named stream needs.
+    /// Whether the batch can grow by this many bytes. An append to a named stream needs that room
+    /// for the stream header.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES
     }

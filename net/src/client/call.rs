@@ -98,9 +98,9 @@ impl Client {
 }
 
 impl Client {
-    /// The number of idempotent requests that succeeded only after an attempt whose answer was
-    /// lost. Their answers may describe the effect of that attempt. Public only for the `graven`
-    /// command.
+    /// The number of idempotent requests that succeeded on a retry, after the answer to an earlier
+    /// attempt was lost. The retry's answer may reflect changes that the earlier attempt made.
+    /// Public only for the `graven` command.
     #[doc(hidden)]
     #[must_use]
     pub fn repeated_requests(&self) -> u32 {
@@ -156,9 +156,9 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
         let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
         if link.feature_level < needed_level {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
-            // For an operation, the error code is not `unavailable`, because that code would be
-            // retried until the timeout. The caller may have a fallback for old nodes, and should
-            // get to use it at once.
+            // An operation fails with `usage`, because `unavailable` would be retried until the
+            // timeout. The caller may have a fallback for old nodes, and should get to use it at
+            // once.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }

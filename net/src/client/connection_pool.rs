@@ -7,9 +7,9 @@
 //! A handshake costs a node as much as fifty appends, so the client dials one node at a time
 //! ([`super::search`]), and opens the second connection late ([`super::standby`]).
 //!
-//! A node can have one connection of each transport. Each caller names its [`Need`], and a node is
-//! dialled only if no connection meets that need. Such a dial prefers TCP, unless QUIC is needed
-//! now, or was needed before by a client that has never appended.
+//! A node can have one TCP and one QUIC connection. Each caller states its [`Need`], and a node is
+//! dialled only if no connection meets that need. The dial prefers TCP, except in two cases: the
+//! caller needs QUIC, or the client has needed QUIC before and has never appended.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -144,7 +144,8 @@ impl ConnectionPool {
         });
     }
 
-    /// Records what the client does, which decides the transport of later dials.
+    /// Records that the client has needed QUIC, or has appended. That decides whether later dials
+    /// prefer TCP.
     pub(super) fn expect(&self, need: Need) {
         match need {
             Need::Quic => self.has_needed_quic.store(true, Ordering::Relaxed),
@@ -158,8 +159,8 @@ impl ConnectionPool {
         need != Need::Quic && may_append && self.route.is_network()
     }
 
-    /// The failure of the last dial of `node`, unless a dial for `need` would be the first to
-    /// try TCP.
+    /// The failure of the last dial of `node`. Ignored (`None`) if only QUIC has failed so far and
+    /// a dial for `need` would try TCP, which may still work.
     pub(super) fn failure_for<'a>(&self, node: &'a Node, need: Need) -> Option<&'a Failure> {
         node.failure.as_ref().filter(|_| node.has_tcp_failed_too || !self.prefers_tcp(need))
     }
@@ -168,7 +169,7 @@ impl ConnectionPool {
         lock(&self.nodes).get(name)?.live(need)
     }
 
-    /// [`ConnectionPool::link_for`] with QUIC.
+    /// Returns a QUIC connection to the named node: see [`ConnectionPool::link_for`].
     pub(super) fn link_to<'a>(self: &'a Arc<Self>, name: &'a str) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         self.link_for(name, Need::Quic)
     }
@@ -248,7 +249,8 @@ impl ConnectionPool {
         dial(&self.route, &self.tls, self.mtu, name, address, transports, CONNECTION_WINDOW_BYTES).await
     }
 
-    /// Makes `link` the node's connection of its transport, and starts its tasks.
+    /// Stores `link` as the node's TCP or QUIC connection. Starts the tasks that receive its leader
+    /// announcements and that replace it before a certificate expires.
     fn add(self: &Arc<Self>, node: &mut Node, link: Link) -> Arc<Link> {
         self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
         let link = Arc::new(link);
@@ -260,13 +262,13 @@ impl ConnectionPool {
         link
     }
 
-    /// The end of the named node's [`TcpBackoff`], if it has had one.
+    /// When the named node's [`TcpBackoff`] ends or ended; `None` if no delay was set.
     pub(super) fn tcp_backoff_until(&self, name: &str) -> Option<Instant> {
         lock(&self.nodes).get(name)?.tcp_backoff.until
     }
 
-    /// Tries to add a TCP connection to the node of the QUIC connection `beside`. Returns whether
-    /// that node has one now.
+    /// Dials TCP to a node that is connected over QUIC. `beside` is that QUIC connection. Returns
+    /// whether the node has a TCP connection afterwards.
     pub(super) fn add_tcp<'a>(self: &'a Arc<Self>, beside: &'a Link) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let dialled = self.dial(&beside.name, &beside.address, Transports::Tcp).await;
@@ -286,8 +288,8 @@ impl ConnectionPool {
         })
     }
 
-    /// Tries to replace `link` by a connection whose certificates last longer. Returns whether
-    /// `link` is out of the pool.
+    /// Tries to replace `link` by a connection whose certificates expire later. Returns `true` if
+    /// such a connection was made, in which case the pool no longer holds `link`.
     pub(super) fn renew<'a>(self: &'a Arc<Self>, link: &'a Arc<Link>) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             self.reload_certificate();
@@ -340,7 +342,8 @@ impl ConnectionPool {
         self.any_link_for(Need::Quic, |name| avoid == Some(name)).await
     }
 
-    /// [`ConnectionPool::any_link`] for any need, and with several nodes to avoid.
+    /// Like [`ConnectionPool::any_link`], but the caller chooses the transport with `need`, and can
+    /// avoid several nodes.
     pub(super) async fn any_link_for(
         self: &Arc<Self>,
         need: Need,
@@ -350,7 +353,8 @@ impl ConnectionPool {
         let leader = self.view.borrow().leader.clone();
         let rank = |link: &Arc<Link>| (link.view.borrow().term, leader.as_ref() == Some(&link.name));
 
-        // The best node may be connected only over TCP. It is dialled then, unless that has failed.
+        // The preferred node may be connected only over TCP, while the caller needs QUIC. That node
+        // is then dialled over QUIC, unless its last dial failed.
         let is_usable = |node: &&Node| node.live(need).is_some() || node.failure.is_none();
         let best = {
             let nodes = lock(&self.nodes);
@@ -408,7 +412,8 @@ fn open_endpoint() -> Result<quinn::Endpoint, Failure> {
 
 /// Records a failed dial of `node`, which starts a backoff.
 fn record_failed_dial(node: &mut Node, failure: &Failure, transports: Transports) {
-    // The node is down, or cannot be reached over QUIC. Either way TCP deserves another try.
+    // The TCP backoff is reset, so that the next dial may try TCP: the node is either down or
+    // unreachable over QUIC.
     node.tcp_backoff = TcpBackoff::default();
     node.has_tcp_failed_too |= transports == Transports::TcpOrQuic;
 

@@ -48,7 +48,8 @@ impl Route {
         }
     }
 
-    /// The node whose certificate answers a dial of the node `name`.
+    /// The node name to expect in the certificate when the node `name` is dialled. An in-process
+    /// client always gets the local node's certificate.
     fn answering<'a>(&'a self, name: &'a str) -> &'a str {
         match self {
             Route::Network(_) => name,
@@ -75,7 +76,7 @@ pub(super) struct Target {
     window_bytes: u64,
 }
 
-/// A connection on which the node has welcomed the client.
+/// A connection on which the node has accepted the client's hello message.
 pub(super) struct Greeted {
     pub(super) connection: Connection,
     pub(super) welcome: Welcome,
@@ -296,7 +297,8 @@ impl DialError {
     }
 }
 
-/// The detail of a dial's failure if the node runs, but has turned this client away.
+/// Key of a failure detail that is set when a running node accepts no further connection from this
+/// client.
 pub(super) const BUSY: &str = "busy";
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -46,7 +46,7 @@ pub(super) struct Node {
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// Whether one of the failed dials has tried TCP as well as QUIC.
+    /// Whether TCP was also tried in one of the failed dials of this node, and not only QUIC.
     pub(super) has_tcp_failed_too: bool,
     /// Set while dials keep failing with certificate errors.
     pub(super) refused: Option<CertificateFailures>,
@@ -62,7 +62,8 @@ pub(super) struct CertificateFailures {
     pub(super) count: u32,
 }
 
-/// Keeps appends on QUIC for a while after TCP has failed, although the node was up.
+/// Backoff for dialling TCP to a node that is up, but whose TCP dials or connections have failed.
+/// Appends use QUIC meanwhile.
 #[derive(Debug, Default)]
 pub(super) struct TcpBackoff {
     failures: u32,
@@ -71,8 +72,9 @@ pub(super) struct TcpBackoff {
 }
 
 impl TcpBackoff {
-    /// Counts a failed dial or a lost connection. The first one costs no delay, the second about
-    /// 0.8 s, and each further one four times as much.
+    /// Counts a failed TCP dial or a lost TCP connection, and delays the next TCP dial. The first
+    /// failure causes no delay, and the second about 0.8 s. Each further failure quadruples the
+    /// delay.
     pub(super) fn on_failure(&mut self) {
         if self.failures > 0 {
             let delay = TCP_BACKOFF_UNIT.saturating_mul(4_u32.saturating_pow(self.failures)).min(TCP_BACKOFF_MAX);
@@ -81,7 +83,8 @@ impl TcpBackoff {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Counts a lost connection. One with a long `lifetime` restarts the count.
+    /// Counts a lost TCP connection as a failure. If the connection had lasted long, the earlier
+    /// failures are forgotten first.
     pub(super) fn on_loss(&mut self, lifetime: Duration) {
         if lifetime > TCP_PROVEN_AFTER {
             *self = TcpBackoff::default();
@@ -177,7 +180,8 @@ impl Node {
         }
     }
 
-    /// The address that the next dial will use. A second connection first tries that of the first.
+    /// The address that the next dial will use. If the node is already connected over the other
+    /// transport, that connection's address is tried first.
     pub(super) fn next_address(&self) -> String {
         if let Some(link) = self.live(Need::Any).filter(|_| self.failure.is_none()) {
             return link.address.clone();
@@ -211,7 +215,7 @@ impl Node {
         self.links().next().is_some()
     }
 
-    /// The place of the connection that has the transport of `link`.
+    /// The field that holds this node's TCP or QUIC connection, whichever transport `link` uses.
     pub(super) fn slot_for(&mut self, link: &Link) -> &mut Option<Arc<Link>> {
         if link.tcp().is_some() { &mut self.tcp } else { &mut self.quic }
     }
@@ -223,7 +227,8 @@ impl Node {
 }
 
 const TCP_BACKOFF_UNIT: Duration = Duration::from_millis(200);
-/// On a path that lets handshakes through and drops appends, each new attempt stalls them for 2 s.
+/// Maximum delay before TCP is dialled again. It is long because some networks pass TCP handshakes
+/// but drop appends, and there each new attempt stalls appends for 2 s.
 const TCP_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// A TCP connection that has lasted this long shows that TCP works.
 const TCP_PROVEN_AFTER: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use crate::lock::lock;
 use crate::task;
 
 impl ConnectionPool {
-    /// [`ConnectionPool::leader_link_for`] with QUIC.
+    /// Returns a QUIC connection that reaches the leader: see [`ConnectionPool::leader_link_for`].
     pub(super) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         self.leader_link_for(Need::Quic)
     }
@@ -68,8 +68,8 @@ impl ConnectionPool {
         nodes.get(name).is_some_and(|node| node.live(need).is_none() && self.failure_for(node, need).is_some())
     }
 
-    /// Dials QUIC again in the background, if the named node answers only over TCP. The `maintain`
-    /// task dials only nodes without any connection.
+    /// Redials QUIC in the background, if the named node is connected only over TCP. The `maintain`
+    /// task would not do that, because it dials only nodes without any connection.
     fn maybe_redial_quic(self: &Arc<Self>, name: &str) {
         let is_due = lock(&self.nodes).get(name).is_some_and(|node| {
             node.is_connected() && node.next_try <= Instant::now() && node.dialling.try_lock().is_ok()
@@ -81,8 +81,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Probes a leader that has a TCP connection while QUIC is dialled, because that connection
-    /// makes a dead leader look alive. Never resolves.
+    /// Sends liveness probes to the leader while a QUIC dial to it is in progress. An existing TCP
+    /// connection would otherwise make a dead leader look alive. Never resolves.
     async fn watch_while_dialling(&self, leader: &str) {
         loop {
             tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
@@ -135,9 +135,9 @@ impl ConnectionPool {
         let _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|leader| *leader != link.name)).await;
     }
 
-    /// Resolves shortly after the node of `link` is replaced as leader, or when a request over TCP
-    /// should be repeated over QUIC. Callers await this together with the node's answer, so that
-    /// they stop waiting in vain.
+    /// Resolves when the caller should stop waiting for an answer on `link`: another node has
+    /// become leader, or a request sent over TCP should be repeated over QUIC. The node always gets
+    /// a short time to answer first.
     pub(super) async fn superseded_while_silent(self: &Arc<Self>, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT + link.slack()).await;
         tokio::select! {
@@ -147,8 +147,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Dials QUIC if a request has waited long on a TCP connection, where megabytes of appends may
-    /// be ahead of it. Resolves when that succeeds.
+    /// Dials QUIC if a request has waited long on a TCP connection, where it may be queued behind
+    /// megabytes of appends. Resolves when the QUIC connection is ready.
     async fn bypass_appends(self: &Arc<Self>, link: &Link) {
         if let Some(tcp) = link.tcp() {
             tokio::time::sleep(BYPASS_AFTER).await;
@@ -200,11 +200,12 @@ impl ConnectionPool {
 /// How long a request waits for a leader to become known, before the client checks for errors that
 /// make further waiting useless.
 const LEADER_WAIT: Duration = Duration::from_millis(100);
-/// How long a client keeps waiting for a former leader's answer, after it has learned of a new
-/// leader.
+/// How long a client waits for a node's answer before it sends liveness probes, or gives up because
+/// another node has become leader. Also the minimum interval between those probes.
 pub(super) const SILENT_LEADER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a client that reaches the leader through a follower checks whether a direct connection
 /// works again.
 const DIRECT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a request waits behind appends on a TCP connection.
+/// How long a request may be queued behind appends on a TCP connection, before the client dials
+/// QUIC to repeat the request there.
 const BYPASS_AFTER: Duration = Duration::from_secs(1);

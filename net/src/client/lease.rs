@@ -85,8 +85,8 @@ impl Lease {
         }
     }
 
-    /// Applies the leader's answer to a renewal. Unless the lease has ended, it now expires one
-    /// time to live after `sent`.
+    /// Applies the leader's answer to a renewal that was sent at the time `sent`. Unless the lease
+    /// has ended, its new expiry is `sent` plus the time to live.
     fn renewed(&self, sent: Duration, has_ended: bool) {
         let next = if has_ended { Duration::ZERO } else { sent + self.ttl };
         // A late renewal must not revive an expired lease: the user may have been told that the

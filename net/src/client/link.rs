@@ -60,7 +60,7 @@ impl Link {
         }
     }
 
-    /// The QUIC connection of a link that was chosen for [`Need::Quic`].
+    /// The link's QUIC connection. Fails for a TCP link, so request the link with [`Need::Quic`].
     pub(super) fn quic(&self) -> Result<&quinn::Connection, String> {
         match &self.connection {
             Connection::Quic(quic) => Ok(quic),
@@ -179,14 +179,15 @@ pub(super) enum Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     Quic,
-    /// QUIC if it is connected, because no appends are in the way there; otherwise TCP.
+    /// Either transport. Prefers QUIC, where a request does not queue behind appends.
     Any,
-    /// TCP if it is connected, otherwise QUIC.
+    /// Either transport, for appends. Prefers TCP.
     Appends,
 }
 
 impl Need {
-    /// TCP is enough for the requests that precede appends. They are short, and safe to repeat.
+    /// The transport that `request` needs. The requests that a client makes before it appends may
+    /// use TCP, because they are short and safe to repeat. All others need QUIC.
     pub(super) fn of_request(request: &Request) -> Need {
         match request {
             Request::OpenSession | Request::CreateStream { .. } | Request::NodeStatus => Need::Any,

@@ -28,9 +28,10 @@ impl ConnectionPool {
         tokio::join!(renewals, self.keep_connected());
     }
 
-    /// Reloads the certificate files if they have changed. If the rights or the authorities are
-    /// others now, existing connections get no new requests, and are closed after a grace period
-    /// for requests in flight. After a routine renewal they are replaced [later](super::renewal).
+    /// Reloads the certificate files if they have changed. If the client's permissions or the
+    /// trusted CAs have changed, existing connections get no new requests. They are closed after a
+    /// grace period for requests in flight. After a routine renewal, connections are replaced
+    /// [later](super::renewal).
     pub(super) fn reload_certificate(&self) {
         let previous_error = self.tls.reload_error();
         let previous = self.tls.current();
@@ -74,8 +75,8 @@ impl ConnectionPool {
         let mut disconnected = self.disconnected();
 
         // A connection to the leader suffices only if the leader itself confirms that it leads.
-        // Otherwise all nodes are dialled, because the connected nodes may be outdated,
-        // partitioned, or no longer members.
+        // Otherwise the other nodes are dialled one after another, because the connected nodes may
+        // be outdated, partitioned, or no longer members.
         let is_leader_confirmed = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
         let needs_standby = self.standby.update(current_links);
         let is_enough = disconnected.is_empty() || (is_leader_confirmed && !needs_standby);
@@ -114,7 +115,7 @@ impl ConnectionPool {
 }
 
 /// Receives the leader announcements of a node until its connection ends. Closes the connection
-/// with the client, even if it is no longer in the pool.
+/// when the client is closed, even if the pool has already dropped that connection.
 pub(super) async fn follow(pool: Weak<ConnectionPool>, link: Arc<Link>, mut closed: watch::Receiver<bool>) {
     let begun = Instant::now();
     let announcements = async {

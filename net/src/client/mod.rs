@@ -221,7 +221,8 @@ impl Client {
         Client::start(&config, pool).connected().await
     }
 
-    /// Connects through the node in this process. `config` has that node's certificate.
+    /// Connects through the node that runs in this process. `config` must name that node's
+    /// certificate.
     #[doc(hidden)]
     pub async fn connect_in_process(config: ClientConfig, local: InProcess) -> Result<Client, ConnectError> {
         Client::start(&config, ConnectionPool::new(&config, Some(local))?).connected().await
@@ -480,7 +481,8 @@ impl Inner {
                             answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
                         }
                         () = tokio::time::sleep(timeout) => {
-                            // Even a nearby node may have to wait for distant peers.
+                            // The next attempt waits longer: even a nearby node may answer slowly,
+                            // because it has to wait for distant peers.
                             answer_timeout *= 2;
                             Err(link.lost("no answer"))
                         }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::dial::ADDRESSES_MAX;
 use crate::task::boxed;
 
-/// The result of [`survey`].
+/// Which node, if any, answered the liveness probes that [`survey`] sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Finding {
     /// The probed node has answered.

@@ -9,7 +9,8 @@ use super::connection_pool::ConnectionPool;
 use super::link::Link;
 use crate::tls::{next_renewal, retirement};
 
-/// Runs until the connection of `link` has ended, at the latest with one of its certificates.
+/// Replaces the connection `link` before the client's or the node's certificate expires. Runs until
+/// that connection has ended, and closes it at the latest when a certificate expires.
 pub(super) async fn keep_renewed(pool: Weak<ConnectionPool>, link: Arc<Link>) {
     let retired = async {
         loop {

@@ -1,8 +1,9 @@
-//! Consistency checks for subscriptions to compacted streams. The last values that a subscriber
-//! reads must form a table that existed at some time.
+//! Consistency checks for subscriptions to compacted streams. Taken together, the last value that a
+//! subscriber reads for each key must be a state that the streams had at some time.
 //!
-//! A node fails a subscription if it removes a tombstone that it has not sent. The client covers
-//! the time between two connections, and moves the end if compaction has overtaken the read.
+//! A node fails a subscription if it removes a tombstone that it has not sent. The client checks
+//! for tombstones that were removed while it was reconnecting. It also extends the subscription's
+//! end offset if compaction has replaced records by ones beyond that offset.
 
 use std::sync::{Arc, Weak};
 
@@ -20,18 +21,20 @@ use super::{Client, Consistency, RequestError, SubscribeOptions};
 pub(super) struct Replay {
     client: Client,
     source: DescribeCompacted,
-    /// `None` if no stream was compacted at the start.
+    /// How far compaction had got when the subscription began; `None` if no stream was compacted
+    /// then.
     at_start: Option<Compacted>,
-    /// The removals that the subscription has been checked against.
+    /// The removed tombstones that a node reported at the last check. The next check looks only at
+    /// removals since this baseline.
     checked: RemovedTombstones,
-    /// The first connection, as long as no other node has served the subscription.
+    /// The subscription's first connection. Cleared once another node serves the subscription.
     sole_link: Weak<Link>,
     moves: u32,
 }
 
 impl Replay {
-    /// Returns `None` if `options` ask for no checks. Sets the first end of a subscription with a
-    /// moving end.
+    /// Prepares the checks for a subscription; `None` if `options` ask for none. With `moving_end`,
+    /// an unset `options.until` is set to the current end offset.
     pub(super) async fn begin(client: Client, options: &mut SubscribeOptions) -> Result<Option<Replay>, RequestError> {
         if !options.moving_end && !options.check_tombstones {
             return Ok(None);
@@ -67,9 +70,9 @@ impl Replay {
         }))
     }
 
-    /// Records the tombstones that a node has removed, before the first subscription. A lagging
-    /// node may still have the values whose tombstones the leader has removed, so the baseline must
-    /// come from the node that is read.
+    /// Records which tombstones the node of `link` has already removed, as the baseline for later
+    /// checks. Call this before first subscribing. The baseline must come from the node that is
+    /// read: a lagging node may still have values whose tombstones the leader has removed.
     pub(super) async fn take_baseline(&mut self, link: &Arc<Link>) -> Result<(), Failure> {
         self.sole_link = Arc::downgrade(link);
         if self.at_start.is_some() {
@@ -88,18 +91,21 @@ impl Replay {
         let removed = self.removed_at(node).await?;
         removed.check_since(self.checked, next)?;
 
-        // After a move to a lagging node, this lowers the baseline.
+        // The new baseline may be lower than the old one, if the subscription has moved to a
+        // lagging node.
         self.checked = removed;
         Ok(())
     }
 
-    /// Decides whether the subscription, which has reached `end` at `node`, must continue.
+    /// Decides whether a subscription that has reached the offset `end` must read further, because
+    /// of compaction. `node` is the node that served it.
     pub(super) async fn at_end(&mut self, node: &str, end: u64) -> Result<AtEnd, Failure> {
-        // The waits for a plain stream add up to less than the timeout, after which the subscriber
-        // may give up.
+        // For an uncompacted stream, the three waits below must add up to less than the client's
+        // timeout, after which the subscriber may give up.
         let patience = self.client.inner.pool.timeout / 4;
         let local = timeout(patience, compacted_at(&self.client, node, &self.source)).await;
-        // An older node calls every stream plain, so its answer is void for a compacted one.
+        // A node of an earlier version reports every stream as uncompacted. That answer is ignored
+        // if a stream was compacted when the subscription began.
         let local = local.ok().and_then(Result::ok).filter(|local| local.is_some() || self.at_start.is_none());
         let seems_plain = self.at_start.is_none() && self.moves == 0 && local.flatten().is_none();
 
@@ -118,8 +124,9 @@ impl Replay {
         Ok(next_end.map_or(AtEnd::Finish, AtEnd::ContinueTo))
     }
 
-    /// Whether the running process of `node` has sent all records, and so knows of every compaction
-    /// that affected them. After a failover or a restart, only the leader is sure to know.
+    /// Whether `node` has served the whole subscription, without restarting. It then knows of every
+    /// compaction that affected the records sent. After a failover or a restart, only the leader is
+    /// sure to know.
     async fn has_served_all(&self, node: &str) -> bool {
         let Some(first) = self.sole_link.upgrade() else { return false };
         self.client.inner.pool.link_to(node).await.is_ok_and(|link| Arc::ptr_eq(&link, &first))
@@ -135,10 +142,11 @@ impl Replay {
     }
 }
 
-/// What a subscription does at its end.
+/// What a subscription does when it reaches its end offset.
 pub(super) enum AtEnd {
     Finish,
-    /// Finish with a notice: the streams were plain, but nobody confirms that they still are.
+    /// Finish, but warn the user: the streams were not compacted at the start, and no leader has
+    /// confirmed that this is still so.
     FinishUnconfirmed,
     ContinueTo(u64),
 }
@@ -167,7 +175,8 @@ async fn present_end(client: &Client, source: &DescribeCompacted) -> Result<u64,
     }
 }
 
-/// Replaces the refusal of a node that is too old for an operation by the default reply.
+/// Returns the default reply if the node refused an operation because it is too old to know it.
+/// Other results pass through.
 fn default_if_unknown<T: Default>(reply: Result<T, RequestError>) -> Result<T, Failure> {
     match reply {
         Err(error) if error.code() == ErrorCode::Usage => Ok(T::default()),

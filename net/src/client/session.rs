@@ -342,7 +342,8 @@ impl Session {
                 self.wake();
                 Verdict::Continue
             }
-            // `Unsure`, or another rejection that leaves the outcome unknown.
+            // The append may or may not be stored: the node answered `Unsure`, or another rejection
+            // that leaves the outcome unknown.
             _ => Verdict::Resend,
         }
     }

@@ -146,7 +146,7 @@ impl Inner {
     }
 
     /// Resolves when a dial of `node` has taken too long for a status request, and returns the time
-    /// taken. The lookup of the node's name and five round trips do not count.
+    /// taken. The timeout starts after the DNS lookup, and is extended by five round trips.
     async fn dial_is_overdue(&self, node: &str) -> Duration {
         let begun = Instant::now();
         let address = self.pool.address(node).unwrap_or_default();

@@ -359,17 +359,20 @@ impl NamedStream {
         self
     }
 
-    /// Creates the stream unless it exists, or the leader would refuse `append`. Returns its id.
+    /// Returns the stream's id, and creates the stream if it is missing. Does not create it if the
+    /// leader would refuse the first append, which `append` describes.
     pub(super) async fn open_for(&self, append: FirstAppend) -> Result<u64, Failure> {
         let (id, _) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
-            // The leader is too old to check the append.
+            // The leader is too old to check the first append, so the stream is created
+            // unconditionally.
             Err(failure) if failure.code == ErrorCode::Usage => self.open(StreamAttributes::default()).await?,
             reply => reply??,
         };
         Ok(id)
     }
 
-    /// Identifies the stream for appending `batch`. The first call creates the stream if necessary.
+    /// Returns the stream's id and name, with which an append is tagged. The first call creates the
+    /// stream if necessary, unless appending `batch` would be refused.
     pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
         let mark = |id| StreamMark { id, name: self.name().into() };
         let open = async || {

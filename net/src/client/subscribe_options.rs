@@ -24,15 +24,17 @@ pub struct SubscribeOptions {
     /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
     /// Trims of the whole log are still reported as trimmed.
     pub skip_gaps: bool,
-    /// End at `until`, by default the present end, but read on if compaction has meanwhile replaced
-    /// records by later ones. Fails with `conflict` if the end would move a fourth time. Implies
-    /// `check_tombstones`. After a lost connection, a leader must confirm the end. Without one, the
-    /// read of a compacted stream fails, and that of a plain stream ends with a
+    /// End at `until` (by default the current end offset), but read further if compaction has
+    /// meanwhile replaced records by later ones. Fails with `conflict` if the end would move a
+    /// fourth time. Implies `check_tombstones`.
+    ///
+    /// After a lost connection, a leader must confirm the end. If no leader answers, the read of a
+    /// compacted stream fails, and the read of an uncompacted stream ends with a
     /// [notice](Subscription::take_notices).
     pub moving_end: bool,
     /// Fail with `conflict` if compaction removes an unread tombstone while the subscription
-    /// reconnects, and report [`Subscription::tombstones_end`]. Needs a leader at the start,
-    /// unless `node` is set.
+    /// reconnects. Also makes [`Subscription::tombstones_end`] available. Opening the subscription
+    /// then needs a leader, unless `node` is set.
     pub check_tombstones: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
@@ -72,8 +74,9 @@ impl SubscribeOptions {
         }
     }
 
-    /// A replay of a stream, a topic or a prefix from its start to a moving end. If it ends without
-    /// an error, the last values of its keys are a table that existed during the replay.
+    /// Options to read a stream, a topic or a prefix from its start to its current end, with
+    /// `moving_end` set. If the read ends without an error, the last values of all keys together
+    /// are a state that existed at some time during the read.
     #[must_use]
     pub fn replay() -> SubscribeOptions {
         SubscribeOptions { skip_gaps: true, moving_end: true, ..SubscribeOptions::new(Start::Beginning) }

@@ -351,7 +351,7 @@ impl SubscriptionTask {
         }
     }
 
-    /// Extends a subscription with [`SubscribeOptions::moving_end`] that has reached `until`.
+    /// Decides whether to read beyond `until`, if [`SubscribeOptions::moving_end`] is set.
     /// Compaction may have removed a key's record in favour of one after `until`, and stopping
     /// would miss that key. Returns a reader for the added range; `None` if the read is complete.
     async fn maybe_move_end(&mut self, node: &str, out: &Out) -> Result<Option<Reader>, Failure> {
@@ -369,7 +369,8 @@ impl SubscriptionTask {
         };
 
         if self.position.has_gaps {
-            // The node may have reported progress beyond the end, without sending those records.
+            // The position is reset to the old end: the node may have reported progress beyond that
+            // offset, without sending the records there.
             self.position.next = Some(end);
         }
         self.options.until = Some(next_end);
@@ -445,7 +446,8 @@ impl SubscriptionTask {
         Ok(reader)
     }
 
-    /// Subscribes at the current position over `link`, unless a tombstone was missed meanwhile.
+    /// Subscribes at the current position over `link`. If tombstones are checked, fails if
+    /// compaction has meanwhile removed an unread tombstone.
     async fn open_reader(&mut self, link: Arc<Link>) -> Result<(Reader, u64), End> {
         if !self.begun
             && let Some(replay) = &mut self.replay

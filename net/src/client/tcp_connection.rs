@@ -2,8 +2,8 @@
 //! passes the node's frames to whoever waits for them.
 //!
 //! Unlike QUIC, TCP does not survive a change of the client's address, and the kernel takes long to
-//! notice that. So the client expects to hear from the node, which sends a heartbeat if it has
-//! nothing else to say, and otherwise gives the connection up.
+//! notice that. So the node sends a heartbeat when it has nothing else to send, and the client
+//! closes a connection on which the node stays silent.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -30,21 +30,22 @@ pub(super) struct TcpConnection {
 
 struct Shared {
     writer: FrameWriter,
-    /// `None` once the connection has ended.
+    /// The channels to the tasks that await the node's frames; `None` once the connection has
+    /// ended.
     recipients: Mutex<Option<Recipients>>,
     ending: watch::Sender<Option<Ending>>,
     announcements: watch::Sender<Option<LeaderView>>,
     request_permits: Arc<Semaphore>,
     /// The shortest time that the node has taken to reply.
     round_trip: Mutex<Duration>,
-    /// Set by each frame from the node, and cleared by [`Shared::fallen_silent`].
+    /// Whether a frame has arrived from the node since [`Shared::fallen_silent`] last checked.
     has_heard: AtomicBool,
     /// Whether appends or requests were sent since the node's last frame.
     is_awaiting: AtomicBool,
     has_carried_appends: AtomicBool,
 }
 
-/// Those who wait for the node's frames.
+/// The channels on which the node's frames are passed to the append stream and to pending requests.
 #[derive(Default)]
 struct Recipients {
     last_id: u32,
@@ -64,7 +65,7 @@ struct PendingRequest {
 #[derive(Debug, Clone)]
 pub(super) struct Ending {
     pub(super) reason: String,
-    /// Whether the client had no more use for a working connection.
+    /// Whether the client closed the connection itself, as opposed to losing it.
     pub(super) is_voluntary: bool,
 }
 
@@ -114,7 +115,8 @@ impl TcpConnection {
             id
         };
 
-        // Only the reply frees the permit, so the request is sent even if this call is cancelled.
+        // The request is sent by a background task, so that it goes out even if this call is
+        // cancelled. Otherwise its permit would leak, because only the reply frees the permit.
         shared.is_awaiting.store(true, Ordering::Relaxed);
         shared.send_in_background(kind, id, request);
         replied.await.map_err(|_| shared.reason())
@@ -141,7 +143,7 @@ impl TcpConnection {
         self.shared.end(Ending { reason: reason.to_owned(), is_voluntary: true });
     }
 
-    /// Waits a limited time until the node was told that the connection is closed.
+    /// Sends TLS's `close_notify` to the node, and waits a limited time for that to complete.
     pub(super) async fn deliver_close(&self) {
         self.shared.writer.close().await;
     }
@@ -169,7 +171,7 @@ impl Shared {
         self.writer.close().await;
     }
 
-    /// Passes frames on until the connection ends. Returns the reason for that.
+    /// Dispatches the node's frames until the connection ends. Returns why it ended.
     async fn receive(&self, recv: TcpReader) -> String {
         let mut frames = FrameReader::new(recv, REPLY_BYTES_MAX);
         loop {
@@ -247,7 +249,8 @@ impl Shared {
         }
     }
 
-    /// Sends a frame. Returns `false` if the connection has ended, also while the write is blocked.
+    /// Sends a frame. Returns `false` if the connection has ended, or ends while the write is
+    /// blocked.
     async fn send(&self, kind: Kind, id: u32, chunks: &[Bytes]) -> bool {
         tokio::select! {
             biased;
@@ -261,7 +264,8 @@ impl Shared {
         task::spawn(async move { shared.send(kind, id, &[body]).await });
     }
 
-    /// Records the first reason for the end, and wakes everybody who waits for a frame.
+    /// Marks the connection as ended, and wakes all tasks that wait for a frame. Only the first
+    /// call's reason is kept.
     fn end(&self, ending: Ending) {
         self.ending.send_if_modified(|known| {
             let is_first = known.is_none();
@@ -321,7 +325,8 @@ impl StreamWriter for AppendWriter {
     }
 
     fn reset(&mut self) {
-        // This also sends the rest of a partly written frame, for which the node would wait.
+        // Sending `EndOfAppends` also flushes the rest of any partly written frame, for which the
+        // node would otherwise keep waiting.
         self.shared.send_in_background(Kind::EndOfAppends, self.id, Bytes::new());
     }
 }
@@ -339,14 +344,18 @@ impl StreamReader for AnswerReader {
 
 /// How often the client checks that it has heard from the node.
 const TICK: Duration = Duration::from_millis(500);
-/// Silence after which the client sends a heartbeat, which the node returns. A multiple of
-/// [`TICK`].
+/// After the node was silent for this long, the client sends a heartbeat, which the node echoes.
+/// Must be a multiple of [`TICK`].
 const HEARTBEAT_AFTER: Duration = Duration::from_secs(1);
-/// How long the node may stay silent after an append or a request, besides four round trips.
+/// How long the node may stay silent after the client has sent an append or a request. Four round
+/// trips are added.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long the node may stay silent otherwise. With the first tick, this is QUIC's idle timeout.
+/// How long the node may stay silent while no answer is awaited. Silence is counted from one tick
+/// after the last frame, so the total equals QUIC's idle timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(4500);
-/// The largest reply: that of an operation, after its length and its `CallReply`.
+/// Maximum size of a reply frame. The largest is the reply to an operation: a length prefix, a
+/// `CallReply`, and the operation's result.
 const REPLY_BYTES_MAX: usize = 4 + MAX_MESSAGE_BYTES + OPERATION_BYTES_MAX;
-/// Pieces of answers, of up to 16 KiB each, that may wait for the task that sends appends.
+/// Maximum number of frames with answers to appends that are buffered for the task that sends
+/// appends. Each frame has up to 16 KiB.
 const ANSWER_PIECES_MAX: usize = 16;

@@ -48,11 +48,12 @@ enum TcpError {
     Other(String),
 }
 
-/// Greets the node over TCP, or else over QUIC.
+/// Connects to the node and exchanges the hello messages, over TCP or else over QUIC.
 ///
 /// # Errors
-/// QUIC's error. Only there does a refusal come with its reason, and another program that holds
-/// the TCP port must not look like a node with a bad certificate.
+/// If both transports fail, returns QUIC's error, because only QUIC reports why a node refused.
+/// Also, another program that listens on the TCP port must not look like a node with a bad
+/// certificate.
 pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let mut backoff = Backoff::new(BACKOFF_MIN, DIAL_TIMEOUT);
@@ -72,8 +73,9 @@ pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, D
             Some(Err(cause)) => return greet_over_quic(target).await.map_err(|error| with_cause(error, cause)),
         }
 
-        // The node is down. A QUIC dial would succeed as soon as it is back, and the client would
-        // need a second handshake.
+        // Both ports are closed, so the node is down, and only TCP is retried. A pending QUIC dial
+        // would win as soon as the node is back, and the client would then need a second handshake
+        // for TCP.
         if Instant::now() >= deadline {
             let waited = DIAL_TIMEOUT.as_millis();
             return Err(DialError::Other(format!("no answer from {} within {waited} ms", target.socket)));
@@ -91,7 +93,8 @@ pub(super) async fn greet_over_tcp(target: &Target) -> Result<Greeted, DialError
     })
 }
 
-/// Resolves when the dial over TCP is overdue: see the table of this module.
+/// Resolves when the TCP dial is so slow that QUIC should be dialled too. The module's
+/// documentation lists the cases.
 async fn head_start(target: &Target, mut stages: watch::Receiver<Stage>) {
     let probed = async {
         sleep(HEAD_START).await;
@@ -112,7 +115,7 @@ async fn head_start(target: &Target, mut stages: watch::Receiver<Stage>) {
     pending().await
 }
 
-/// Dials QUIC while the dial over TCP goes on, and returns the first connection.
+/// Dials QUIC while the TCP dial continues, and returns whichever connection is ready first.
 async fn race(
     target: &Target,
     mut tcp: impl Future<Output = Result<Greeted, TcpError>> + Unpin,
@@ -139,7 +142,8 @@ async fn is_udp_port_closed(target: &Target) -> bool {
     timeout(PATIENCE, probe::answers(&target.socket.to_string())).await == Ok(false)
 }
 
-/// Adds the cause for TCP to an error of QUIC that does not explain itself.
+/// Appends the cause of the TCP failure to QUIC's error, if both errors are of the unspecific kind
+/// `Other`.
 fn with_cause(error: DialError, cause: TcpError) -> DialError {
     match (error, cause) {
         (DialError::Other(quic), TcpError::Other(tcp)) => DialError::Other(format!("{quic}, and over TCP: {tcp}")),
@@ -183,8 +187,8 @@ async fn greet(target: &Target, stage: &watch::Sender<Stage>) -> io::Result<Gree
     Ok(Greeted { connection, welcome, not_after })
 }
 
-/// Sends the first message of TLS, and waits for the node's first bytes. Returns the rest of the
-/// handshake.
+/// Sends the TLS `ClientHello`, and waits for the node's first bytes. Returns the future that
+/// completes the handshake.
 async fn begin_handshake(target: &Target, socket: TcpStream) -> io::Result<Connect<TcpStream>> {
     let config = target.credentials.tcp_client(ALPN_TCP).map_err(io::Error::other)?;
     let name = ServerName::try_from(server_name(&target.name)).map_err(io::Error::other)?;
@@ -195,11 +199,13 @@ async fn begin_handshake(target: &Target, socket: TcpStream) -> io::Result<Conne
         let _ = tls.write_tls(&mut client_hello);
     });
 
-    // Without a socket, the handshake has already failed, and awaiting it returns the cause.
+    // `get_mut` returns `None` if the handshake has already failed. Awaiting the handshake then
+    // returns the cause.
     if let Some(socket) = handshake.get_mut() {
         socket.write_all(&client_hello).await?;
 
-        // rustls does not expect this record before the node's first message.
+        // Skips the TLS record by which the node says that it has queued the handshake. rustls does
+        // not expect that record before the node's first handshake message.
         let mut first = [0];
         socket.peek(&mut first).await?;
         if first[0] == HANDSHAKE_QUEUED[0] {
@@ -209,10 +215,11 @@ async fn begin_handshake(target: &Target, socket: TcpStream) -> io::Result<Conne
     Ok(handshake)
 }
 
-/// How long after TCP's first packet a probe is sent. If its answer overtakes the answer to that
-/// packet, TCP is blocked.
+/// Delay between TCP's SYN and a liveness probe over UDP. If the probe is answered before the SYN,
+/// TCP counts as blocked.
 const HEAD_START: Duration = Duration::from_millis(25);
-/// The longest wait for a sign of life, as in RFC 8305 ("Happy Eyeballs").
+/// How long a TCP dial waits for a response before QUIC is dialled too. The value is from RFC 8305
+/// ("Happy Eyeballs").
 const PATIENCE: Duration = Duration::from_millis(250);
 /// First delay before a node that is down is dialled again. It doubles until [`DIAL_TIMEOUT`].
 const BACKOFF_MIN: Duration = Duration::from_millis(50);

@@ -31,8 +31,8 @@ impl Client {
     /// Returns the token's secret.
     ///
     /// # Errors
-    /// The errors of [`Client::add_token`], except that the cluster needs feature level 7, or 9 for
-    /// a final `*`. Also `usage` if `scope` is invalid ([`Scope::check`]).
+    /// The errors of [`Client::add_token`], except that the cluster needs feature level 7, or 9 if
+    /// a name in `scope` ends with `*`. Also `usage` if `scope` is invalid ([`Scope::check`]).
     pub async fn add_restricted_token(&self, name: &str, role: Role, scope: Scope) -> Result<String, RequestError> {
         let (token, secret) = new_token(name, role);
         self.run(&AddRestrictedToken { token, digest: token_digest(&secret), scope }).await?;

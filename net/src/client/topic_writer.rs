@@ -47,11 +47,12 @@ struct Lookup {
 /// How long the list of partitions is cached. New partitions are used after at most this delay, and
 /// a busy writer fetches the list at most ten times a second.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
-/// The longest time for which the list is cached after a slow lookup.
+/// Maximum time for which the list of partitions is cached after a slow lookup.
 const SLOW_LOOKUP_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long to cache the partitions after a lookup of the duration `took`. With a distant leader, a
-/// list that expired in transit would make every append wait for a lookup of its own.
+/// How long to cache the list of partitions, given how long its lookup took. A slow lookup is
+/// cached longer: with a distant leader, the list would otherwise expire before it arrives, and
+/// every append would wait for a lookup of its own.
 fn cache_time(took: Duration) -> Duration {
     if took < LOOKUP_AGE_MAX / 2 { LOOKUP_AGE_MAX } else { (5 * took).min(SLOW_LOOKUP_AGE_MAX) }
 }
@@ -128,8 +129,8 @@ impl TopicWriter {
         self.split_with(batch, AppendOptions::default()).await
     }
 
-    /// [`TopicWriter::split`] for batches that will be sent with `options`. A missing topic is not
-    /// created if these conditions fail.
+    /// Like [`TopicWriter::split`], for batches that will be sent with `options`. A missing topic
+    /// is not created if the conditions in `options` would make the append fail.
     ///
     /// # Errors
     /// As [`TopicWriter::split`].
@@ -169,8 +170,9 @@ impl TopicWriter {
         Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
     }
 
-    /// Refreshes the cached list of partitions, unless it is still fresh. Creates a missing topic
-    /// only for the append `first`.
+    /// Refreshes the cached list of partitions, unless it is still fresh. A missing topic is
+    /// created only if `first` is set, which holds the batch and options of the topic's first
+    /// append.
     async fn refresh(&self, cache: &mut PartitionCache, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
         if cache.lookup.is_some_and(|lookup| Instant::now() < lookup.expires) {
             return Ok(());

@@ -239,7 +239,8 @@ impl Inner {
         })
     }
 
-    /// Replaces each of the `topic_lines` by a line for each partition that gets records.
+    /// Splits each append to a topic into one append for each partition that gets records.
+    /// `topic_lines` holds the line numbers of the appends to topics.
     async fn place(&self, lines: Vec<(u32, Line)>, topic_lines: &BTreeSet<u32>) -> Result<Vec<(u32, Line)>, Failure> {
         let mut counts = BTreeMap::new();
         let mut placed = Vec::with_capacity(lines.len());
@@ -248,7 +249,8 @@ impl Inner {
             match line {
                 Line::Stream { name, records, .. } if topic_lines.contains(&number) && records.len_bytes() > 0 => {
                     if !counts.contains_key(&name) {
-                        // The leader reports a missing topic, with the number of the line.
+                        // A missing topic is not an error here: the leader reports it when it gets
+                        // the transaction, with the line number.
                         let found = self.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await?;
                         counts.insert(name.clone(), found.map_or(1, |topic| topic.count));
                     }

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone)]
 pub(super) struct RoundTrips {
-    /// The round trip without queues: the shortest since the route last became longer.
+    /// The baseline round-trip time, without queueing delay: the minimum since the route last
+    /// became longer.
     base: Duration,
     period: Option<Period>,
-    /// The shortest round trip of the last complete period.
+    /// The minimum round-trip time of the last complete measurement period.
     recent: Option<Duration>,
 }
 
@@ -28,7 +29,8 @@ impl RoundTrips {
         Self { base: Duration::MAX, period: None, recent: None }
     }
 
-    /// Takes in one packet. All packets of an acknowledgement have the same `now`.
+    /// Records the round-trip time of an acknowledged packet. Packets that one ACK covers have the
+    /// same `now`, and so count as one acknowledgement.
     pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, round_trip: Duration) {
         self.base = self.base.min(round_trip);
 
@@ -43,18 +45,20 @@ impl RoundTrips {
         }
     }
 
-    /// Forgets the queue, which a reduction of the window may have drained.
+    /// Discards the recent samples after a reduction of the congestion window, which may have
+    /// drained the queue that they show.
     pub(super) fn on_reduction(&mut self) {
         self.period = None;
         self.recent = None;
     }
 
-    /// Replaces the round trip without queues, after the route has become longer.
+    /// Sets a new baseline round-trip time, after the route has become longer.
     pub(super) fn rebase(&mut self, base: Duration) {
         self.base = base;
     }
 
-    /// The shortest round trip since the last complete period began, if it shows a queue.
+    /// The minimum round-trip time of the last complete period and the current period. `None`
+    /// unless it is far enough above the baseline to indicate a queue.
     pub(super) fn queued(&self) -> Option<Duration> {
         let current = self.period.as_ref().map_or(Duration::MAX, |period| period.shortest);
         let shortest = self.recent?.min(current);
@@ -67,9 +71,12 @@ pub(super) fn is_queued(round_trip: Duration, base: Duration) -> bool {
     round_trip.saturating_sub(base) > (base / 8).clamp(NOISE_MIN, NOISE_MAX)
 }
 
-/// With the 8 of HyStart++, a jitter of 5 ms halved the throughput on a lossy path.
+/// Minimum number of acknowledgements in a measurement period. HyStart++ uses 8, but with that
+/// value a jitter of 5 ms halved the throughput on a lossy path.
 const PERIOD_ACKS: u32 = 16;
-/// Hosts add this much to a round trip under load.
+/// Lower bound of the extra delay that is tolerated as noise. Busy hosts add this much to a round
+/// trip.
 const NOISE_MIN: Duration = Duration::from_millis(1);
-/// Below the 5 ms that short queues and active queue management allow.
+/// Upper bound of the extra delay that is tolerated as noise. It must be below 5 ms, because short
+/// queues and active queue management allow no more delay than that.
 const NOISE_MAX: Duration = Duration::from_millis(3);

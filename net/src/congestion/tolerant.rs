@@ -1,4 +1,4 @@
-//! Cubic (RFC 9438), which is told only of the losses that congestion may have caused.
+//! Cubic (RFC 9438) behind a filter that passes on only the losses that congestion may have caused.
 //!
 //! | event | reduces the window |
 //! |---|---|
@@ -19,23 +19,28 @@ use super::round_trips::{RoundTrips, is_queued};
 pub(super) struct TolerantCubic {
     pub(super) cubic: Cubic,
     round_trips: RoundTrips,
-    /// The lost bytes beyond the tolerated share of the acknowledged ones: a leaky bucket.
+    /// Lost bytes in excess of the tolerated loss rate. A leaky bucket: losses fill it, and
+    /// acknowledged bytes drain it.
     excess_loss_bytes: u64,
-    /// When the window was last reduced. Packets from before say nothing about the new window.
+    /// When the congestion window was last reduced. Packets sent earlier are ignored, because they
+    /// say nothing about the new window.
     reduced: Option<Instant>,
     trial: Option<Trial>,
     pub(super) mtu: u16,
 }
 
-/// Consecutive reductions of the window that have left the round trip as it was.
+/// A test of whether a longer round trip is a queue or a longer route. It counts consecutive
+/// reductions of the congestion window that have not changed the round trip.
 ///
-/// A route that has become longer looks like a queue, but does not drain. So after
-/// [`TRIAL_REDUCTIONS`] its round trip becomes the base, and slow start begins again. A base that
-/// merely aged would also rise during a lasting queue, and hide it.
+/// A queue drains when the window shrinks, and a longer route does not. So after
+/// [`TRIAL_REDUCTIONS`] reductions, the longer round trip becomes the baseline, and slow start
+/// begins again. Letting the baseline expire with time would not work: it would also rise during a
+/// lasting queue, and hide that queue.
 #[derive(Debug, Clone)]
 struct Trial {
     reductions: u32,
-    /// The longest round trip at one of the reductions, and the shortest since the first.
+    /// The longest round trip seen at any reduction of this trial. `shortest` is the minimum of all
+    /// samples since the trial's first reduction.
     longest: Duration,
     shortest: Duration,
 }
@@ -46,13 +51,14 @@ impl TolerantCubic {
         Self { cubic, round_trips: RoundTrips::new(), excess_loss_bytes: 0, reduced: None, trial: None, mtu }
     }
 
-    /// Takes in the round trip of an acknowledged packet.
+    /// Records the round-trip time of an acknowledged packet.
     pub(super) fn on_round_trip(&mut self, now: Instant, sent: Instant, rtt: &RttEstimator) {
         if self.is_before_reduction(sent) {
             return;
         }
 
-        // The smoothed round trip leaves out the receiver's delay of acknowledgements.
+        // The sample is capped at the smoothed round-trip time, which excludes the receiver's ACK
+        // delay.
         let round_trip = now.saturating_duration_since(sent).min(rtt.get());
         self.round_trips.on_ack(now, sent, round_trip);
         if let Some(trial) = &mut self.trial {
@@ -65,6 +71,7 @@ impl TolerantCubic {
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
+    /// Handles a loss or an ECN mark, and reduces the window if congestion is the likely cause.
     /// `lost_bytes` is 0 for an ECN mark.
     pub(super) fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         if self.is_before_reduction(sent) {
@@ -118,10 +125,15 @@ fn slow_start(window: u64, now: Instant, mtu: u16) -> Cubic {
     Cubic::new(Arc::new(config), now, mtu)
 }
 
-/// Tolerates a loss of 2 %, as BBRv2 does.
+/// One lost byte is tolerated for this many acknowledged bytes. That is a loss rate of 2 %, as in
+/// BBRv2.
 const ACKED_PER_TOLERATED_LOSS: u64 = 50;
-/// Random loss of 1 % reaches this excess about once in a hundred thousand losses. A limit for each
-/// round would not do: by chance, one round of 170 packets in eleven loses more than 2 %.
+/// How many packets may be lost beyond the tolerated rate before the window is reduced. A random
+/// loss of 1 % reaches this limit about once in 100,000 losses. A limit per round trip would
+/// trigger too often: with 170 packets each, one round trip in eleven loses more than 2 % by
+/// chance.
 const EXCESS_LOSS_PACKETS: u64 = 10;
-/// Three reductions leave a third of the window, which shortens any queue that it has caused.
+/// How often the window is reduced before a longer round trip is attributed to a longer route.
+/// Three reductions leave a third of the window, which would shorten any queue that this connection
+/// has caused.
 const TRIAL_REDUCTIONS: u32 = 3;

@@ -1,6 +1,6 @@
 //! The connections that peers have dialled to this node. Each peer has at most one connection for
-//! control messages and one for Raft appends. While certificates are renewed, each of the two may
-//! have a predecessor.
+//! control messages and one for Raft appends. During a certificate renewal, each may briefly
+//! coexist with the older connection that it replaces.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -35,8 +35,8 @@ pub(super) struct Accepted {
     pub(super) reader: JoinHandle<()>,
     /// The last second in which the certificates of both sides are valid.
     pub(super) not_after: UnixTime,
-    /// The connection with older certificates that this one has replaced. The peer closes it when
-    /// its forwarded streams have had time to end.
+    /// The connection with older certificates that this connection has replaced. The peer closes
+    /// the old connection once the client streams forwarded over it have had time to end.
     pub(super) predecessor: Option<Box<Accepted>>,
 }
 

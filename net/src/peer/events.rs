@@ -110,7 +110,7 @@ pub enum SendError {
         /// Bytes that were already waiting in the queue.
         queued: usize,
     },
-    /// The append exceeds the limits of a receiver.
+    /// The append is larger than a receiving node accepts.
     #[error("append of {size}, the limit is {limit}")]
     TooLarge {
         /// The value that exceeded its limit: either the total bytes of the append's log entries,

@@ -34,7 +34,8 @@ impl std::fmt::Debug for ForwardedStream {
 #[derive(Clone)]
 pub struct PeerStreams {
     context: Weak<PeerContext>,
-    /// Limits the long polls at the leader, so that they leave streams for other requests.
+    /// Limits the number of long polls that this node forwards to the leader, so that they cannot
+    /// use up the QUIC streams that other requests need.
     long_polls: Arc<Semaphore>,
 }
 
@@ -71,8 +72,8 @@ impl PeerStreams {
         }
     }
 
-    /// Resolves when the connection to `node` is replaced, after this call, by one with renewed
-    /// certificates. A stream that is to stay open must then be opened again.
+    /// Resolves the next time that the connection to `node` is replaced because of a certificate
+    /// renewal. The caller must then reopen its long-lived streams.
     pub fn renewed(&self, node: NodeId) -> impl Future<Output = ()> + use<> {
         let renewals = self.context.upgrade().and_then(|context| Some(context.peer(node).ok()?.renewed.subscribe()));
         async move {

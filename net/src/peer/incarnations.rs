@@ -167,7 +167,8 @@ pub(super) struct Disowned {
 const SILENT_AFTER: Duration = Duration::from_millis(1300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a peer must keep refusing this process before the refusal counts as final. After this
-/// node restarts, a peer may take the old process for alive during two idle timeouts plus one dial.
+/// node restarts, a peer may believe that the old process is still alive for up to two idle
+/// timeouts plus one dial.
 pub(super) const FINAL_AFTER: Duration = Duration::from_secs(8);
 
 #[cfg(test)]
@@ -182,8 +183,8 @@ mod tests {
         Process { boot, dialled, address: at(port) }
     }
 
-    /// Whether process 2, connecting from port 2, is accepted at once. The membership lists port 1
-    /// for its node.
+    /// Whether a process with startup id 2 that connects from port 2 is accepted at once. The
+    /// membership lists port 1 as the node's address.
     fn is_accepted(known: &[Process]) -> bool {
         is_accepted_at_once(known, 2, at(2), Some(at(1)))
     }

@@ -74,13 +74,14 @@ pub(super) async fn follow_roster(context: Arc<PeerContext>) {
 
 async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
     let address = incoming.remote_address();
-    // Both sides must agree on when the connection expires, also if a renewal falls into its
-    // handshake. So the credentials that it presents are fixed here.
+    // Pin the credentials for this handshake. Both sides must agree on when the connection
+    // expires, even if the certificate is renewed during the handshake.
     let credentials = context.tls.current();
     let exchange = async {
         let connecting = match server_config(&context.config, &credentials) {
             Ok(config) => incoming.accept_with(Arc::new(config)),
-            // The endpoint still has the last usable credentials.
+            // The current credentials are unusable. Fall back to the endpoint's settings, which
+            // have the last usable ones.
             Err(_) => incoming.accept(),
         };
         let connection = connecting?.await?;
@@ -194,8 +195,9 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     let mut older = accepted.remove(hello.from, hello.lane).map(Box::new);
     let mut oldest = older.as_mut().and_then(|older| older.predecessor.take());
 
-    // A peer that moves to renewed certificates has finished neither its messages nor its forwarded
-    // streams on the old connection. That is the oldest one, if an earlier attempt was given up.
+    // When a peer reconnects with renewed certificates, its old connection stays open, because
+    // messages and forwarded streams are still in flight on it. If the peer has abandoned an
+    // earlier attempt to reconnect, the connection still in use is `oldest`, not `older`.
     let is_in_use = |other: &mut Box<Accepted>| {
         other.boot == hello.boot && other.not_after < not_after && other.connection.close_reason().is_none()
     };

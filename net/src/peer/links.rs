@@ -27,7 +27,7 @@ pub(super) struct PeerLinks {
     pub(super) control: ControlQueue,
     pub(super) append: AppendQueue,
     pub(super) counters: Counters,
-    /// Notified when a connection with renewed certificates takes over the appends.
+    /// Notified when the append connection is replaced after a certificate renewal.
     pub(super) renewed: watch::Sender<()>,
     lanes: Mutex<Lanes>,
     /// The peer's socket address in the most recent dial attempt.
@@ -157,10 +157,13 @@ impl PeerLinks {
         *lock(&self.dialled)
     }
 
-    /// Stores an alternative address for the peer. A stored address is kept if it is the same
-    /// address from a source that is at least as reliable, if an operator's address takes
-    /// precedence, or if the new address is only a guess. `in_membership` is the address that the
+    /// Stores an alternative address for the peer. `in_membership` is the address that the
     /// membership lists.
+    ///
+    /// An address that is already stored is not replaced if:
+    /// - it is the same address, from a source that is at least as reliable;
+    /// - an operator has set it, and it takes precedence over the new address; or
+    /// - the new address is only a guess.
     pub(super) fn set_other_address(&self, in_membership: &str, address: OtherAddress) {
         let mut known = lock(&self.other_address);
         let is_kept = |known: &OtherAddress| {
@@ -231,8 +234,8 @@ impl PeerLinks {
         lanes.both_up()
     }
 
-    /// Replaces the connection for `lane` by one to the same process. The lane stays up, and keeps
-    /// its queue.
+    /// Replaces the connection for `lane` after a certificate renewal. The new connection leads to
+    /// the same peer process, so the lane stays up and keeps its queue.
     pub(super) fn lane_renewed(&self, lane: Lane, connection: &Connection) {
         if let Some(link) = lock(&self.lanes).lane(lane) {
             link.connection = connection.clone();

@@ -217,7 +217,8 @@ impl PeerPlane {
     /// membership. An operator sets this address for a node that has moved.
     pub fn set_address(&self, node: NodeId, address: String) {
         if let Ok(peer) = self.context.peer(node) {
-            // The membership's address is needed only to rank addresses from other sources.
+            // A dummy value will do: `set_other_address` needs the address in the membership only
+            // if the new address is not from an operator.
             let in_membership = "";
             peer.set_other_address(in_membership, OtherAddress { address, source: AddressSource::Operator });
         }
@@ -365,7 +366,7 @@ pub enum StartError {
     },
 }
 
-/// Bytes of appends in flight to one follower, as used in benchmarks.
+/// The limit on bytes of appends in flight to one follower that the benchmarks use.
 pub const WINDOW_BYTES: u64 = 1 << 20;
 /// Default limit of the appends queued for one peer. The limit is the most that Raft keeps in
 /// flight, plus 50 % for retransmissions.

@@ -120,7 +120,8 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
 }
 
 /// Tracks how long `peer` has refused this process for running on a copied or replaced data
-/// directory, and tells the Raft driver when that refusal is final. Other refusals reset the time.
+/// directory, and tells the Raft driver when that refusal is final. A refusal for any other reason
+/// restarts the timer.
 async fn track_disowning(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -209,8 +210,8 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, mut dia
     }
 }
 
-/// Sends queued messages on one connection. Returns the connection with renewed certificates that
-/// takes over, or else why the lane is lost.
+/// Sends queued messages on one connection. After a certificate renewal, returns the new connection
+/// that replaces it. If the connection is lost, returns the reason as the error.
 async fn send_on(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -247,8 +248,9 @@ async fn send_on(
     }
 }
 
-/// Dials the process of `current` from time to time, until the certificates of the new connection
-/// last longer than those of `current`.
+/// Dials the connection that replaces `current` after a certificate renewal. Retries from time to
+/// time, until it reaches the same peer process with certificates that expire later than those of
+/// `current`.
 async fn dial_successor(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -276,7 +278,8 @@ async fn dial_successor(
     }
 }
 
-/// Closes a replaced connection, once its forwarded streams have had time to end.
+/// Closes a connection that was replaced after a certificate renewal. The close is delayed, so that
+/// the client streams forwarded on the connection have time to end.
 fn retire(context: &PeerContext, Dialled { connection, not_after, .. }: Dialled) {
     let trusted = context.tls.trust_peer(&connection);
     context.runtime.spawn(boxed(async move {
@@ -289,9 +292,10 @@ fn retire(context: &PeerContext, Dialled { connection, not_after, .. }: Dialled)
     }));
 }
 
-/// Resolves when `connection` must be given up, because the peer's `entry` in the roster has
-/// changed. If only its address has, that is when something answers at the new address. A wrong
-/// address would otherwise cut off a peer that the cluster may need for a majority.
+/// Resolves when `connection` must be closed, because the peer's `entry` in the membership has
+/// changed. If only the address has changed, first waits until something answers at the new
+/// address. Otherwise a wrong address would cut off a peer that the cluster may need for a
+/// majority.
 async fn superseded(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -314,7 +318,8 @@ async fn superseded(
             let received = connection.stats().udp_rx.datagrams;
             match dial(context, peer, lane, &current, current.address.clone(), backoff.attempts, None).await {
                 Ok(probe) => return close(&probe.connection, CLOSE_NORMAL, "roster changed"),
-                // Another node answers there. The next dials find out who has moved where.
+                // Another node answers at the new address. Later dials find out which node has
+                // moved where.
                 Err(DialError::Refused { .. } | DialError::Failed { .. }) => return,
                 Err(
                     DialError::TimedOut { .. }
@@ -326,7 +331,8 @@ async fn superseded(
                 }
             }
 
-            // The peer still answers at its old address, and only there. Have the log corrected.
+            // The peer still answers at its old address, but not at the new one. If that persists,
+            // report the old address, so that the membership is corrected.
             if connection.stats().udp_rx.datagrams > received {
                 unanswered += 1;
                 if unanswered == MOVED_AFTER && lane == Lane::Control {
@@ -354,7 +360,8 @@ struct DownGuard<'a> {
 }
 
 impl DownGuard<'_> {
-    /// Marks a lane as down whose connection has ended. Returns whether both lanes were up.
+    /// Marks the lane as down after its connection has ended. Returns whether both the control and
+    /// the append lane were up until then.
     fn down(mut self) -> bool {
         self.connection = None;
         self.peer.lane_down(self.lane)
@@ -370,8 +377,9 @@ impl Drop for DownGuard<'_> {
     }
 }
 
-/// Connects to the peer at the address `name`. If the connection's certificates do not last longer
-/// than `outlast`, it is given up before the hello, which would displace the present connection.
+/// Connects to the peer at the address `name`. If `outlast` is set, the new connection's
+/// certificates must expire after that time. If they do not, the dial fails before the hello
+/// message is sent, because a hello makes the peer replace the existing connection.
 async fn dial(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -606,7 +614,8 @@ impl<E: Into<HelloError>> From<E> for HandshakeError {
     }
 }
 
-/// Limit for the TLS handshake, which takes up to two round trips, and again for the hello.
+/// Timeout for the TLS handshake, which takes up to two round trips. The exchange of hello messages
+/// after it has a separate timeout of the same length, plus two round trips.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer must be unreachable for this long before that is reported to the Raft driver.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);

@@ -72,9 +72,9 @@ impl LinkStats {
     }
 }
 
-/// The longest smoothed round trip that load can explain. Below this limit, windows follow the
-/// shortest round trip. Above the limit, they follow the smoothed round trip, because the shortest
-/// stays outdated once a route has become longer.
+/// The longest smoothed round-trip time (RTT) that load alone can cause on a LAN. Below it, the
+/// window for appends is sized from the shortest RTT. Above it, the smoothed RTT is used, because
+/// the shortest RTT stays outdated once the network route has become longer.
 const LAN_RTT_MAX: Duration = Duration::from_millis(15);
 
 /// quinn's measurements on one connection.

@@ -11,8 +11,9 @@ use super::links::PeerLinks;
 use super::queue::Next;
 use crate::chunk_writer::ChunkBuffer;
 
-/// Writes until the lane fails, or until a `successor` is ready to take over. Returns the successor
-/// then, and leaves it all messages that are not written yet.
+/// Writes queued messages to `connection` until that fails, or until `successor` yields a
+/// replacement connection. Returns the replacement. Messages that are not written yet stay in the
+/// queue for it.
 pub(super) async fn write<S>(
     peer: &PeerLinks,
     lane: Lane,
@@ -41,7 +42,8 @@ async fn write_control<S>(
     loop {
         let (bytes, messages) = tokio::select! {
             biased;
-            // Dropping the stream finishes it. Heartbeats do not wait for its delivery.
+            // Returning drops the stream, which finishes it. Its delivery is not awaited, because
+            // that would delay heartbeats on the new connection.
             successor = &mut successor => return Ok(successor),
             next = peer.control.next() => next,
         };
@@ -92,7 +94,8 @@ async fn write_appends<S>(
     }
 }
 
-/// Ends a stream, and waits until the peer has all of it, so that later appends do not overtake it.
+/// Finishes `stream`, and waits until the peer has acknowledged all its bytes. Otherwise appends on
+/// the next connection could overtake those on this stream.
 async fn deliver(connection: &Connection, mut stream: SendStream) -> Result<(), LaneError> {
     stream.finish().map_err(|_| LaneError::Undelivered)?;
     tokio::select! {
@@ -120,8 +123,9 @@ async fn write_all(
 
 /// Resolves when a write that waits for flow control should be given up.
 ///
-/// The peer grants credit in steps of half a megabyte, which take long on a very slow link. So the
-/// write may wait longer while the connection is still sending earlier data.
+/// The peer grants flow-control credit in steps of half a megabyte, and one step takes a long time
+/// on a very slow link. So the write may wait longer while the connection is still sending earlier
+/// data.
 async fn stalled(connection: &Connection) {
     for _ in 0..WRITE_STALLS_MAX {
         let frames_before = connection.stats().frame_tx.stream;

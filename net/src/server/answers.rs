@@ -128,8 +128,8 @@ pub(super) struct Answers {
     collector: Option<Collector>,
 }
 
-/// A callback that receives all answers, and the number of appends that were refused because of a
-/// client error.
+/// A callback with two arguments: all collected answers, and the number of appends that were
+/// refused because of a client error.
 pub(super) type Deliver = Box<dyn FnOnce(Vec<Answer>, u32) + Send>;
 
 struct Collector(Mutex<Option<Deliver>>);
@@ -152,7 +152,7 @@ impl std::fmt::Debug for Collector {
 struct State {
     /// Encoded answers that are ready to be sent.
     buffer: BytesMut,
-    /// The answers for a [`Collector`].
+    /// The answers gathered so far, if a [`Collector`] receives them instead of the stream.
     collected: Vec<Answer>,
     unanswered: usize,
     /// Number of appends refused because of a client error. [`Answers::room`] and

@@ -45,8 +45,8 @@ pub(super) struct AppendContext {
     ///
     /// [`StreamKind::NumberedAppend`]: graven_protocol::StreamKind::NumberedAppend
     pub(super) is_numbered: bool,
-    /// Whether a follower relays this stream for a client, which resends its appends if the stream
-    /// ends.
+    /// Whether a follower relays this stream for a client. The node may end such a stream early,
+    /// because the client then resends its appends.
     pub(super) is_relayed: bool,
     /// Becomes true when the node shuts down. No more appends are read then, but those already
     /// received are answered.
@@ -280,8 +280,9 @@ pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) 
     (unstorable(group), reply.refuse_with(failure))
 }
 
-/// A placeholder with the session and sequence number of `group`, and an unreachable expected
-/// offset. A leader acknowledges it if `group` is stored already, and else answers `conflict`.
+/// Builds a placeholder append that can never be stored, because its expected offset is
+/// unreachable. It has the session and sequence number of `group`. So the leader acknowledges it as
+/// a duplicate if `group` is already stored, and otherwise answers `conflict`.
 #[must_use]
 pub fn unstorable(group: &Group) -> Group {
     let mut builder = GroupBuilder::new();
@@ -345,7 +346,8 @@ pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
         return None;
     }
 
-    // The stream header in the first record's metadata does not count towards the limit.
+    // An append to a named stream has a header in its first record's metadata. That header does not
+    // count towards the size limit.
     let first =
         group.records().next().filter(|_| group.has_large_meta() && group.header().fence.is_some_and(is_of_stream));
     let mut head_bytes = first.and_then(|first| Some(StreamHeadRef::decode(&first.meta())?.len)).unwrap_or(0);
@@ -379,9 +381,9 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// How long a relayed stream may wait for its client's limits before it is ended. Its unread bytes
-/// fill a receive window that all streams from its follower share, including those of other
-/// clients and those that it is waiting for.
+/// A relayed append stream is ended if it waits this long for its client's memory budget. All
+/// streams from one follower share a receive window, which the waiting stream's unread bytes fill.
+/// That can block other clients, and also the streams that would free the budget.
 const RELAYED_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Minimum rate at which a client must send the bytes of an append: 512 kbit/s.
 const GROUP_BYTES_PER_SECOND: usize = 64 << 10;

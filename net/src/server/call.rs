@@ -39,7 +39,8 @@ pub(super) async fn serve<S: Service>(
     let mut permit = None;
     let answer = async {
         if kind == StreamKind::Operation {
-            // Only the service knows which role each operation needs.
+            // The caller's role is not checked here, because only the service knows which role each
+            // operation needs.
             permit = streams::acquire_permit(context, &caller).await;
             return context.service.operate(caller, request).await;
         }
@@ -58,7 +59,8 @@ pub(super) async fn serve<S: Service>(
 
     let Some(mut reply) = encode_reply(answer, limit) else { return Ok(()) };
 
-    // A large answer keeps its permit until it is sent, which bounds the memory of unread answers.
+    // A large answer holds the request's concurrency permit until it is sent. That bounds the
+    // memory of answers that the client has not read.
     let permit = permit.filter(|_| reply[1].len() > MAX_MESSAGE_BYTES);
     let written = tokio::time::timeout(ANSWER_TIMEOUT, send.write_all_chunks(&mut reply)).await;
     drop(permit);
@@ -70,8 +72,8 @@ pub(super) async fn serve<S: Service>(
     Ok(())
 }
 
-/// The length-prefixed [`CallReply`] for the service's answer, and the bytes that follow it. An
-/// answer of more than `limit` bytes becomes a failure.
+/// Encodes the service's answer as two chunks: a length-prefixed [`CallReply`], and the answer's
+/// bytes. An answer of more than `limit` bytes becomes a failure.
 pub(super) fn encode_reply(answer: Result<Result<Bytes, LeaderView>, Failure>, limit: usize) -> Option<[Bytes; 2]> {
     let (reply, answer) = match answer {
         Ok(Ok(answer)) if answer.len() > limit => {

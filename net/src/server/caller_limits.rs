@@ -10,10 +10,10 @@ use super::client_limits::{ClientLimits, LocalAppends, Totals};
 use super::{Caller, ServerConfig};
 use crate::byte_budget::{ByteBudget, Charge};
 
-/// The limits of all callers of one node. The node passes them to its listener with
-/// [`Server::start_with_limits`](super::Server::start_with_limits), and applies them itself to the
-/// callers of its other ports. A name thus has one set of limits on all ports. Clones share their
-/// state.
+/// The resource and rate limits of all callers (authenticated clients) of one node. The node passes
+/// them to its listener with [`Server::start_with_limits`](super::Server::start_with_limits), and
+/// enforces them itself on its other ports. A client thus has one set of limits across all ports.
+/// Clones share their state.
 #[derive(Debug, Clone)]
 pub struct CallerLimits {
     pub(super) clients: Arc<ClientLimits>,
@@ -26,10 +26,12 @@ pub struct CallerLimits {
 pub struct AppendPermit {
     /// The caller's [number](CallerLimits::number).
     pub number: u64,
-    /// The appends' bytes in the budgets of the caller's ports, of the caller and of the node. Keep
-    /// them until the appends are answered.
+    /// Guards that count the appends' bytes against three memory limits: the caller's limit for
+    /// appends outside the listener, the caller's total limit, and the node's limit. Keep the
+    /// guards until the appends are answered.
     pub charges: [Charge; 3],
-    /// Holds back the caller's later appends. Keep it until these appends are submitted.
+    /// A permit that blocks the caller's later appends, to keep them in order. Keep it until the
+    /// appends of this `AppendPermit` are submitted.
     pub turn: Option<OwnedSemaphorePermit>,
 }
 
@@ -60,9 +62,9 @@ impl CallerLimits {
         self.clients.active_requests(&caller.name).acquire_owned().await.ok()
     }
 
-    /// Waits until the caller's limits allow `groups`. All such appends of a caller together have
-    /// the limits of one connection. Permits are granted in the order in which the futures were
-    /// first polled.
+    /// Waits until the caller's limits allow it to append `groups`, and reserves memory for them.
+    /// All appends that a caller reserves here share the limits of a single connection. Permits are
+    /// granted in the order in which the futures were first polled.
     pub async fn reserve_appends<'a>(&self, caller: &Caller, groups: impl Iterator<Item = &'a Group>) -> AppendPermit {
         let len = groups.map(charged_bytes).sum();
         let (number, client) = self.clients.appends(&caller.name);
@@ -75,13 +77,14 @@ impl CallerLimits {
             tokio::time::sleep(wait).await;
         }
 
-        // Reserves memory for all appends at once. Waiting for more of a budget while holding some
-        // of it could deadlock.
+        // Reserves memory for all appends at once. Reserving it append by append could deadlock,
+        // because a task would wait for memory while it holds some.
         let charges = [bytes.charge(len).await, client.charge(len).await, self.appends.charge(len).await];
         AppendPermit { number, charges, turn }
     }
 
-    /// Counts refused appends of the caller `name`. Too many of them delay its next permits.
+    /// Counts refused appends against the rate limit of the caller `name`. If the caller exceeds
+    /// that limit, its next calls of `reserve_appends` are delayed.
     pub fn add_refusals(&self, name: &Arc<str>, count: u32) {
         if count > 0 {
             self.clients.add_refusals(name, count);
@@ -89,7 +92,8 @@ impl CallerLimits {
     }
 }
 
-/// The bytes with which `group` counts against the memory limits.
+/// The number of bytes that `group` counts against the memory limits: its size plus a fixed
+/// overhead.
 pub(super) fn charged_bytes(group: &Group) -> usize {
     group.body().len() + GROUP_OVERHEAD_BYTES
 }

@@ -28,7 +28,8 @@ use crate::rate_limit::TokenBucket;
 /// comment says otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Totals {
-    /// Maximum number of QUIC connections that have completed their handshake, and of TCP ones.
+    /// Maximum number of connections that have completed their handshake. The limit applies
+    /// separately to QUIC and to TCP.
     pub(super) connections: usize,
     pub(super) subscriptions: usize,
     /// Bytes by which all QUIC flow-control windows together may exceed their minimum sizes.
@@ -434,8 +435,8 @@ const REFUSALS_BURST: u32 = 16_384;
 /// The rate limit for refused appends counts an append only once it is answered. Without this
 /// limit, a client could send a hundred thousand more appends before being throttled.
 pub(super) const UNTRUSTED_GROUPS: usize = 16;
-/// While a client is throttled for refused appends, the node resumes reading one of its streams per
-/// this interval. In that time, the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
+/// While a client is throttled for refused appends, the node resumes reading its streams one at a
+/// time, this far apart. In one interval, the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
 const THROTTLED_READ_INTERVAL: Duration =
     Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
 /// The streams of a throttled client are resumed one after another. This is the maximum extra delay
@@ -510,7 +511,8 @@ mod tests {
         let made = (0..many).filter(|_| limits.admit_request(&greedy).is_ok()).count() as u32;
         assert!((REQUESTS_PER_SECOND..REQUESTS_PER_SECOND * 3 / 2).contains(&made), "{made}");
 
-        // A token may have arrived since the last refusal.
+        // Tries until a request is refused, because the token bucket may have refilled a little in
+        // the meantime.
         let wait = (0..many).find_map(|_| limits.admit_request(&greedy).err());
         assert!(wait.is_some_and(|wait| wait <= Duration::from_millis(1)), "{wait:?}");
         assert!(limits.admit_request(&other).is_ok());

@@ -187,7 +187,8 @@ async fn exchange_hellos<S: Service>(
     Ok(ClientVersion(version))
 }
 
-/// The reply to `hello`, in the name of `node`. Fails if there is no common protocol version.
+/// Builds the reply to the client's `hello`, with `node` as the node's name. Fails if there is no
+/// common protocol version.
 pub(super) fn welcome_for<S>(context: &ServerContext<S>, node: &str, hello: &Hello) -> Result<Welcome, Failure> {
     if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
         let message = format!(
@@ -275,7 +276,7 @@ async fn drain(appends: &AppendContext, tasks: &mut JoinSet<Result<(), Violation
     let _ = tokio::time::timeout(DRAIN, answered).await;
 }
 
-/// The close reason of a connection that has outlasted the certificate that this node presented.
+/// The close reason for a connection on which this node's own certificate has expired.
 pub(super) const OWN_EXPIRED: &[u8] = b"the certificate that the node presented has expired";
 /// A client with many protocol violations has its new connections refused after a delay. This is
 /// the maximum of that delay.

@@ -77,10 +77,10 @@ async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> 
     Some((Caller { scope: Some(Arc::new(scope)), ..Caller::new(name, role) }, None))
 }
 
-/// A handle through which requests reach the client listener when another node forwards them, or
-/// when they come from another port or from the node's own process. Such requests are refused until
-/// [`Server::serve_forwarded`](super::Server::serve_forwarded) attaches the listener. Clones share
-/// their state.
+/// A handle to the client listener, for requests that do not arrive on the listener's own
+/// connections. They come from other nodes, from the node's other ports, or from its own process.
+/// Such requests are refused until [`Server::serve_forwarded`](super::Server::serve_forwarded)
+/// attaches the listener. Clones share their state.
 #[derive(Clone, Default)]
 pub struct ListenerHandle(Arc<OnceLock<Weak<dyn Serve>>>);
 
@@ -227,18 +227,20 @@ pub(super) async fn relay<S: Service>(
     splice(stream, kind, send, recv).await;
 }
 
-/// Whether another node serves a client's stream of this kind, if it is relayed.
+/// Whether client streams of this `kind` can be relayed to another node.
 pub(super) fn is_relayed(kind: u8) -> bool {
     use StreamKind::{Append, Call, Keys, Operation, PutSnapshot, Unary};
     matches!(StreamKind::from_u8(kind), Some(Unary | Append | Keys | Call | Operation | PutSnapshot))
 }
 
-/// Prepares `stream` for relaying a stream of `caller`.
+/// Prepares `stream` for relaying a client's stream: sends the identity of `caller`, and waits
+/// until the other node accepts.
 pub(super) async fn open_relayed(stream: ForwardedStream, caller: &Caller) -> Result<ForwardedStream, String> {
     open(stream, caller, RELAY_ROUND_TRIP).await
 }
 
-/// Copies a client's stream to another node and back. `kind` is its first byte, if that was read.
+/// Relays a client's stream to another node, and that node's answers back. `kind` is the first byte
+/// of the client's stream, if the caller has already read that byte.
 pub(super) async fn splice(mut stream: ForwardedStream, kind: Option<u8>, send: SendStream, recv: RecvStream) {
     if stream.send.write_all(kind.as_slice()).await.is_err() {
         return;
@@ -330,7 +332,8 @@ pub async fn request_at(
     caller: &Caller,
     request: &Request,
 ) -> Result<Response, Failure> {
-    // The leader answers a claim only when the lock is free, or after some seconds.
+    // A lock claim is a long poll, and so needs a permit: the leader answers only when the lock is
+    // free, or after some seconds.
     let _permit = if matches!(request, Request::ClaimLock(_)) { streams.long_poll_permit().await } else { None };
 
     let request = wire::encode::<MAX_REQUEST_BYTES>(request)
@@ -519,13 +522,14 @@ fn reset(mut stream: ForwardedStream) {
 
 /// The byte with which the leader confirms that it accepts a forwarded stream.
 const ACCEPTED: u8 = 1;
-/// How long a follower waits for the leader to accept a forwarded stream, plus four round trips.
+/// How long a follower waits for the leader to accept a forwarded stream. Four round-trip times are
+/// added to this timeout.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The round-trip time assumed for a relayed stream. A high estimate costs little, because the
-/// client leaves a relay when it learns of a new leader.
+/// The round-trip time assumed in the timeout for opening a relayed stream. A high estimate costs
+/// little, because a client stops waiting for the relay when it learns of a new leader.
 const RELAY_ROUND_TRIP: Duration = Duration::from_millis(400);
-/// How long this node waits for the answer to a request that it sent to another node, plus eight
-/// round trips.
+/// How long this node waits for the answer to a request that it sent to another node. Eight
+/// round-trip times are added to this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the encoded client identity at the start of a forwarded stream: a name of 64
 /// bytes, a role, the client's address and credential, and the largest scope.

@@ -1,6 +1,7 @@
 //! Serves a client in the node's own process: see [`crate::in_process`].
 //!
-//! A connection that stands for another member has its requests relayed to that member, as a
+//! The client has a separate connection for each member, but all of them end at this node. Requests
+//! on a connection meant for another member are relayed to that member, in the same way as a
 //! follower [forwards](super::forward) them. Streams that cannot be forwarded are served here.
 
 use std::net::Ipv4Addr;
@@ -18,7 +19,8 @@ use crate::task;
 use crate::tls::TlsError;
 use crate::transport::Profile;
 
-/// Makes an endpoint whose client is `caller`, and serves it until it is closed or the node stops.
+/// Creates an in-memory QUIC endpoint for a client with the identity `caller`. A task serves the
+/// endpoint until it is closed or the node stops.
 pub(super) fn start<S: Service>(context: Arc<ServerContext<S>>, caller: Caller) -> Result<InProcess, Failure> {
     let failed = |cause: String| Failure::refused(ErrorCode::Internal, format!("cannot set up a client: {cause}"));
     let config = quic_config(&context).map_err(|cause| failed(cause.to_string()))?;
@@ -47,7 +49,8 @@ async fn accept<S: Service>(context: Arc<ServerContext<S>>, caller: Caller, loca
         };
         let Some(incoming) = incoming else { break };
 
-        // The settings are made anew, because the certificate may have been renewed.
+        // The QUIC settings are rebuilt for each connection, because the certificate may have been
+        // renewed.
         let member = local.member_at(incoming.remote_address());
         if let (Some(member), Ok(config)) = (member, quic_config(&context))
             && let Ok(connecting) = incoming.accept_with(Arc::new(config))
@@ -87,15 +90,16 @@ async fn serve<S: Service>(
     connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
 }
 
-/// The other member that a connection stands for.
+/// Relays the streams of an in-process client's connection to the member that the client has
+/// dialled.
 pub(super) struct Relay {
     member: String,
     connection: quinn::Connection,
 }
 
 impl Relay {
-    /// Relays a stream whose `kind` has been read. If the member is not reached, closes the
-    /// connection, so that the client turns to another one.
+    /// Relays a stream whose first byte, `kind`, has been read. If the member cannot be reached,
+    /// closes the connection, so that the client tries another member.
     pub(super) async fn serve<S: Service>(
         &self,
         context: &ServerContext<S>,

@@ -151,7 +151,7 @@ impl Server {
     }
 
     /// Like [`Server::start_with_bulk`], but counts clients against `limits`, which the node also
-    /// applies at its other ports. They must have been made from the same `config`.
+    /// applies at its other ports. `limits` must have been created from the same `config`.
     ///
     /// # Errors
     /// As [`Server::start`].

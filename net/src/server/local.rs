@@ -1,8 +1,9 @@
 //! Requests of callers that have no connection to the listener, such as those of the HTTP and Kafka
 //! ports. Such a caller has the same limits as a QUIC client of the same name.
 //!
-//! graven's node submits the appends of these callers itself, under its [`CallerLimits`]. The
-//! appends here serve other implementations of [`Service`].
+//! graven's own node does not use the append methods of this module: it submits the appends of
+//! these callers directly, under its [`CallerLimits`]. The methods exist for other implementations
+//! of [`Service`].
 
 use std::sync::Arc;
 
@@ -97,7 +98,8 @@ impl ListenerHandle {
         if caller.scope.is_some() { self.server()?.check_quota(caller.clone()).await } else { Ok(()) }
     }
 
-    /// Makes the endpoint for a client in this process, which has the rights of `caller`.
+    /// Creates the in-memory QUIC endpoint for a client that runs in this process. The client gets
+    /// the permissions of `caller`.
     ///
     /// # Errors
     /// The node is starting or stopping.

@@ -121,8 +121,9 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(caller.check_unrestricted("use this node"))
     }
 
-    /// Whether `group` frees space, and so is accepted although [`Service::check_quota`] has
-    /// failed. The service may charge the append to another allowance.
+    /// Whether to accept `group` although [`Service::check_quota`] has failed, because the append
+    /// serves to free disk space (tombstones, for example). The service may count it against a
+    /// separate quota.
     fn waives_quota(&self, _caller: &Caller, _group: &Group) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
     }
@@ -230,7 +231,8 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err("this node does not forward streams".to_owned()))
     }
 
-    /// Opens a stream to the member of this name, for a client in this process.
+    /// Opens a stream to the cluster member with the given name, to relay the requests of a client
+    /// that runs in this node's process.
     ///
     /// # Errors
     /// There is no such member, or it is not connected.
@@ -238,10 +240,11 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err("this node does not forward streams".to_owned()))
     }
 
-    /// Checks that `caller`, whose role allows appends, may append at all. By default it may.
+    /// Checks that `caller` may append at all. This is an extra check, after that of the caller's
+    /// role. The default implementation allows every caller.
     ///
     /// # Errors
-    /// The refusal of all its appends.
+    /// The failure with which all appends of the caller are refused.
     fn may_append(&self, _caller: &Caller) -> Result<(), Failure> {
         Ok(())
     }
@@ -256,8 +259,8 @@ pub trait Service: Send + Sync + 'static {
     /// to all clients.
     fn leader(&self) -> watch::Receiver<LeaderView>;
 
-    /// Whether deleted files still take disk space, because readers have frames from them. The
-    /// listener then ends the subscriptions whose clients have stopped reading.
+    /// Whether deleted files still take disk space, because readers hold log entries that refer to
+    /// them. If so, the listener ends the subscriptions whose clients have stopped reading.
     fn has_deleted_files_in_use(&self) -> bool {
         false
     }

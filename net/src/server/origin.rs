@@ -46,9 +46,9 @@ impl Origin {
         Origin::new(fingerprint.map_or(Credential::None, Credential::Certificate), address)
     }
 
-    /// Runs `request` with `origin` as its task-local origin. Requests that it forwards to the
-    /// leader always carry that origin, and a leader understands an origin only from feature level
-    /// 8.
+    /// Runs `request` with `origin` as its task-local origin. If `origin` is set, it is sent with
+    /// every request that the future forwards to the leader. A leader below feature level 8 cannot
+    /// decode such requests.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

@@ -27,7 +27,8 @@ pub(super) struct StreamContext {
     pub(super) reading: Semaphore,
     pub(super) sending: SendWindow,
     pub(super) version: ClientVersion,
-    /// Set if a client in this process takes the connection for one to another member.
+    /// Set if the client runs in this process and has dialled another member on this connection.
+    /// Its requests are then relayed to that member.
     pub(super) relay: Option<Relay>,
 }
 
@@ -98,7 +99,7 @@ pub(super) async fn serve_unary<S: Service>(
     Ok(())
 }
 
-/// The answer to a request that was added after this version.
+/// The answer to a request from a newer client, of a kind that this build does not know.
 pub(super) fn unknown_request() -> Response {
     Response::Failed(Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first"))
 }
@@ -129,7 +130,8 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
         }
     }
 
-    // A renewal takes no permit, which the same client's slow requests could use up.
+    // A lease renewal takes no concurrency permit, because the same client's slow requests could
+    // hold all permits.
     if matches!(request, Request::RenewLeases { .. }) {
         wait_for_rate_limit(context, &caller).await;
         return context.service.unary(caller, request).await;

@@ -89,8 +89,9 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Writes chunks that may borrow from a segment. If the client stalls while deleted segments wait
-/// for their readers, resets the stream. The client subscribes again when it goes on reading.
+/// Writes `chunks`, which may keep a log segment's file in use. Resets the stream if the client
+/// stalls while readers keep deleted segments on the disk. The client subscribes again when it
+/// resumes reading.
 async fn write_frames(
     service: &impl Service,
     send: &mut quinn::SendStream,

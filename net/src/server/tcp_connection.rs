@@ -1,8 +1,9 @@
 //! One client's TCP connection after its TLS handshake: the hello, then [frames](crate::tcp_frames)
 //! of appends and requests.
 //!
-//! The frames may be read on the protocol thread ([`super::tcp_executor`]), which must do bounded
-//! work. So requests, leader announcements and heartbeats run as tasks on the listener's runtime.
+//! The frames may be read on the protocol thread ([`super::tcp_executor`]), which runs Raft and
+//! must not be held up for long. So requests, leader announcements and heartbeats run as tasks on
+//! the listener's runtime.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ use crate::task::boxed;
 use crate::tcp_frames::{Frame, FrameReader, FrameWriter, Kind, REQUESTS_MAX, read_greeting};
 use crate::wire;
 
-/// Reads the client's hello, and answers with a welcome, or with `refusal` if there is one. Returns
-/// whether the client is welcome.
+/// Reads the client's hello message and replies to it. If `refusal` is set, the reply is that
+/// failure. Returns whether the client was accepted.
 pub(super) async fn greet<S>(
     context: &ServerContext<S>,
     stream: &mut TlsStream<TcpStream>,
@@ -98,7 +99,8 @@ struct Shared {
     writer: FrameWriter,
     /// Notified for each frame, or piece of a frame, from the client.
     received: Notify,
-    /// Whether the node waits for the client's bytes. It does not while a limit holds appends up.
+    /// Whether the node is waiting for bytes from the client. False while it has paused reading,
+    /// for example because the client's appends have reached a limit.
     is_reading: AtomicBool,
 }
 
@@ -118,7 +120,7 @@ async fn serve_append_streams<S: Service>(
         };
         let id = match event {
             Event::Appends { id, .. } if newest != Some(id) => id,
-            // The rest of a stream that has ended is discarded.
+            // Discards the remaining frames of an append stream that is already over.
             Event::Appends { .. } | Event::EndOfAppends { .. } => continue,
             Event::Closed(ended) => return ended,
         };
@@ -132,13 +134,14 @@ async fn serve_append_streams<S: Service>(
     }
 }
 
-/// The client's frames.
+/// Reads the client's frames. It returns those of append streams, and spawns a task for each
+/// request.
 struct Incoming<S> {
     frames: FrameReader<TcpReader>,
     parties: Arc<Parties<S>>,
     shared: Arc<Shared>,
     requests: JoinSet<()>,
-    /// An event that was read too early, and is returned next.
+    /// An event that was read but not handled. The next call of `next` returns it again.
     put_back: Option<Event>,
 }
 
@@ -149,7 +152,8 @@ enum Event {
 }
 
 impl<S: Service> Incoming<S> {
-    /// Waits for the next event that concerns append streams, and starts the requests before it.
+    /// Waits for the next event that concerns append streams. Spawns a task for each request that
+    /// arrives in the meantime.
     async fn next(&mut self) -> Event {
         if let Some(event) = self.put_back.take() {
             return event;
@@ -188,12 +192,13 @@ impl<S: Service> Incoming<S> {
 
 enum Asked {
     Request(Request),
-    /// A request that was added after this version.
+    /// A request from a newer client, of a kind that this build does not know.
     NewerRequest,
     Operation(Bytes),
 }
 
-/// Executes a request or an operation with the checks and limits of QUIC, and sends the reply.
+/// Executes a request or an operation, with the same checks and limits as over QUIC, and sends the
+/// reply.
 async fn answer<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>, id: u32, asked: Asked) {
     let Parties { context, caller, origin, .. } = &*parties;
     let origin = context.service.audits().then_some(*origin);
@@ -206,8 +211,8 @@ async fn answer<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>, id: u
             let answer = Origin::scope(origin, async { context.service.operate(caller.clone(), envelope).await });
             let Some(reply) = call::encode_reply(answer.await, OPERATION_BYTES_MAX) else { return };
 
-            // A large answer keeps its permit until it is sent, which bounds the memory of unread
-            // answers.
+            // A large answer holds the request's concurrency permit until it is sent. That bounds
+            // the memory of answers that the client has not read.
             let _permit = permit.filter(|_| reply[1].len() > MAX_MESSAGE_BYTES);
             shared.writer.send(Kind::Operation, id, &reply).await;
             return;
@@ -220,7 +225,7 @@ async fn answer<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>, id: u
     shared.writer.send(Kind::Request, id, &[bytes.into()]).await;
 }
 
-/// The client's bytes of one append stream.
+/// Reads the bytes of one append stream from the client's frames.
 struct GroupReader<'a, S> {
     incoming: &'a mut Incoming<S>,
     id: u32,
@@ -236,8 +241,9 @@ impl<S: Service> StreamReader for GroupReader<'_, S> {
                     return 1;
                 }
                 Event::EndOfAppends { id } if id != self.id => {}
-                // The client reads no more answers on this stream. To report its end instead would
-                // make the next stream wait for those answers.
+                // The client has left this stream, and reads no more answers on it. So the stream
+                // is abandoned. After a normal end of stream, the node would first send all pending
+                // answers, which would delay the client's next stream.
                 other => {
                     self.incoming.put_back = Some(other);
                     self.abandoned.notify_one();
@@ -270,12 +276,12 @@ impl StreamWriter for AnswerWriter {
     }
 
     fn reset(&mut self) {
-        // A node only finishes append streams.
+        // Does nothing: over TCP a node never resets an append stream, it only finishes it.
     }
 }
 
-/// Sends leader announcements and heartbeats. Resolves when the connection is lost, or [`DRAIN`]
-/// after the node has begun to shut down.
+/// Sends leader announcements and heartbeats. Resolves when the connection is lost, or when the
+/// node has been shutting down for the duration [`DRAIN`].
 async fn inform<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>) {
     let mut draining = parties.context.draining.clone();
     let drained = async {
@@ -299,15 +305,17 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, writer: &FrameWrite
             return;
         }
 
-        // The service is closing, and may still answer appends.
+        // An error means that the service is closing. The connection stays open, because the
+        // service may still answer appends.
         if views.changed().await.is_err() {
             return pending().await;
         }
     }
 }
 
-/// Sends a heartbeat if bytes from the client got no other frame in reply, and for as long as the
-/// node does not read. So a client can tell a slow node from a path that has stopped working.
+/// Sends heartbeats, so that a client can distinguish a slow node from a broken network path. A
+/// heartbeat is due one interval after bytes from the client have arrived, and once per interval
+/// while the node has paused reading. It is skipped if another frame was sent in that interval.
 async fn send_heartbeats(shared: &Shared) {
     loop {
         if shared.is_reading.load(Ordering::Relaxed) {
@@ -322,5 +330,6 @@ async fn send_heartbeats(shared: &Shared) {
     }
 }
 
-/// A client waits for up to two of these intervals, and gives the connection up after 1.5 s.
+/// Delay before a heartbeat is sent. A client may have to wait twice this long for one, and drops
+/// the connection after 1.5 s of silence.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);

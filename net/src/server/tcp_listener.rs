@@ -1,7 +1,8 @@
 //! Accepts clients' TCP connections, and completes their handshakes.
 //!
-//! A connection carries [frames](super::tcp_connection), or for a client of an earlier version only
-//! an append stream. Apart from their number, TCP and QUIC connections share the per-client limits.
+//! A connection carries [frames](super::tcp_connection). The connection of an older client carries
+//! only one append stream instead. TCP and QUIC connections share the per-client limits, except
+//! that the two kinds of connection are counted separately.
 
 use std::io;
 use std::net::SocketAddr;
@@ -109,8 +110,8 @@ pub(super) async fn accept<S: Service>(
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // Drops a connection that took a reserved file descriptor. Its client dials QUIC,
-        // which needs no descriptor.
+        // Drops the connection if its file descriptor is one of those reserved for the node's own
+        // use. The client then falls back to QUIC, which needs no extra descriptor.
         if crate::open_files::is_reserved(&stream) {
             continue;
         }
@@ -125,7 +126,7 @@ pub(super) async fn accept<S: Service>(
     while tasks.join_next().await.is_some() {}
 }
 
-/// The node's side of handshakes with one certificate.
+/// Accepts TLS handshakes with one certificate of this node, which expires at `not_after`.
 #[derive(Clone)]
 struct Acceptor {
     tls: TlsAcceptor,
@@ -149,7 +150,7 @@ async fn shake_hands<S>(
 ) -> Option<Authenticated> {
     let handshake = async {
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
-        // If this fails or is late, the handshake finds out why.
+        // An error or a timeout is ignored here: the TLS handshake that follows reports the cause.
         let _ = tokio::time::timeout(CLIENT_HELLO_WAIT, confirm_arrival(&mut stream)).await;
         slot.wait_in_queue().await;
 
@@ -169,8 +170,9 @@ async fn shake_hands<S>(
     greeted.ok()?.inspect_err(|cause| tracing::debug!("handshake over TCP failed: {cause}")).ok()
 }
 
-/// Waits for the client's first message of TLS, and leaves it unread. Sends [`HANDSHAKE_QUEUED`] if
-/// the client expects that, so that it does not dial QUIC as well while it waits for its turn.
+/// Waits for the client's TLS `ClientHello`, and leaves it unread. Sends [`HANDSHAKE_QUEUED`] if
+/// the client expects that signal, so that the client does not also dial QUIC while its handshake
+/// is queued.
 async fn confirm_arrival(stream: &mut TcpStream) -> io::Result<()> {
     let mut bytes = vec![0; CLIENT_HELLO_BYTES_MAX];
     let len = stream.peek(&mut bytes).await?;
@@ -180,7 +182,8 @@ async fn confirm_arrival(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `bytes` are a whole `ClientHello` with [`ALPN_TCP`]. Takes no cryptography.
+/// Whether `bytes` are a whole `ClientHello` that offers [`ALPN_TCP`]. The check only parses, and
+/// does no cryptographic work.
 fn offers_frames(mut bytes: &[u8]) -> bool {
     let mut acceptor = rustls::server::Acceptor::default();
     let Ok(Ok(Some(accepted))) = acceptor.read_tls(&mut bytes).map(|_| acceptor.accept()) else { return false };
@@ -268,8 +271,8 @@ async fn serve_client<S: Service>(parties: Arc<Parties<S>>, stream: TlsStream<Tc
     }
 }
 
-/// How long a handshake waits for the client's first message before it joins the queue anyway. It
-/// cannot be evicted until then.
+/// How long the node waits for a client's `ClientHello` before it queues the TLS handshake anyway.
+/// A handshake cannot be evicted before it is queued.
 const CLIENT_HELLO_WAIT: Duration = Duration::from_secs(1);
 /// Maximum size of a `ClientHello` that is inspected; enough for a post-quantum key share.
 const CLIENT_HELLO_BYTES_MAX: usize = 2048;

@@ -186,7 +186,8 @@ impl Authority {
         self.issue(&Holder::client(self.cluster, name, role, Some(scope))?, None)
     }
 
-    /// Creates a key and a certificate for `holder`. `validity` overrides the authority's period.
+    /// Creates a key and a certificate for `holder`. If `validity` is set, it overrides the
+    /// validity period that this authority normally gives to certificates.
     ///
     /// # Errors
     /// [`AuthorityError::Generate`] when the system gives no random bytes.
@@ -240,8 +241,9 @@ impl Replacement {
         stages.into_iter().find(|(file, _)| second.join(file).exists()).map_or(Replacement::None, |(_, stage)| stage)
     }
 
-    /// Loads the authority that signs at the present stage of `dir`, and the contents of the `ca`
-    /// file for nodes and clients.
+    /// Loads the authority that signs certificates at the current stage of the CA rotation in
+    /// `dir`. Also returns the trusted CA certificates in PEM, for the `ca` file of nodes and
+    /// clients.
     pub(super) fn load<T>(
         dir: &Path,
         load_one: impl Fn(&Path) -> Result<T, AuthorityError>,
@@ -300,15 +302,17 @@ impl Validity {
         Self { not_before: now - CLOCK_SLACK, not_after: now + life }
     }
 
-    /// The period of a node's certificate, if those of the other nodes end at `others`. It ends a
-    /// week or more from each of them, so that a forgotten renewal first costs one node.
+    /// The validity period for a node's certificate. `others` are the expiry times of the other
+    /// nodes' certificates. The new certificate expires at least a week apart from each of them, so
+    /// that a forgotten renewal takes down only one node at first.
     #[must_use]
     pub fn apart_from(others: &[SystemTime]) -> Self {
         let full = Validity::from_now(CERTIFICATE_LIFE);
         let distance = |end: SystemTime, other| end.duration_since(other).unwrap_or_else(|before| before.duration());
         let is_free = |end: &SystemTime| others.iter().all(|other| distance(*end, *other) > NODES_APART);
 
-        // Only if the second year has no free day does a certificate last longer than usual.
+        // Searches day by day for an expiry far enough from the others: first up to a year before
+        // the default expiry, and only then after it.
         let shorter = (0..365).map(|days| full.not_after - DAY * days);
         let longer = (1..u32::from(u16::MAX)).map(|days| full.not_after + DAY * days);
         Self { not_after: shorter.chain(longer).find(is_free).unwrap_or(full.not_after), ..full }
@@ -362,7 +366,7 @@ const AUTHORITY_LIFE: Duration = DAY.saturating_mul(3652);
 /// Default lifetime of a certificate: two years. That is long enough that a renewal is never
 /// urgent, and short enough that operators stay practised in renewing.
 const CERTIFICATE_LIFE: Duration = DAY.saturating_mul(730);
-/// The least time between the expiries of two nodes: a week, and a minute for rounding.
+/// Minimum time between the certificate expiries of two nodes: a week, plus a minute for rounding.
 const NODES_APART: Duration = Duration::from_secs(7 * 86_400 + 60);
 /// New certificates are backdated by this much, so that they are valid at once on hosts whose
 /// clocks run behind.

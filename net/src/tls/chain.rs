@@ -71,8 +71,8 @@ pub(super) fn names_host(leaf: &CertificateDer<'_>, host: &str) -> bool {
 
 /// The last second in which a verified chain is valid.
 ///
-/// Roots do not count, since their dates are not verified. Neither does a certificate that had
-/// expired before the handshake: the chain was verified without it.
+/// Root certificates are ignored, because their dates are not verified. An intermediate that had
+/// expired before the handshake is ignored too, because the chain was verified without it.
 pub(super) fn not_after(chain: &[CertificateDer<'_>]) -> UnixTime {
     let Some((leaf, intermediates)) = chain.split_first() else { return UnixTime(0) };
     let handshake = UnixTime(UnixTime::now().0 - HANDSHAKE_SECONDS_MAX);
@@ -87,8 +87,9 @@ pub(super) fn not_before(chain: &Chain) -> UnixTime {
     chain.iter().filter_map(|der| dates(der).ok()).map(|dates| dates.not_before).max().unwrap_or(UnixTime(0))
 }
 
-/// Checks the order of the certificates in a file, and returns those to present. Left out are a
-/// final root, and whatever follows a chain that is complete under `authorities`.
+/// Checks the order of the certificates in a file, and returns the chain to present. The result
+/// omits a root certificate at the end. Once the chain reaches one of `authorities`, it also omits
+/// any unrelated certificates that follow.
 pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a Chain, String> {
     let Some(first) = file.first() else { return Ok(file) };
     if is_authority(first) && !file.iter().all(is_authority) {
@@ -174,8 +175,9 @@ pub(super) fn verify(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Re
     verifier.verify_client_cert(leaf, intermediates, moment.into()).map(drop).map_err(|cause| verifier::reason(&cause))
 }
 
-/// Like [`verify`], for the ordered chain of a file. Also checks that a node's chain is good for a
-/// server, and the authority's limit on intermediates, which rustls ignores and curl does not.
+/// Like [`verify`], for the ordered chain of a file, with two more checks. A node's chain must also
+/// be valid for a TLS server. And the chain must meet the authority's path length constraint, which
+/// rustls ignores but curl enforces.
 pub(super) fn verify_file(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), String> {
     let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
     verify(chain, authorities, moment)?;
@@ -209,5 +211,5 @@ pub(super) fn store(authorities: &Chain) -> Arc<RootCertStore> {
 }
 
 pub(super) const ORDER: &str = "put the holder's certificate first, and after each certificate that of its issuer";
-/// Longer than any port waits for a handshake.
+/// Upper bound on the duration of a TLS handshake. It exceeds the handshake timeout of every port.
 const HANDSHAKE_SECONDS_MAX: i64 = 60;

@@ -23,9 +23,9 @@ pub struct CertReport {
     pub not_before: UnixTime,
     pub not_after: UnixTime,
     pub expired: bool,
-    /// Whether a node would accept this certificate with the intermediates that follow it, under
-    /// the CA certificates among the checked files. `None` if nothing is wrong and the files
-    /// contain no CA certificate, or if this is not a node or client certificate.
+    /// Whether a node that trusts the CA certificates among the checked files would accept this
+    /// certificate with its intermediates. `None` if this is not a node or client certificate. Also
+    /// `None` if the files contain no CA certificate and no other fault was found.
     pub chain: Option<Result<(), String>>,
 }
 
@@ -92,16 +92,17 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
     Ok(inspect(files, Leaves::Identities)?.into_iter().map(|inspected| inspected.report).collect())
 }
 
-/// What the certificates that are not authorities are for.
+/// The purpose of the leaf (non-CA) certificates in the checked files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leaves {
-    /// They identify nodes and clients.
+    /// The certificates identify nodes and clients.
     Identities,
-    /// The HTTP or Kafka port presents them.
+    /// The certificates are server certificates for the HTTP or Kafka port.
     Ports,
 }
 
-/// A [`CertReport`], and what is known about certificates without an identity.
+/// A [`CertReport`] with the certificate's subject and kind, which also describe a certificate that
+/// has no graven identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -133,7 +134,8 @@ impl Inspected {
     }
 }
 
-/// Like [`check`], but also understands outside authorities and the chains of ports.
+/// Like [`check`], but also recognises the certificates of outside authorities. With
+/// `Leaves::Ports`, checks leaf certificates as server certificates for the HTTP or Kafka port.
 ///
 /// # Errors
 /// As [`check`].
@@ -148,7 +150,8 @@ pub fn inspect<P: AsRef<Path>>(
         contents.push((file.to_owned(), parse_certificates(file, &read_small(file)?)?));
     }
 
-    // If any file has a root, files with only intermediates are not trusted.
+    // Trust the files that contain only CA certificates. If any of these files has a root
+    // certificate, ignore those that have only intermediates.
     let mut trusted: Vec<&Chain> = contents.iter().map(|(_, certificates)| &certificates[..]).collect();
     trusted.retain(|certificates| certificates.iter().all(chain::is_authority));
     let has_root = |certificates: &&Chain| certificates.iter().any(|der| chain::is_self_issued(der));
@@ -163,7 +166,7 @@ pub fn inspect<P: AsRef<Path>>(
             let identity = Identity::of_certificate(der).map_err(|cause| cause.to_string());
             let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
             let Dates { not_before, not_after } = dates(der).unwrap_or(epoch);
-            // A certificate that follows another holder's is checked by itself.
+            // If the file has several leaf certificates, each later one begins its own chain.
             let is_first = certificates[..position].iter().all(chain::is_authority);
             let links = if is_first { &certificates[..] } else { &certificates[position..] };
 
@@ -183,7 +186,8 @@ pub fn inspect<P: AsRef<Path>>(
     Ok(found)
 }
 
-/// Checks the file of a node or a client, apart from the dates of its first certificate.
+/// Checks the chain in a node's or client's certificate file. Does not check the validity period of
+/// the leaf certificate.
 fn check_identity_chain(file: &Chain, identity: &Identity, authorities: &Chain, now: UnixTime) -> Result<(), String> {
     let links = chain::in_order(file, authorities)?;
     chain::check_holder(&links[0], identity)?;
@@ -203,7 +207,7 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
     if parsed.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {
         return Err("the certificate lacks the extended key usage serverAuth; have it issued with that".to_owned());
     }
-    // TLS 1.3 needs this usage. Java enforces it, and OpenSSL does not.
+    // TLS 1.3 needs the key usage `digitalSignature`. Java enforces that, and OpenSSL does not.
     if parsed.key_usage().ok().flatten().is_some_and(|usage| !usage.value.digital_signature()) {
         return Err("the certificate lacks the key usage digitalSignature; have it issued with that".to_owned());
     }
@@ -219,7 +223,8 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
         Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
             Err("a certificate was signed by another issuer of the same name; use the right intermediates".to_owned())
         }
-        // Other programs support more than rustls does, and will judge for themselves.
+        // Without known roots, accept a chain that rustls cannot verify. The port's clients may
+        // support more than rustls does, and verify the chain themselves.
         Err(_) if authorities.is_empty() => Ok(links),
         Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             let issuer = chain::issuer(&last[0])?;

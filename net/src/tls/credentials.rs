@@ -169,7 +169,7 @@ pub struct Credentials {
     not_after: UnixTime,
     roots: Arc<RootCertStore>,
     pub(super) authorities: Vec<CertificateDer<'static>>,
-    /// The position in `authorities` of the one that vouches for the certificate.
+    /// The index in `authorities` of the CA certificate that vouches for this side's certificate.
     anchor: usize,
     pub(super) key: Arc<CertifiedKey>,
 }
@@ -216,8 +216,8 @@ impl Credentials {
         &self.authorities[self.anchor]
     }
 
-    /// Whether these credentials differ from `earlier` ones only as a routine renewal makes them:
-    /// the rights and the authorities are the same.
+    /// Whether these credentials are a routine renewal of `earlier`: the rights, the trusted
+    /// authorities and the signing authority are unchanged.
     pub(crate) fn is_renewal_of(&self, earlier: &Credentials) -> bool {
         let scope = |credentials: &Credentials| Verified::of_chain(&credentials.key.cert).map(|own| own.scope).ok();
         self.authorities == earlier.authorities && self.anchor == earlier.anchor && scope(self) == scope(earlier)
@@ -229,8 +229,8 @@ impl Credentials {
         Verified::of(connection).map_or(UnixTime(0), |other| other.not_after.min(self.not_after))
     }
 
-    /// Whether the certificate is valid for `host`, a host name or an IP address. This matters only
-    /// to other programs, which verify host names.
+    /// Whether the certificate is valid for `host`, a host name or an IP address. Only third-party
+    /// HTTP and Kafka clients verify such names; graven's nodes and clients do not.
     #[must_use]
     pub fn names_host(&self, host: &str) -> bool {
         self.key.cert.first().is_some_and(|leaf| chain::names_host(leaf, host))
@@ -376,7 +376,8 @@ impl Credentials {
     }
 }
 
-/// The position of the newest of `authorities` that vouches for a chain at the time `moment`.
+/// The index of the last (newest) entry of `authorities` that vouches for the chain `links` at the
+/// time `moment`.
 pub(super) fn anchor_of(links: &Chain, authorities: &Chain, moment: UnixTime) -> Option<usize> {
     authorities.chunks(1).rposition(|authority| chain::verify(links, authority, moment).is_ok())
 }
@@ -480,7 +481,8 @@ pub enum TlsError {
     Expired { file: PathBuf, identity: Identity, not_after: UnixTime },
     #[error("{} is valid from {not_before} on; set this host's clock, or issue a new one with `graven certs`", file.display())]
     NotYetValid { file: PathBuf, not_before: UnixTime },
-    /// The own certificate of the HTTP or Kafka port has expired, or is not valid yet.
+    /// The separate certificate configured for the HTTP or Kafka port has expired, or is not valid
+    /// yet.
     #[error("{} cannot be used: {why}", file.display())]
     PortNotCurrent { file: PathBuf, why: String },
     /// The certificate fails verification against the CA file, usually because another authority

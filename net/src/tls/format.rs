@@ -1,4 +1,5 @@
-//! Certificate and key files that are not plain PEM: repairs one common slip, and names the others.
+//! Handles certificate and key files that are not plain PEM. A missing line break between PEM
+//! sections is repaired. Other formats get an error that names the format.
 
 use std::path::Path;
 
@@ -15,7 +16,8 @@ pub(super) fn separate_sections(bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The error for a file without the expected PEM section, if it has another usual format.
+/// The error for a file that lacks the expected PEM section because it has another known format,
+/// such as DER or PKCS 7. `None` if the format is not recognised.
 pub(super) fn other_format(file: &Path, bytes: &[u8]) -> Option<TlsError> {
     let is_indented_end = |line: &str| line.starts_with([' ', '\t']) && line.trim_start().starts_with("-----END ");
     let what = match std::str::from_utf8(bytes) {

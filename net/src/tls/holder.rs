@@ -22,8 +22,9 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// The node `id` of `cluster`. `addresses` are its host names or IP addresses, with or without
-    /// ports, which only HTTP and Kafka clients verify.
+    /// Describes the certificate of the node `id` of `cluster`. `addresses` are the node's host
+    /// names or IP addresses, with or without ports. Only HTTP and Kafka clients verify these
+    /// addresses.
     ///
     /// # Errors
     /// When `name` is not a valid name, `id` is zero, or an address is not ASCII.
@@ -93,8 +94,9 @@ pub struct Requested {
 }
 
 impl Requested {
-    /// Adds the key of the holder's present certificate after the new key, if the files hold such a
-    /// pair. The key file then works before and after the new certificate arrives.
+    /// Appends the private key of the current certificate to `key_pem`, if the files `certificate`
+    /// and `key` hold a matching pair. The key file then works both before and after the new
+    /// certificate arrives.
     #[must_use]
     pub fn keeping_key_of(mut self, certificate: &Path, key: &Path) -> Requested {
         self.key_pem.extend(key::section_in_use(certificate, key));

@@ -1,7 +1,8 @@
 //! Private keys in PEM files.
 //!
-//! A file may hold two keys. A new request for a certificate puts its key first, and keeps the key
-//! of the present certificate, so that the holder can still start while the request waits.
+//! A key file may hold two keys. Creating a certificate request puts the new key first, and keeps
+//! the current certificate's key after it. The node or client can then still start before the new
+//! certificate is issued.
 
 use std::path::Path;
 
@@ -14,8 +15,8 @@ use super::credentials::{is_encrypted, parse_certificates, pem_flaw, read_small}
 use super::format::other_format;
 use super::{TlsError, verifier};
 
-/// Pairs `chain`, which was read from the file `certificate`, with its key from the text `pem` of
-/// the file `key`.
+/// Finds the private key for `chain` in the PEM text `pem`, and returns both together. The paths
+/// `certificate` and `key` are used only in error messages.
 pub(super) fn pair(chain: &Chain, certificate: &Path, key: &Path, pem: &[u8]) -> Result<CertifiedKey, TlsError> {
     let unparsed = |cause: pem::Error| {
         if is_encrypted(pem) {
@@ -47,7 +48,8 @@ pub(super) fn pair(chain: &Chain, certificate: &Path, key: &Path, pem: &[u8]) ->
 /// Checks that the file `key` holds the key of the first certificate in the file `certificate`.
 ///
 /// # Errors
-/// A file cannot be read, or the key is encrypted, of an unsupported kind, or another one.
+/// A file cannot be read, or the key is encrypted, is of an unsupported kind, or does not match the
+/// certificate.
 pub fn check_key(certificate: &Path, key: &Path) -> Result<(), TlsError> {
     let chain = parse_certificates(certificate, &read_small(certificate)?)?;
     pair(&chain, certificate, key, &read_small(key)?).map(drop)

@@ -1,5 +1,6 @@
-//! What happens before a certificate expires: warnings, new connections, and the draining of old
-//! ones. All times are fractions of a lifetime, so they suit two minutes as well as two years.
+//! Schedules for a certificate that nears its expiry: when to warn, when to open new connections,
+//! and when to drain old ones. The times scale with the certificate's lifetime, so they suit a
+//! lifetime of two minutes as well as one of two years.
 
 use super::UnixTime;
 
@@ -26,14 +27,16 @@ impl Dates {
     }
 }
 
-/// When to try again to replace a connection whose certificates last until `ends`. Only a handshake
-/// shows whether the other side has a new certificate, so the attempts get closer towards the end.
+/// The time of the next attempt to replace a connection whose certificates expire at `ends`. Only a
+/// handshake shows whether the other side has a new certificate, so the attempts become more
+/// frequent as the expiry nears.
 pub(crate) fn next_renewal(ends: UnixTime) -> UnixTime {
     let now = UnixTime::now();
     UnixTime(now.0 + part(ends.0.saturating_sub(now.0), 25..40))
 }
 
-/// When to close a connection that was replaced just now. Requests in flight have until then.
+/// When to close a connection that was just replaced, and whose certificates expire at `ends`.
+/// Requests in flight may finish until the returned time.
 pub(crate) fn retirement(ends: UnixTime) -> UnixTime {
     UnixTime((ends.0 - 1).min(UnixTime::now().0 + DRAIN_SECONDS_MAX))
 }
@@ -42,11 +45,11 @@ pub(crate) fn retirement(ends: UnixTime) -> UnixTime {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Drain {
-    /// After this time, the connection is closed where that disturbs no request.
+    /// After this time, the connection is closed as soon as that interrupts no request.
     pub begins: UnixTime,
-    /// After this time, it takes no new requests.
+    /// After this time, the connection accepts no new requests.
     pub closes: UnixTime,
-    /// After this time, it is cut.
+    /// After this time, the connection is closed even if requests are in flight.
     pub ends: UnixTime,
 }
 
@@ -63,13 +66,13 @@ impl Drain {
     }
 }
 
-/// A random number of `percent` of `seconds`, rounded up.
+/// A random fraction of `seconds`, rounded up. The percentage is drawn from the range `percent`.
 fn part(seconds: i64, percent: std::ops::Range<i64>) -> i64 {
     seconds.max(0).saturating_mul(rand::random_range(percent)).saturating_add(99) / 100
 }
 
 const WARNING_SECONDS_MAX: i64 = 30 * 86_400;
-/// Twice the longest wait of a long poll.
+/// Maximum time for draining a connection. It is twice the longest wait of a long poll.
 const DRAIN_SECONDS_MAX: i64 = 120;
 
 #[cfg(test)]

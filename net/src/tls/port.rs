@@ -1,5 +1,6 @@
-//! The certificates of the HTTP and Kafka ports. Each presents the node's chain, unless it has one
-//! of its own, which may be from any authority. Callers are always verified with the node's `ca`.
+//! The certificates of the HTTP and Kafka ports. A port presents the node's certificate chain,
+//! unless a separate chain is configured for it. That chain may be from any authority. Callers'
+//! certificates are always verified with the node's `ca` file.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -40,7 +41,7 @@ impl fmt::Display for Port {
     }
 }
 
-/// The PEM files of a port's own chain.
+/// The PEM files of a certificate chain that the HTTP or Kafka port presents instead of the node's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PortFiles {
@@ -49,7 +50,7 @@ pub struct PortFiles {
     pub key: PathBuf,
 }
 
-/// What a port needs to accept one connection.
+/// The TLS settings with which the HTTP or Kafka port accepts a connection.
 #[derive(Debug, Clone)]
 pub struct PortTls {
     /// The configuration of the handshake. The caller may present a certificate of this cluster.
@@ -58,12 +59,12 @@ pub struct PortTls {
 }
 
 impl PortTls {
-    /// When to end a connection whose handshake has just ended. `caller` is the expiry of the
-    /// caller's certificate, if that counts.
+    /// The schedule for closing a new connection before a certificate expires. `caller` is the
+    /// expiry of the caller's certificate, if the caller has presented one.
     #[must_use]
     pub fn drain(&self, caller: Option<UnixTime>) -> Drain {
-        // A caller that has accepted an expired certificate does not verify it. Health checks do
-        // so, and need their answer.
+        // Ignore the port's certificate if it has already expired. A caller that has accepted it,
+        // such as a health check, does not verify certificates, and still needs its response.
         let own = Some(self.not_after).filter(|ends| *ends >= UnixTime::now());
         own.into_iter().chain(caller).min().map_or(Drain::NEVER, Drain::before)
     }
@@ -75,7 +76,8 @@ impl PortTls {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct InUse {
     pub purpose: Purpose,
-    /// The position in the file, from 0. In a chain, all but the first are intermediates.
+    /// The certificate's index in its file, from 0. In a chain, all certificates after the first
+    /// are intermediates.
     pub position: usize,
     pub file: PathBuf,
     pub subject: String,
@@ -105,7 +107,7 @@ struct OwnChain {
     seen: Mutex<Seen<2>>,
 }
 
-/// A port's configuration, and what it was built from.
+/// A port's cached TLS configuration, with the credentials and the chain from which it was built.
 struct Cached {
     credentials: Arc<Credentials>,
     presented: Arc<CertifiedKey>,
@@ -125,10 +127,11 @@ impl TlsIdentity {
         Ok(())
     }
 
-    /// Like [`TlsIdentity::reload_if_changed`], for the own chain of `port`, if it has one.
+    /// Like [`TlsIdentity::reload_if_changed`], for the separate certificate and key files of
+    /// `port`, if it has any.
     ///
     /// # Errors
-    /// The files have changed and cannot be used. The previous pair stays in use.
+    /// The files have changed and cannot be used. The previous certificate and key stay in use.
     pub fn reload_port(&self, port: Port) -> Result<Reload, TlsError> {
         let Some(own) = self.port(port).own.get() else { return Ok(Reload::Unchanged) };
         let read = read_all([&own.files.certificate, &own.files.key]);
@@ -153,7 +156,7 @@ impl TlsIdentity {
     }
 
     /// Whether the certificate that `port` presents is valid for `host`. Also `true` if rustls
-    /// cannot parse it, since other programs may.
+    /// cannot parse the certificate, because the port's clients may still accept it.
     #[must_use]
     pub fn port_names_host(&self, port: Port, host: &str) -> bool {
         let presented = self.presented(port, &self.current());
@@ -208,7 +211,8 @@ impl TlsIdentity {
         self.port(port).own.get().map_or_else(|| credentials.key.clone(), |own| lock(&own.current).clone())
     }
 
-    /// Checks the contents of a port's files. `previous` is the chain that they replace.
+    /// Parses and checks a port's certificate file and key file. `previous` is the chain that the
+    /// port has presented so far.
     fn parse_pair(
         &self,
         files: &PortFiles,
@@ -223,8 +227,9 @@ impl TlsIdentity {
             .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
         let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 
-        // The chain's root is unknown here. So a lone certificate is known to lack an intermediate
-        // only if its issuer is one in another chain.
+        // Refuse a lone certificate whose issuer is an intermediate in the port's previous chain or
+        // in the node's chain: the file then lacks that intermediate. Any other issuer may be the
+        // root, which is unknown here.
         let node = self.current();
         let mut intermediates = previous.iter().skip(1).chain(node.key.cert.iter().skip(1));
         let is_issuer = |known: &&CertificateDer<'_>| chain.iter().all(|leaf| chain::names_issuer(leaf, known));

@@ -21,8 +21,9 @@ impl<const N: usize> Seen<N> {
         Seen { contents, invalid: None, unreadable: None }
     }
 
-    /// Calls `replace` unless the contents that were `read` are in use. Rejected contents are tried
-    /// again, because a certificate may have become valid, but each error is returned only once.
+    /// Calls `replace` with the file contents in `read`, unless the same contents are already in
+    /// use. Rejected contents are tried again, because a certificate may have become valid. If they
+    /// fail with the same error, that error is not returned again.
     pub(super) fn reload(
         &mut self,
         read: Result<[Vec<u8>; N], TlsError>,

@@ -56,8 +56,9 @@ pub fn check_authority(certificate: &[u8], authorities: &[Vec<u8>]) -> Result<()
     check_chain(certificate, &[], authorities)
 }
 
-/// Like [`check_authority`], for a certificate that `intermediates` connect with the authority.
-/// Those are verified, never trusted. All must have been valid at one time.
+/// Like [`check_authority`], for a chain that leads from `certificate` through `intermediates` to
+/// an authority. The intermediates are verified, and never treated as trust anchors. The validity
+/// periods of all certificates in the chain must overlap.
 ///
 /// # Errors
 /// No authority in the list vouches for the chain.

@@ -16,7 +16,8 @@ use super::authority::{Secrecy, write_new};
 use super::credentials::{parse_authorities, read_small};
 use super::{AUTHORITY_CERTIFICATE, Authority, AuthorityError, Replacement, TlsError, UnixTime, chain, key};
 
-/// File name of the cluster's id, beside the root of an outside authority.
+/// Name of the file that holds the cluster's id, if the cluster uses an outside authority. The file
+/// is in the same directory as that authority's root certificate.
 pub const CLUSTER_ID: &str = "cluster-id";
 
 /// The certificate of an outside authority that a cluster is to trust.
@@ -26,10 +27,11 @@ pub struct OutsideRoot {
 }
 
 impl OutsideRoot {
-    /// Reads the certificate from a PEM file, and nothing else that the file may hold.
+    /// Reads the authority's certificate from a PEM file. Any other content of the file is dropped.
     ///
     /// # Errors
-    /// The file does not hold exactly one certificate, or that is not a valid one of an authority.
+    /// The file does not hold exactly one certificate, or the certificate is not a currently valid
+    /// CA certificate.
     pub fn load(file: impl AsRef<Path>) -> Result<OutsideRoot, TlsError> {
         let file = file.as_ref();
         let unusable = |why: String| TlsError::Unusable { file: file.to_owned(), why };
@@ -55,7 +57,8 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// The signer of a new cluster: the `outside` authority, or else a new one of its own.
+    /// Creates the signer of a new cluster. Uses the authority `outside` if it is given, and
+    /// otherwise generates a new authority.
     ///
     /// # Errors
     /// As [`Authority::create`].
@@ -66,7 +69,8 @@ impl Signer {
         }
     }
 
-    /// The signer that replaces this one: the `outside` authority, or else a new one of its own.
+    /// Creates the signer that replaces this one in a CA rotation. Uses the authority `outside` if
+    /// it is given, and otherwise generates a new authority.
     ///
     /// # Errors
     /// As [`Authority::create`].
@@ -121,7 +125,7 @@ impl Signer {
         Ok(Signer::outside(cluster, pem))
     }
 
-    /// Writes the signer's files into `dir`. It can be loaded only once all of them exist.
+    /// Writes the signer's files into `dir`. Loading the signer fails until all files are written.
     ///
     /// # Errors
     /// [`AuthorityError::Write`] when a file exists already or cannot be written.
@@ -140,7 +144,8 @@ impl Signer {
         self.cluster
     }
 
-    /// The authority with its key; `None` for an outside authority.
+    /// The cluster's own authority, including its private key; `None` if an outside authority
+    /// signs.
     #[must_use]
     pub fn authority(&self) -> Option<&Authority> {
         self.own.as_ref()
@@ -152,7 +157,7 @@ impl Signer {
         &self.certificate_pem
     }
 
-    /// As [`Authority::trusted_pem`].
+    /// The contents of the `ca` file for nodes and clients: see [`Authority::trusted_pem`].
     #[must_use]
     pub fn trusted_pem(&self) -> &str {
         &self.trusted_pem

@@ -140,8 +140,9 @@ impl TlsIdentity {
         Some(self.trust_chain(&chain))
     }
 
-    /// Records that a caller at `address` aborted a handshake. If this node's certificate is from
-    /// the new CA, the caller is assumed to trust only the old CA.
+    /// Records that a caller at `address` aborted a handshake. This matters only during a CA
+    /// rotation, once this node's certificate is from the new CA: the caller is then assumed to
+    /// trust only the old CA.
     pub fn note_refusal(&self, address: IpAddr) {
         let current = self.current();
         if current.first_of_two().is_some_and(|first| first != current.authority()) {
@@ -214,9 +215,11 @@ impl Credentials {
         self.authorities().next().filter(|_| self.authorities.len() > 1)
     }
 
-    /// The fingerprint of the trusted authority of a chain that a handshake has verified.
+    /// Finds the trusted authority that vouches for the chain `links`, and returns its fingerprint.
+    /// A handshake must already have verified the chain.
     fn authority_of(&self, links: &Chain, not_after: UnixTime) -> Option<String> {
-        // graven's own authorities have unique names, which saves verifying the signature again.
+        // An authority that graven has created has a unique name, so comparing the issuer's name is
+        // enough. This saves verifying the signature again.
         let is_own_issuer = |authority: &CertificateDer<'_>| {
             matches!(links, [leaf] if chain::names_issuer(leaf, authority)) && chain::is_own_authority(authority)
         };
@@ -241,7 +244,8 @@ impl Trusted {
         let distrusted = async {
             let mut is_trusted = self.authority.is_some();
             while is_trusted && changes.changed().await.is_ok() {
-                // A routine renewal leaves the authority in place, and costs no verification.
+                // Verify the chain again only if its authority is missing from the reloaded `ca`
+                // file. After a routine renewal, the authority is still there.
                 let current = self.tls.current();
                 is_trusted = current.authorities().any(|der| Some(chain::fingerprint(der)) == self.authority)
                     || chain::verify(&self.chain, &current.authorities, not_after.min(UnixTime::now())).is_ok();

@@ -2,9 +2,11 @@
 //!
 //! When rustls refuses a certificate, its error becomes the close reason of the connection. That is
 //! all that an operator of the other side sees, and it is terse ("UnknownIssuer"). These wrappers
-//! add the certificate's holder, readable dates and advice. They add the checks that an
-//! authority with other customers makes necessary: the certificate must carry an identity of this
-//! cluster, state its usage, and on the accepting side be that of the dialled node.
+//! add the certificate's holder, readable dates and advice.
+//!
+//! The wrappers also add checks, because an outside authority signs for others too. A certificate
+//! must carry an identity of this cluster and an extended key usage. A server's certificate must
+//! belong to the node that was dialled.
 
 use std::sync::{Arc, OnceLock};
 
@@ -86,7 +88,7 @@ pub(super) fn unsupported(error: &Error) -> Option<&'static str> {
             "the chain has a signature that graven cannot verify; it supports RSA with SHA-256 or above, and P-256 and \
              P-384 with SHA-256 or SHA-384",
         ),
-        // rustls passes these errors of webpki on without variants of its own.
+        // rustls has no variants for these webpki errors, so they are matched by their text.
         CertificateError::Other(OtherError(cause)) => match cause.to_string().as_str() {
             "UnsupportedCriticalExtension" => Some("the chain has a critical extension that graven does not support"),
             "NameConstraintViolation" => Some("the name constraints of an authority exclude one of its names"),
@@ -239,8 +241,9 @@ impl ServerCertVerifier for Servers {
                     .unwrap_or_else(|| explain(cause, end_entity, intermediates, self.cluster))
             })?;
 
-        // The host name is not enough. An outside authority may put it, or a wildcard, into the
-        // certificate of a client or of another node.
+        // Check the certificate's identity too, not only its host name. An outside authority may
+        // put the same host name, or a wildcard, into the certificate of a client or of another
+        // node.
         match check_identity(end_entity, self.cluster)? {
             Identity::Node(node) if super::server_name(&node.name).eq_ignore_ascii_case(&server_name.to_str()) => {
                 Ok(verified)
@@ -259,7 +262,8 @@ fn check_identity(der: &CertificateDer<'_>, cluster: u128) -> Result<Identity, E
     if identity.cluster() != cluster {
         return Err(refused(of_another(&identity, cluster)));
     }
-    // rustls checks the extended key usage only if there is one.
+    // Require the extended key usage extension, because rustls accepts a certificate without it for
+    // any purpose.
     if !chain::parse(der).is_ok_and(|parsed| matches!(parsed.extended_key_usage(), Ok(Some(_)))) {
         return Err(refused(format!("certificate of {identity} has no extended key usage")));
     }

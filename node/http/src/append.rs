@@ -121,7 +121,8 @@ impl<'a> LogAppend<'a> {
         })
     }
 
-    /// The expected offset, and the session or key, for appending `body` to the log or to `stream`.
+    /// The header fields for appending `body` to the log or to `stream`: the expected offset, and
+    /// the session or idempotency key by which the leader detects a retry.
     pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>, body: &[u8]) -> GroupHeaderSpec {
         let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
         if let Some(Sequenced { session, sequence }) = self.sequenced {

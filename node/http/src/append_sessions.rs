@@ -28,7 +28,7 @@ pub(crate) async fn open(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     if !has_sessions() {
         by.catch_up().await?;
     }
-    // Older nodes answer 404 too, so callers need only one fallback.
+    // Answer 404, like older nodes that lack this route, so that callers need only one fallback.
     if !has_sessions() {
         let message = format!("append sessions need feature level {SHARED_SESSIONS_LEVEL}; send an Idempotency-Key");
         return Err(Failure::refused(ErrorCode::NotFound, message).into());
@@ -42,7 +42,7 @@ pub(crate) async fn open(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 }
 
-/// The place of a write in its session.
+/// The append session of a write, and the write's sequence number in that session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sequenced {
     pub(crate) session: u64,
@@ -76,8 +76,8 @@ impl Sequenced {
     }
 }
 
-/// The error for an expired session. It refuses only this attempt: the caller alone knows whether
-/// an earlier attempt may be stored.
+/// The error for an expired session. Its outcome "refused" applies only to this attempt. An earlier
+/// attempt of the same write may have been stored, and only the caller knows whether it made one.
 pub(crate) fn expired() -> Failure {
     Failure::refused(ErrorCode::SessionExpired, "the session has expired; open a new one")
 }

@@ -26,8 +26,8 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::schedule::Destination;
 
-/// Upper bound of the size of a transaction with one line of records and a lock, apart from those
-/// records and the stream's name.
+/// Upper bound on the bytes that a transaction on one stream needs besides the records and the
+/// stream's name. The bound includes a condition on a lock.
 const TRANSACTION_FRAMING_BYTES: usize = 128;
 
 /// The stream or topic of an append.
@@ -147,12 +147,14 @@ impl Target {
         Ok(Some(Streams { partitions, is_json: is_json_type(&found.content_type) }))
     }
 
-    /// Creates a stream without partitions, unless the request would be refused.
+    /// Creates the target stream, without further partitions. Creates nothing if the append in
+    /// `request` would be refused.
     async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<Streams, HttpError> {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
-        // A leader below feature level 14 does not check this.
+        // A new stream begins at offset 0. Check the expected offset here, because a leader below
+        // feature level 14 would create the stream without that check.
         if request.expected_offset.is_some_and(|expected| expected > 0) {
             return Err(client_error(Rejection::Conflict { next_offset: 0 }).into());
         }
@@ -163,7 +165,8 @@ impl Target {
         Ok(self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?)
     }
 
-    /// Describes the request to the leader. Fails if this node would refuse its records.
+    /// Describes the first append to a new stream, so that the leader can check the append before
+    /// it creates the stream. Fails if this node would refuse the records.
     fn first_append(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<FirstAppend, HttpError> {
         let streams = Streams { partitions: vec![Partition { number: 0, stream_id: 0 }], is_json: false };
         let group = self.parts(by, &streams, request, body)?.remove(0).group;
@@ -256,7 +259,8 @@ impl Target {
         Ok(stored)
     }
 
-    /// Appends to all partitions in one log entry, which takes one sequence number.
+    /// Appends to all partitions as one transaction in one log entry. The transaction uses a single
+    /// sequence number of the append session.
     async fn append_atomically(
         &self,
         by: &Admitted,
@@ -266,7 +270,8 @@ impl Target {
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
         let count = streams.partitions.len() as u32;
-        // A retry must report the same partition for the records without a key.
+        // Derive the partition for records without a key from the session and sequence number, so
+        // that a retry reports the same partition.
         let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
         let divided = request.records(body, streams.is_json, count, keyless)?;
 

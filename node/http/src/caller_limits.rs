@@ -16,9 +16,10 @@ use super::errors::HttpError;
 pub(crate) struct CallerLimits {
     /// Maximum number of connections, and of concurrent requests over HTTP/2.
     limit: usize,
-    /// The setting from which `limit` follows.
+    /// The name of the setting that determines `limit`, for error messages.
     cause: &'static str,
-    /// Whether callers have credentials. Otherwise all have one name, and there are no shares.
+    /// Whether callers authenticate. If not, all callers have the same name, and per-caller limits
+    /// do not apply.
     has_names: bool,
     connections: Budget,
     http2_requests: Budget,
@@ -41,12 +42,14 @@ impl CallerLimits {
         }
     }
 
-    /// Admits a request. Returns a charge that must last until its response is sent.
+    /// Checks a request against its caller's limits. For HTTP/2, returns the request's slot in the
+    /// limit on concurrent requests. Keep that slot until the response is sent.
     pub(crate) fn admit(&self, peer: &Peer, caller: &Arc<str>, version: Version) -> Result<Option<Charge>, HttpError> {
         let CallerLimits { limit, cause, .. } = self;
 
-        // With credentials, only the caller's share counts. Otherwise unauthenticated connections
-        // could keep out a caller that is within its share.
+        // Refuse a connection beyond `http.connections` only on a port without authentication. With
+        // authentication, the per-caller limit below decides, so that unauthenticated connections
+        // cannot keep out a caller that is within its share.
         if peer.is_beyond_limit && !self.has_names {
             return Err(closing(
                 format!("the node has reached its limit of {limit} HTTP connections ({cause})"),
@@ -61,7 +64,7 @@ impl CallerLimits {
                 );
                 return Err(closing(message, version));
             };
-            // A concurrent request on this connection may have been faster.
+            // Ignore a failure: a concurrent request on this connection has set the charge first.
             let _ = peer.charge.set(charge);
         }
 
@@ -72,7 +75,8 @@ impl CallerLimits {
         self.http2_requests.try_one(caller).map(Some).ok_or_else(refusal)
     }
 
-    /// Admits a request for a lock. At a follower, a waiting request holds a stream to the leader.
+    /// Checks a lock request against the limit on waiting requests. Only followers have this limit,
+    /// because each waiting request there occupies a QUIC stream to the leader.
     pub(crate) fn admit_lock_waiter(&self, node: &NodeHandle, caller: &Arc<str>) -> Result<Option<Charge>, HttpError> {
         if node.view().borrow().leader.is_some_and(|leader| leader.0 == node.identity().node) {
             return Ok(None);
@@ -89,7 +93,9 @@ fn closing(message: String, version: Version) -> HttpError {
     HttpError::too_many(message, 1).with_headers(close)
 }
 
-/// Enough for all streams of one connection, within one caller's share.
+/// Lower bound of the limit on concurrent HTTP/2 requests. One caller's share of it is enough for
+/// all streams of one connection.
 const HTTP2_REQUESTS_MIN: usize = 256;
-/// Leaves a quarter of the forwarded streams to renewals and other requests.
+/// Maximum number of requests that wait for locks at a follower. Each occupies a QUIC stream to the
+/// leader, and a quarter of those streams is left for session renewals and other requests.
 const LOCK_WAITERS_MAX: usize = FORWARDED_STREAMS_MAX as usize / 4 * 3;

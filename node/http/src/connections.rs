@@ -2,9 +2,9 @@
 //!
 //! Beyond the limit `http.connections` there are a few reserved connections, on which health
 //! checks, metrics and renewals of sessions are served. Otherwise monitoring would report a node
-//! with many callers as dead, and holders would lose their locks.
+//! with many callers as dead, and clients would lose the locks that they hold.
 //!
-//! No connection outlives a certificate that it rests on: it follows a [`Drain`].
+//! A connection is closed before the port's or the client's certificate expires: see [`Drain`].
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -45,9 +45,10 @@ pub(crate) struct Peer {
     /// Whether the connection was accepted beyond the limit `http.connections`. See `caller_limits`
     /// for what it then serves.
     pub(crate) is_beyond_limit: bool,
-    /// Counts the connection against the share of its first caller.
+    /// The connection's slot in the per-caller limit on connections. It is charged to the first
+    /// caller that sends a request on the connection.
     pub(crate) charge: OnceLock<Charge>,
-    /// Closes the connection when it is notified.
+    /// Notified to close the connection, if its client reads responses too slowly.
     pub(crate) eviction: Arc<Notify>,
     pub(crate) unread: Allowance,
     unfinished: Unfinished,
@@ -107,7 +108,8 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     let _ = timeout(SHUTDOWN_GRACE, connections.acquire_many(all)).await;
 }
 
-/// Keeps the port's certificate current until the node has started, and does that itself.
+/// Reloads the port's certificate files while the node is starting. Afterwards the node reloads
+/// them itself.
 async fn reload_until_started(port: Arc<HttpPort>) {
     let Some(tls) = port.tls.clone() else { return };
     tokio::select! {
@@ -121,8 +123,8 @@ pub(crate) fn connections_max(config: &HttpSection) -> usize {
     config.connections.min(usize::try_from(open_files::http_max(open_files::limit())).unwrap_or(usize::MAX))
 }
 
-/// Closes the oldest reserved connection if there are too many, so that idle ones cannot keep
-/// health checks out.
+/// Closes the oldest of the connections beyond `http.connections`, if there are too many of them.
+/// Otherwise idle connections could keep health checks out.
 async fn make_room(reserved: &mut VecDeque<task::JoinHandle<()>>) {
     reserved.retain(|serving| !serving.is_finished());
     if reserved.len() > RESERVED_CONNECTIONS
@@ -252,8 +254,9 @@ where
     }
 }
 
-/// Makes a response help to drain its connection. Events end, and their reader resumes. HTTP/1
-/// announces the close, since closing an idle connection could cross the client's next request.
+/// Adapts a response so that its connection can close before a certificate expires. An event stream
+/// ends at `drain.closes`, and the client resumes it. After `drain.begins`, an HTTP/1 response gets
+/// `Connection: close`, because an unannounced close could race with the client's next request.
 fn draining(mut response: Response<Body>, version: Version, drain: Drain) -> Response<Body> {
     if drain == Drain::NEVER {
         return response;
@@ -317,9 +320,11 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Extra connections accepted beyond `http.connections`, for health checks, metrics and renewals.
+/// Number of extra connections accepted beyond `http.connections`, for health checks, metrics and
+/// session renewals.
 const RESERVED_CONNECTIONS: usize = 64;
-/// Paces evictions, so that each reserved connection lasts long enough for one answer.
+/// How long the oldest reserved connection may go on before it is closed to make room for a new
+/// one. The delay lets each reserved connection last long enough for one response.
 const EVICTION_GRACE: Duration = Duration::from_millis(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Time limit for a TLS handshake, and for the answer to an HTTP/2 ping.

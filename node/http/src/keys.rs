@@ -256,8 +256,8 @@ impl ChunkSource for Watch {
                 return None;
             }
             // This call is a long poll. If no key changes, it returns an empty page after a second.
-            // Watchers share locks, so the call must go on even while this body is not polled. It
-            // therefore runs in its own task.
+            // It runs in its own task, because it may hold a mutex that all watchers share, and so
+            // must go on even while this body is not polled.
             let by = self.by.clone();
             let range = self.range.clone();
             let page = graven_net::task::spawn(async move { by.keys(&range).await }).await.ok()?.ok()?;

@@ -207,7 +207,7 @@ impl NodeMetrics {
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
     }
 
-    /// Writes the usage of the tables that all callers share.
+    /// Writes the size and the limit of each state table that all callers share.
     fn tables(&self, out: &mut Out<'_>) -> fmt::Result {
         let series = |value: fn(&TableUsage) -> u64| -> Vec<_> {
             self.tables.iter().map(|table| ("table", table.name.as_str(), value(table) as f64)).collect()
@@ -216,7 +216,7 @@ impl NodeMetrics {
         out.labelled("table_limit", "Rows or bytes that the table can hold.", &series(|table| table.limit))
     }
 
-    /// Writes the metrics of whole topics and of their groups.
+    /// Writes the metrics of each topic, over all its partitions, and of the consumer groups.
     fn topics(&self, out: &mut Out<'_>) -> fmt::Result {
         let mut of_topics = |name, help, kind, value: fn(&TopicInfo) -> u64| {
             let labelled = |topic: &TopicInfo| (vec![("topic", escaped(&topic.first.name))], value(topic) as f64);

@@ -4,8 +4,9 @@
 //! the stream's id, and is refused for any other stream. A position without an id, which earlier
 //! versions of graven returned, is valid in every stream.
 //!
-//! After a restore, offsets can get other records too. So a restored cluster also names its log's
-//! history in each position, and refuses another history's position beyond the restored records.
+//! A restore may lose the end of the log, so offsets can be reused for other records. Each restore
+//! therefore begins a new *history* of the log, and positions include the history's id. A position
+//! from another history is refused if it lies beyond the restored records.
 
 use graven_node::handle::{Admitted, IssuedPosition, NodeHandle};
 use graven_protocol::levels::STREAM_POSITIONS_LEVEL;
@@ -22,7 +23,8 @@ pub(crate) struct Position {
     pub(crate) next: u64,
     /// The stream's id; 0 if the position names no stream.
     pub(crate) stream: u64,
-    /// The history of the log that has issued the position; 0 if that log was never restored.
+    /// The id of the log's history when the position was issued. Each restore begins a new history;
+    /// the id is 0 if the log was never restored.
     history: u64,
 }
 
@@ -38,7 +40,8 @@ impl Position {
         }
     }
 
-    /// A position that names neither a stream nor a history.
+    /// A position that consists of only the offset `next`, without the ids of a stream and of the
+    /// log's history.
     pub(crate) fn bare(next: u64) -> Position {
         Position { next, stream: 0, history: 0 }
     }
@@ -86,7 +89,8 @@ impl Position {
         Some(Position { next, stream: stream.parse().ok()?, history: history.parse().ok()? })
     }
 
-    /// Fails unless the node finds this position valid in the stream `info`.
+    /// Fails with 410 if this position is not valid in the stream `info`: it belongs to another
+    /// stream, or to records that a restore has lost.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
         let Position { next, stream, history } = self;
         if stream == 0 {

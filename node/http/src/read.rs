@@ -40,9 +40,11 @@ struct Range {
     count: Option<u64>,
     preview: Preview,
     is_live: bool,
-    /// Whether a read that resumes before a removed tombstone is refused.
+    /// Whether to refuse a resumed read if compaction has removed a tombstone that the reader has
+    /// not seen.
     is_strict: bool,
-    /// Whether a read that begins before the first record reports the loss and goes on.
+    /// Whether a read whose start was trimmed reports the lost records and continues, instead of
+    /// failing.
     skips_trimmed: bool,
     /// The position that a reconnecting client has sent. If it is set, `from` is derived from it.
     resumed: Option<Position>,
@@ -112,7 +114,8 @@ impl Range {
             return ReadPosition::After(id);
         }
 
-        // The end of the log is confirmed already, which saves a second round trip to the leader.
+        // Compute a start that is relative to the log's end from `next`. The leader has confirmed
+        // `next` already, so this saves a second round trip.
         ReadPosition::At(match (&self.source, self.from) {
             (Source::Log, From::End) => StreamStart::Offset(next),
             (Source::Log, From::Last(count)) => {
@@ -152,13 +155,15 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         }
     }
 
-    // A reconnecting browser would give up after an error, so it gets an event about its losses.
+    // A resumed read reports trimmed records in an event instead of failing, because a reconnecting
+    // browser gives up after an error.
     let resume = range.resumed.is_some();
     let request =
         SubscribeRequest { start: Start::Beginning, until: limits.until, skip_trimmed: range.skips_trimmed, resume };
     let Opened { from, mut feed } = by.read(&source, range.position(node, next), &request).await?;
     if let ClientFeed::Set(feed) = &mut feed {
-        // An idle reader gets its new position instead of a keep-alive, and wakes for nothing else.
+        // Report the feed's position once per keep-alive interval. On an idle response that report
+        // replaces the keep-alive, and no other timer wakes the reader.
         feed.set_progress_interval(KEEP_ALIVE);
     }
 
@@ -183,7 +188,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let may_have_gaps = removed.is_some();
-    // Compaction may be turned on during the read, so plain streams get a moving end too.
+    // Without `until`, compaction may extend the read's end (see `Replay`). This includes
+    // uncompacted streams, because compaction may be turned on during the read.
     let has_open_end = range.until.is_none();
     let replay =
         streams.filter(|_| has_open_end).map(|streams| Replay { by: by.clone(), streams, end: next, moves: 0 });

@@ -93,8 +93,9 @@ impl Source {
     }
 }
 
-/// The value of the header `Graven-Source`. It changes when the log offsets of a topic or a prefix
-/// lose their meaning: after a restore, and when the topic is dropped and created again.
+/// The value of the header `Graven-Source`, for a read of a topic or a prefix. The value changes
+/// when a reader's saved log offsets become invalid: after a restore, or when the topic is dropped
+/// and created again.
 pub(crate) fn source_id(by: &Admitted, set: &StreamSet) -> Option<HeaderValue> {
     let topic = if let StreamSet::Topic { id, .. } = set { *id } else { 0 };
     HeaderValue::try_from(format!("{:x}-{topic:x}", by.node.identity().cluster)).ok()

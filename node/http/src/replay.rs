@@ -1,4 +1,5 @@
-//! Reads of compacted streams: the headers that tell what is missing, and the moving end.
+//! Reads of compacted streams. Response headers tell the client what compaction has removed. If
+//! compaction overtakes a read, the read's end is extended so that it misses no key.
 
 use graven_net::server::{Failure, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, ClientFeed};
@@ -9,12 +10,13 @@ use hyper::header::{HeaderMap, HeaderValue};
 
 use super::stream_reads::COMPACTED;
 
-/// A read of streams for which the caller gave no end offset. Compaction may move `end` forward.
+/// A read of streams for which the caller gave no end offset. If compaction passes the offset `end`
+/// during the read, `end` is extended so that the read misses no key.
 pub(crate) struct Replay {
     pub(crate) by: Admitted,
     pub(crate) streams: Streams,
     pub(crate) end: u64,
-    /// How often `end` has moved.
+    /// How many times `end` has been extended.
     pub(crate) moves: u32,
 }
 
@@ -34,8 +36,8 @@ impl Streams {
 }
 
 impl Replay {
-    /// Moves `end` forward if compaction requires that, and returns a feed of the added records.
-    /// Call this when the read has reached `end`.
+    /// Extends `end` if compaction has passed it, and returns a feed of the records between the old
+    /// and the new end. Call this when the read has reached `end`.
     pub(crate) async fn extend(&mut self) -> Result<Option<ClientFeed>, Failure> {
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         let Some(end) = compacted.next_end(self.end, self.moves)? else { return Ok(None) };
@@ -55,7 +57,8 @@ impl Replay {
             }
         };
 
-        // The new feed notices only the removals after its start.
+        // Check again for removed tombstones, because the new feed detects only those that are
+        // removed after it was opened.
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         if compacted.tombstones_end > from {
             return Err(compacted.missed_tombstone());

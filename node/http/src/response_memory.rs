@@ -1,9 +1,10 @@
 //! Bounds the memory of responses that their callers have not read yet.
 //!
-//! A body encodes a whole log entry at a time, so the size of a chunk is known only afterwards.
-//! Large chunks are therefore counted until the connection has written them, and no body of a
-//! caller is polled while the count is at its limit. Each thread can exceed the limit by one chunk.
-//! While a body waits, connections that read their large chunks too slowly are closed.
+//! The size of a response chunk is known only after it is encoded, because a body encodes a whole
+//! log entry at a time. So a large chunk is counted from then until the connection has written it.
+//! While the total or a caller's share is at its limit, that caller's bodies are not polled. Each
+//! thread can exceed the limit by one chunk. While a body waits for memory, connections that read
+//! their large chunks too slowly are closed.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
@@ -27,11 +28,13 @@ use super::body::{Body, BodyError};
 use super::errors::HttpError;
 use super::streams;
 
-/// The large chunks of all responses of the port. One caller may hold three quarters of the limit.
+/// The memory budget for the large chunks of all HTTP responses. One caller may hold three quarters
+/// of the budget.
 #[derive(Debug)]
 pub(crate) struct ResponseMemory {
     limit: usize,
-    /// The size of all chunks. It is outside of the mutex, because every poll of a body reads it.
+    /// The total size of the counted chunks, in bytes. It is outside of the mutex, because every
+    /// poll of a body reads it.
     used: AtomicUsize,
     state: Mutex<State>,
     released: Notify,
@@ -41,7 +44,8 @@ pub(crate) struct ResponseMemory {
 struct State {
     chunks: BTreeMap<u64, Unread>,
     last_id: u64,
-    /// A queue of waiting bodies for each caller. Only a queue's head watches for free memory.
+    /// For each caller, a queue of the response bodies that wait for memory. Only the first body in
+    /// a queue checks whether memory is free.
     queues: HashMap<Arc<str>, Arc<tokio::sync::Mutex<()>>>,
 }
 
@@ -56,7 +60,7 @@ struct Unread {
 #[derive(Debug, Clone)]
 pub(crate) struct Recipient {
     pub(crate) caller: Arc<str>,
-    /// Closes the connection when it is notified.
+    /// Notified to close the connection, if its client reads too slowly.
     pub(crate) eviction: Arc<Notify>,
 }
 
@@ -66,10 +70,11 @@ impl ResponseMemory {
         Arc::new(ResponseMemory { limit, used: AtomicUsize::new(0), state: Mutex::default(), released: Notify::new() })
     }
 
-    /// Makes the body of `response` count against the limit.
+    /// Makes the body of `response` count against the memory limit for unread responses.
     ///
     /// # Errors
-    /// The body has a large chunk already, which does not fit. Waiting would not free its memory.
+    /// The body already holds a large chunk, and the budget has no room for it. The request fails
+    /// instead of waiting, because the chunk would occupy memory during the wait.
     pub(crate) fn meter(
         self: &Arc<Self>,
         request: &Parts,
@@ -84,7 +89,8 @@ impl ResponseMemory {
         let (head, body) = response.into_parts();
         let mut body = Metered { body, ready: VecDeque::new(), memory: Arc::clone(self), recipient, waiting: None };
 
-        // Durable Streams reads its first messages before the response begins.
+        // These bodies hold data before their first poll: those of a known size, and those of
+        // Durable Streams reads, which fetch their first messages before the response begins.
         if size.is_some() || request.uri.path().starts_with(streams::PATH) {
             let refusal = self.refusal(&request.method, &body.recipient.caller);
             if body.take_ready_chunks() > SMALL_BYTES
@@ -105,7 +111,8 @@ impl ResponseMemory {
         } else if method.is_safe() {
             Some(HttpError::too_many(message, 1))
         } else {
-            // The request has had its effect, so its answer is dropped only as a last resort.
+            // The request may have changed data already. So its response is replaced by an error
+            // only if memory use is at least 50 % above the limit.
             let is_far_beyond = self.used.load(Ordering::Acquire) >= self.limit / 2 * 3;
             is_far_beyond.then(|| Failure::unknown(ErrorCode::Unavailable, message).into())
         }
@@ -140,7 +147,8 @@ impl ResponseMemory {
         let state = self.state();
         let own = state.chunks.values().filter(|chunk| chunk.recipient.caller == *caller);
         let own_bytes: usize = own.map(|chunk| chunk.bytes).sum();
-        // A caller without chunks gets one even if another caller's chunk has exceeded the limit.
+        // A caller that holds no chunk may get one until twice the limit is in use, because another
+        // caller's chunk may have exceeded the limit.
         (used < self.limit && own_bytes < share) || (used < 2 * self.limit && own_bytes == 0)
     }
 
@@ -211,8 +219,9 @@ struct Metered {
 }
 
 impl Metered {
-    /// Counts the chunks that the body holds from the start, because an HTTP/2 connection may never
-    /// ask for them. Returns their size.
+    /// Takes the chunks that the body has ready, counts them against the limit, and returns their
+    /// size in bytes. An HTTP/2 connection may never poll the body, which would leave these chunks
+    /// uncounted.
     fn take_ready_chunks(&mut self) -> usize {
         while self.ready.len() < READY_CHUNKS_MAX && self.ready_bytes() <= SMALL_BYTES {
             match self.poll_counted(&mut Context::from_waker(Waker::noop())) {
@@ -269,13 +278,14 @@ impl hyper::body::Body for Metered {
     }
 }
 
-/// Maximum number of chunks taken in advance: an event stream's opening, and its first messages.
+/// Maximum number of chunks taken from a body before the connection polls it. Two cover the opening
+/// bytes of an event stream and its first messages.
 const READY_CHUNKS_MAX: usize = 2;
 
 /// Chunks up to this size, which ordinary records yield, are not counted. The limit on connections
 /// bounds their memory.
 const SMALL_BYTES: usize = 128 << 10;
-/// Enough for the largest entry in base64.
+/// Lower bound of the memory limit, in bytes. It is enough for the largest log entry in base64.
 const LIMIT_MIN: usize = 32 << 20;
 
 /// While memory is short, a connection must read a chunk at this rate, after a grace period.

@@ -191,7 +191,8 @@ async fn dispatch(
     }
 }
 
-/// Passes a request whose path ends with a name to its handler. `by` admits the caller to the node.
+/// Routes a request whose path ends with the name of a stream, key or similar resource. The closure
+/// `by` returns the caller's access to the node.
 async fn dispatch_named(
     port: &Arc<HttpPort>,
     by: impl FnOnce() -> Result<Admitted, HttpError>,

@@ -24,8 +24,9 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How long a write may be blocked because the HTTP client reads nothing.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// A connection lets other tasks run after reading this much. HTTP/2 buffers what it reads, and a
-/// new request must get to [account](super::unread_bodies) for its body before more arrives.
+/// A connection yields to other tasks after reading this many bytes. HTTP/2 buffers what it reads,
+/// so a new request must run and [reserve memory](super::unread_bodies) for its body before more
+/// data arrives.
 const TURN_BYTES: usize = 128 << 10;
 
 /// A flag that is set while an HTTP/1.0 response without `Content-Length` is being sent. Closing

@@ -27,7 +27,7 @@ use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
 /// An event stream is ended after this long and the client reconnects. The limit lets HTTP caches
 /// share the responses between clients.
 const DURATION_MAX: Duration = Duration::from_secs(60);
-/// How often an idle response has a comment, so that proxies keep its connection.
+/// How often an idle event stream sends an SSE comment, so that proxies keep the connection open.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How long text that ends in the middle of a UTF-8 character is held back, waiting for the
 /// remaining bytes.

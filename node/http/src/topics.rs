@@ -83,7 +83,8 @@ impl TopicHeaders {
         !self.is_compacted() && self.partitions.is_none_or(|count| count == 1)
     }
 
-    /// Repeats the headers in a response, because older nodes ignore them.
+    /// Echoes `Stream-Partitions` and `Stream-Compact` in the response's `headers`. Older nodes
+    /// ignore both, so the echo tells the client that they took effect.
     pub(crate) fn confirm(self, headers: &mut HeaderMap) {
         if let Some(count) = self.partitions {
             headers.insert("stream-partitions", count.into());
@@ -103,7 +104,8 @@ impl TopicHeaders {
         if self.is_compacted() { by.run(&CreateCompacted(topic)).await } else { by.run(&topic).await }
     }
 
-    /// Fails if the existing stream `name` differs from the headers.
+    /// Fails if the existing stream `name` has another compaction setting or number of partitions
+    /// than these headers ask for.
     pub(crate) async fn check_existing(self, by: &Admitted, name: &str) -> Result<(), Failure> {
         let differs =
             |what| Failure::refused(ErrorCode::Conflict, format!("the stream {name:?} exists, and differs in {what}"));
@@ -175,7 +177,8 @@ pub(crate) async fn cached_partition_count(by: &Admitted, topic: &str) -> Result
     Ok(by.cached_partition(topic, 0, Access::Read).await?.topic.partitions())
 }
 
-/// A warning if `stream` is only the first of several partitions. Best effort.
+/// A warning for a request that names `stream`, if that stream is only partition 0 of a topic with
+/// several partitions. `None` also if the lookup fails.
 pub(crate) async fn partition_warning(by: &Admitted, stream: &str) -> Option<String> {
     let count = cached_partition_count(by, stream).await.ok()?;
     (count > 1).then(|| only_partition_zero(stream, count))

@@ -59,7 +59,8 @@ async fn place(by: &Admitted, input: TransactionInput) -> Result<PlacedTransacti
     for name in names.into_keys() {
         match cached_partition_count(by, &name).await {
             Ok(count) => _ = partitions.insert(name, count),
-            // The leader reports these errors, with the number of the line.
+            // Ignore a missing or forbidden stream here. The leader reports that error, together
+            // with the number of the transaction's line.
             Err(failure) if matches!(failure.code, ErrorCode::NotFound | ErrorCode::Forbidden) => {}
             Err(failure) => return Err(failure),
         }

@@ -1,9 +1,10 @@
-//! Bounds the request bodies that HTTP/2 has received and no request has read yet.
+//! Bounds the memory of request bodies that HTTP/2 has buffered and that no handler has read yet.
 //!
-//! A request that waits for memory does not read its body. Its bytes must not use up the window of
-//! the connection, or the requests that have memory would get nothing. So that window is as large
-//! as the windows of all streams together, and bounds nothing. Instead, each request sets aside
-//! what its stream may buffer, before it first waits, or is refused.
+//! A request that waits for memory does not read its body. If its unread bytes used up the
+//! connection's flow-control window, the other requests would receive no data. So the connection's
+//! window is as large as the windows of all streams together, and does not bound memory. Instead,
+//! each new request reserves as much memory as its stream may buffer, before the request first
+//! waits. If that memory is not available, the request is refused.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,7 +22,8 @@ use super::tokens::digest_of;
 
 /// The receive window of one stream, which allows 50 MB/s at a round trip of 20 ms.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// What each connection may leave unread by itself, so that small requests depend on nobody else.
+/// Bytes of unread request bodies that each connection may buffer outside the shared budget, so
+/// that other connections cannot starve its small requests.
 const OWN_BYTES: usize = 128 << 10;
 
 /// The memory for unread bodies that all connections share.
@@ -50,7 +52,8 @@ enum Memory {
 }
 
 impl UnreadBodies {
-    /// With the default `queue_bytes`, one caller can fill the windows of 192 streams.
+    /// Creates a budget of four times `queue_bytes`. With the default `queue_bytes`, one caller can
+    /// fill the receive windows of 192 HTTP/2 streams.
     pub(crate) fn new(queue_bytes: usize) -> UnreadBodies {
         UnreadBodies(Budget::new(queue_bytes.saturating_mul(4).max(16 * STREAM_WINDOW_BYTES as usize)))
     }

@@ -246,7 +246,8 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         reply => reply?,
     };
 
-    // The warning needs a lookup of the topic, so only a worker's first request gets it.
+    // Warn a worker that names only partition 0 of a topic. The check needs a lookup of the topic,
+    // so it runs only for the worker's first request.
     let warns = target.extent == Extent::Stream && terms.take == 1;
     let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
 

@@ -67,7 +67,8 @@ impl Target {
         }
     }
 
-    /// Creates the cursor of a work queue, unless the queue would be refused.
+    /// Creates the cursor of a work queue. Fails for a compacted stream, which cannot be a work
+    /// queue.
     pub(crate) async fn create_queue(&self, by: &Admitted, start: StreamStart) -> Result<(), Failure> {
         if by.compacted(DescribeCompacted::Stream(self.cursor.stream.clone())).await?.is_some() {
             return Err(compacted_work_queue());

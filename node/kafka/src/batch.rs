@@ -197,8 +197,8 @@ struct Header {
     /// The byte position of this batch's header in [`BatchBuilder::out`].
     at: usize,
     count: i32,
-    /// The offset of the batch's first record, and the delta to its last offset. Compacted records
-    /// count towards the delta.
+    /// The offset of the batch's first record. `last_delta` is the distance from there to the
+    /// batch's last offset, including the offsets of records that compaction has removed.
     base_offset: u64,
     last_delta: i32,
     base_timestamp: i64,

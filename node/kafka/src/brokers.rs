@@ -23,8 +23,9 @@ use super::session::KafkaPort;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A node that has not answered for this long is left out of the list of brokers. librdkafka drops
-/// its requests to an omitted broker, which can delay a new consumer by five minutes.
+/// A node that has not answered for this long is left out of the list of brokers. Omitting a node
+/// too early is costly: librdkafka drops its requests to an omitted broker, which can delay a new
+/// consumer by five minutes.
 const SILENT_MAX: Duration = Duration::from_secs(5);
 /// How long a Kafka request waits for the cluster to have a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -70,8 +71,8 @@ impl Heard {
         self.silent_since.get_or_insert(now);
     }
 
-    /// Resets the silence timer when this node pauses its polling for addresses, so that the pause
-    /// does not count as silence of the other node.
+    /// Called when this node pauses its polling for addresses. Clears `silent_since`, so that the
+    /// pause does not count as time without an answer. A node that counts as down stays down.
     fn on_pause(&mut self, now: Instant) {
         if !self.is_down(now) {
             self.silent_since = None;
@@ -162,8 +163,9 @@ impl Brokers {
         }
     }
 
-    /// The follower from which a consumer in `rack` should fetch. `None` unless this node leads
-    /// from another zone, and a voter in `rack` keeps up.
+    /// The broker id of an up-to-date voter in the zone `rack`, from which a consumer in that zone
+    /// should fetch. `None` if there is no such voter, or if this node is not the leader or is in
+    /// `rack` itself.
     pub(crate) fn read_replica(&self, node: &NodeHandle, rack: &str) -> Option<i32> {
         let keeping_up = node.peers().keeping_up;
         let heard = self.heard();

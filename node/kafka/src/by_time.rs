@@ -19,19 +19,22 @@ const STEP_BYTES: usize = 4 << 20;
 /// Time limit for all scans of one request. Java clients time out after this long, and the scans of
 /// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
-/// A request surveys old records only within this first part of [`SCAN_TIME_MAX`].
+/// How long one request may scan the timestamps of records written before graven 0.1.3. This time
+/// counts towards [`SCAN_TIME_MAX`].
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of cached surveys. At this limit, the cache is cleared.
+/// Maximum number of streams in the cache `Surveys`. At this limit, the cache is cleared.
 const SURVEYS_MAX: usize = 1 << 17;
 
-/// The surveys of records from before 0.1.3, by stream id.
+/// A cache of timestamp summaries, by stream id. Each summary covers the stream's "old" records:
+/// those written before graven 0.1.3, whose appends do not store the highest timestamp so far.
 #[derive(Debug, Default)]
 pub(crate) struct Surveys(Mutex<HashMap<u64, OldRecords>>);
 
 impl Surveys {
-    /// Continues to scan the timestamps of a partition's old records. `deadline` is the request's
-    /// deadline for all scans. An incomplete scan is logged but does not fail the request, so that
-    /// large old partitions remain searchable.
+    /// Continues to scan the timestamps of a partition's records from before graven 0.1.3, and
+    /// returns the summary so far. `deadline` is the request's deadline for all scans. An
+    /// incomplete scan is logged but does not fail the request, so that large old partitions remain
+    /// searchable.
     pub(crate) async fn advance(&self, reads: &StreamReads, partition: &Partition, deadline: Instant) -> OldRecords {
         let stream = &partition.stream;
         let mut old = self.lock().get(&stream.info.id).copied().unwrap_or_default();
@@ -43,7 +46,8 @@ impl Surveys {
         while can_read && !old.is_complete(stream) && Instant::now() + SCAN_TIME_MAX < deadline + SURVEY_TIME_MAX {
             let stream = Arc::clone(stream);
             let mut reading = reads.spawn(LogOffset::ZERO, move |reads| {
-                // A stream without old records must stay searchable while the bucket hangs.
+                // Wait for the bucket only if the scan has found records from before 0.1.3. Other
+                // streams must stay searchable while the bucket hangs.
                 let may_wait = old.exist();
                 let step = || old.survey(&mut reads.entries(), &stream, STEP_BYTES).is_ok();
                 let has_read = if may_wait { reads.hurried(step) } else { reads.without_waiting(step) };
@@ -118,8 +122,8 @@ pub(crate) async fn find(
             search.step(entries, &stream, STEP_BYTES).map_err(to_failure).map(|has_ended| (search, has_ended))
         };
 
-        // Wait only briefly for the bucket, because this request blocks the connection's later
-        // ones. The client retries after an error.
+        // Wait only briefly for the bucket, because this request blocks later requests on the same
+        // connection. The client retries after an error.
         let mut reading = reads.spawn(LogOffset::ZERO, |reads| reads.hurried(|| step(reads)));
         let (search, has_ended) = reading.result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {

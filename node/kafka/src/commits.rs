@@ -73,8 +73,8 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Decodes the offsets of a commit request. In API version `version` and later, each offset also
-/// carries a leader epoch.
+/// Decodes the offsets of a commit request. `version` is the first API version in which each offset
+/// also carries a leader epoch.
 pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<ByTopic<'a, Committed>> {
     from.topics(|from| {
         let offset = from.i64()?;
@@ -89,9 +89,9 @@ pub(crate) fn accepted(topics: &Resolved<'_, Committed>) -> Vec<(u64, Committed)
     found(topics).cloned().collect()
 }
 
-/// Validates a commit of offsets for the group `name`: each offset, and the commit as a whole. The
-/// closure `check_member` is called with the caller's group and the current time. Its result stays
-/// valid only until the next `await`.
+/// Validates a commit of offsets for the group `name`: each offset, and the commit as a whole.
+/// `check_member` checks the committing member, given the caller's group and the current time. The
+/// group may change at any `await`, so the result is valid only until the next one.
 pub(crate) async fn check_offsets<'a>(
     session: &Session,
     name: &str,
@@ -112,8 +112,9 @@ pub(crate) async fn check_offsets<'a>(
     let rivals = check();
     for (topic, partitions) in &mut topics {
         let refused = match rivals.as_ref().map_or(Ok(()), |rivals| rivals.check(topic)) {
-            // Report `UNKNOWN_MEMBER_ID`, the error that any non-member gets when it commits to a
-            // group that has members.
+            // Another team's group of the same name consumes this topic. Give an unrestricted
+            // caller `UNKNOWN_MEMBER_ID`, the error for any non-member that commits to a group with
+            // members.
             Err(Code::GroupAuthorizationFailed) if session.service.caller.scope.is_none() => {
                 Some(Code::UnknownMemberId)
             }

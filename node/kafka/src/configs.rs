@@ -272,16 +272,16 @@ fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
 }
 
 /// Computes the edits that turn the settings `stored` into `wanted`. A value that the client sends
-/// back unchanged causes no edit. This preserves `until-read`, and any retention set on individual
-/// partitions.
+/// back unchanged causes no edit. This preserves what Kafka's settings cannot express: the
+/// retention `until-read`, and any retention set on individual partitions.
 fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a>>) -> Vec<Edit<'a>> {
     let is_unwanted = |name: &&String| wanted.iter().all(|edit| edit.name != name.as_str());
     let deleted: Vec<Edit<'a>> =
         stored.keys().filter(is_unwanted).map(|name| Edit { name, operation: DELETE, value: None }).collect();
 
-    // A stream with only a size limit reports an unlimited `retention.ms`. Keep the client's edit
-    // of `retention.ms` even if the value is unchanged, so that the age stays unlimited if the size
-    // limit is removed.
+    // Keep an edit of `retention.ms` even if its value is unchanged, if the stream has no age limit
+    // of its own. With a size limit, such a stream reports an unlimited `retention.ms`. The edit
+    // stores that value, so that the age stays unlimited if the size limit is removed.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
     wanted.retain(|Edit { name, value, .. }| {
         let before = stored.get(*name).map(|before| described(name, before));

@@ -138,15 +138,17 @@ async fn serve(
         let Secured { mut link, certificate, presented } = secure(port, stream, address).await?;
         let caller_not_after = certificate.as_ref().map(|(verified, _)| verified.not_after);
 
-        // Most clients begin with `ApiVersions`, and try another node if the connection is then
-        // reset. kafkajs skips that request when it reconnects, and keeps asking the same node
-        // until a metadata response names another node.
+        // If this node lags or has no leader, reset a connection that begins with `ApiVersions`.
+        // Most clients begin so, and then try another node. Other connections are served: kafkajs
+        // skips `ApiVersions` when it reconnects, and keeps asking the same node until a metadata
+        // response names another node.
         if is_unfit && link.next_api().await? == Api::Versions as i16 {
             return Err(io::Error::other("this node lags or has no leader"));
         }
 
         let mut login = Login::new(port, certificate);
-        // A client with a certificate may connect long before it sends its first request.
+        // Wait for a SASL login only if the caller is still unknown. A client with a certificate
+        // may connect long before its first request, and must not hit the login timeout.
         if !login.is_known() {
             log_in(&mut link, &mut login).await?;
         }
@@ -180,8 +182,8 @@ async fn serve(
     let tls = port.node.tls();
     let presents_node = !port.node.config().http.plain && !tls.has_own_chain(Port::Kafka);
     let ended = tokio::select! {
-        // The credentials come first: they may have lapsed while the connection waited for its
-        // first request.
+        // Check the credentials before serving requests: they may have expired or been revoked
+        // while the connection waited for its first request.
         biased;
         () = login.ended() => Ok(()),
         () = drain.ends.passed() => Ok(()),
@@ -276,8 +278,8 @@ impl Link<'_> {
         Ok((&self.buffer[4..]).get_i16())
     }
 
-    /// Closes the connection, and discards the requests that cross the close. Leaving them unread
-    /// would cause a TCP reset, which may destroy the last responses.
+    /// Closes the connection, and discards any requests that the client has sent meanwhile. Leaving
+    /// them unread would cause a TCP reset, which may destroy the last responses.
     async fn close(&mut self) -> io::Result<()> {
         let close = async {
             self.socket.shutdown().await?;
@@ -334,7 +336,8 @@ impl Connection<'_> {
     }
 
     /// Answers the oldest produce request, or handles the next request, whichever is ready first.
-    /// Breaks if the connection is idle while it is drained.
+    /// Returns `Break` if the connection is idle and should close because a certificate expires
+    /// soon.
     async fn step(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<ControlFlow<()>> {
         let has_room = produced.len() < PIPELINE_MAX;
         let len = match produced.front_mut() {

@@ -58,8 +58,8 @@ impl EndOrder {
         lock(&self.0)
     }
 
-    /// Assigns the next serial number to a new connection. `term` is the term in which this node
-    /// leads.
+    /// Assigns the next serial number to a new connection. `term` is the current Raft term if this
+    /// node is the leader, and `None` otherwise.
     pub(crate) fn accept(&self, term: Option<u64>) -> Accepted {
         let mut state = self.lock();
         state.newest += 1;

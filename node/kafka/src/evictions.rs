@@ -30,7 +30,8 @@ pub(crate) async fn watch(node: NodeHandle) {
     }
 }
 
-/// Recent values of [`ProducerWindow::end`], oldest first.
+/// Periodic samples of [`ProducerWindow::end`], the log offset after the newest batch of any
+/// idempotent producer. The oldest sample comes first.
 #[derive(Debug, Default)]
 struct Samples(VecDeque<LogOffset>);
 

@@ -25,7 +25,8 @@ use super::wire::{COPIED_BYTES_MAX, Decoded, Reader, Writer};
 /// Maximum total size of the records in one fetch response. Only a first record that is larger by
 /// itself may exceed this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Replaces [`ANSWER_BYTES_MAX`] for a consumer that is catching up, if the port has the memory.
+/// The size limit of a fetch response for a consumer that is catching up. It applies instead of
+/// [`ANSWER_BYTES_MAX`] if the Kafka port can reserve the extra memory.
 const LARGE_ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The extra memory for large responses. A connection holds up to three responses: one being sent,
 /// one read ahead, and one read ahead for partitions that the consumer has paused since.
@@ -35,9 +36,9 @@ const BACKLOG_BYTES_MIN: usize = ANSWER_BYTES_MAX / 2;
 /// Responses grow only if the consumer fetches again within this time. On a slow link, a large
 /// response could exceed the consumer's request timeout.
 const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// A fetch response may exceed [`ANSWER_BYTES_MAX`] by this much for each partition that the
-/// connection keeps open, because each partition of a request costs time in the client and in the
-/// node.
+/// A fetch response may exceed [`ANSWER_BYTES_MAX`] by this many bytes for each partition that the
+/// connection keeps open. Each requested partition costs time in the client and in the node, so a
+/// request for many partitions should return more records.
 const PARTITION_BYTES: usize = 4 << 10;
 /// The node reads ahead only after a fetch response of at least this size. After a smaller
 /// response, the consumer is probably near the end of its partitions, where reads are cheap.
@@ -107,7 +108,8 @@ impl<'a> Topic<'a> {
         }
     }
 
-    /// Fails if the partition `found` belongs to a topic with the same name but another id.
+    /// Fails if the request gave a topic id, and the partition `found` belongs to a topic with the
+    /// same name but another id.
     fn check(&self, found: Partition) -> Result<Partition, Code> {
         match self.key {
             Key::Id(id, _) if id.stream() != found.topic.info.id => Err(Code::UnknownTopicId),
@@ -182,7 +184,8 @@ impl Readers {
         let max_bytes = self.reserve_answer(session, &readers, max_bytes);
         let mut answer = FetchResponse::new(readers, max_bytes);
 
-        // A consumer that is sent to a node in its own zone gets no records here.
+        // The node in the consumer's zone to which the consumer is redirected, if any. A response
+        // that redirects carries no records.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
         // Before redirecting, read once without waiting, to detect out-of-range offsets. The leader
         // must report those: a consumer that gets that error from a follower returns to the leader.
@@ -223,7 +226,8 @@ impl Readers {
         }
 
         let wanted_bytes = kept().map(|reader| reader.max_bytes).fold(0, usize::saturating_add).min(max_bytes);
-        // Compression runs on the port's thread, where it delays other connections.
+        // Compressed responses keep the usual size limit, because compression runs on the port's
+        // thread and delays other connections.
         let is_compressed = readers.iter().flatten().any(|reader| reader.codec != 0);
         if wanted_bytes <= usual_limit || is_compressed {
             return usual_limit;

@@ -137,8 +137,8 @@ impl FetchResponse {
         Outcome::Ready
     }
 
-    /// Reads records until the fetch response is full, or until the current round of per-partition
-    /// quotas ends.
+    /// Reads records until the fetch response is full, or until the round ends. A round ends when
+    /// each partition has used its byte quota, or can add no more records.
     fn fill_round(&mut self, reads: &StreamReads, entries: &mut Entries<'_>, outcome: &mut Outcome) -> Full {
         let mut merge = Merge::default();
         let mut appends = Vec::new();
@@ -199,9 +199,10 @@ impl FetchResponse {
 
         match (&full, &reader.cursor) {
             (Full::No, Some(cursor)) if reader.round_bytes < quota => merge.add(number, cursor, &reader.stream),
-            // A record that exceeds the partition's size limit can be sent only as the first record
-            // of a response. Keep the current round open for that record, so that the other
-            // partitions use up their quotas.
+            // The partition's next record exceeds the partition's size limit, so it can be sent
+            // only as the first record of a response. End this response without starting a new
+            // round. The other partitions then run out of quota, and the record comes first in a
+            // later response.
             (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
             (Full::Partition, _) => {
                 reader.is_full = true;
@@ -244,15 +245,17 @@ pub(crate) struct PartitionReader {
 
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
-    /// The log's first offset when the cursor was opened, or when this reader last held no records.
+    /// The log's first offset, recorded when the cursor was opened and whenever this reader buffers
+    /// no records. If it changes, the buffered records may have been trimmed.
     log_first: LogOffset,
-    /// The partition's first offset when the cursor was opened. It depends on the log's first
-    /// offset.
+    /// The partition's first offset at the time when the cursor was opened. This reflects trims of
+    /// the whole log, too.
     partition_first: StreamOffset,
     pub(crate) max_bytes: usize,
     /// The topic's compression codec at the time when this reader was opened.
     pub(crate) codec: i16,
-    /// The bytes sent for this partition in the current round of fair scheduling among partitions.
+    /// The bytes that this partition has used of its quota. Partitions are served in rounds, and
+    /// each round resets this count.
     round_bytes: usize,
     /// Whether the current fetch response accepts no more records of this partition.
     is_full: bool,
@@ -263,8 +266,9 @@ pub(crate) struct PartitionReader {
     is_broken: bool,
     /// Whether the last read has stopped at records that are being requested from the bucket.
     pub(crate) awaits_bucket: bool,
-    /// Whether `offset` stems from a deleted topic with the same name. The next fetch then fails
-    /// once as out of range.
+    /// Whether `offset` is the consumer's position in a deleted topic that had the same name. If
+    /// that offset is after the new partition's first offset, the next fetch fails once as out of
+    /// range.
     pub(crate) is_of_deleted_topic: bool,
     pub(crate) used: Instant,
     /// This reader's slot in the Kafka port's limit on open partitions. If no slot was free, this
@@ -318,12 +322,12 @@ impl PartitionReader {
 
     /// Waits until the stream's state has changed since the last refresh.
     pub(crate) async fn changed(&mut self) {
-        // Cannot fail: the sender lives as long as `followed`.
+        // Cannot fail: the watch channel's sender lives as long as `self.followed`.
         let _ = self.followed.stream.changed().await;
     }
 
-    /// Whether this reader can serve a fetch of up to `max_bytes` at `offset`. `log_first` is the
-    /// log's first offset now.
+    /// Whether this reader can be reused for a fetch of up to `max_bytes` at `offset`. `log_first`
+    /// is the log's current first offset.
     pub(crate) fn continues(&self, offset: StreamOffset, max_bytes: usize, log_first: LogOffset) -> bool {
         let may_be_trimmed = offset < self.stream.first_offset() || log_first != self.log_first && self.holds_records();
         offset == self.offset
@@ -378,11 +382,13 @@ impl PartitionReader {
 
         let log_first = entries.first_offset();
         let first = match StreamCursor::first_offset(entries, &self.stream) {
-            // A lower bound is enough for the response's log start offset.
+            // The exact first offset needs data from the bucket. A lower bound is enough for the
+            // response's log start offset.
             Err(RecordReadError::Bucket(_)) => self.stream.first_offset(),
             first => first.map_err(|error| code_of(reads, &error))?,
         };
-        // This check must not wait for the bucket, because the reader may not outlive this fetch.
+        // Check this before opening the cursor, which may have to wait for the bucket. The reader
+        // may be closed after this fetch, and its flag would then be lost.
         if self.is_of_deleted_topic && self.offset > first {
             return Err(Code::OffsetOutOfRange);
         }
@@ -407,7 +413,8 @@ impl PartitionReader {
     fn convert(&mut self, room: usize, needs_one: bool) -> Full {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
-            // A growing batch is copied, so reserve the last batch's size if more appends follow.
+            // Reserve capacity, because growing the batch's buffer copies it. If more appends
+            // follow, expect a new batch to be as large as the previous one.
             let begins_backlog = self.batch.len() == 0 && append.end() < self.stream.next_offset();
             let other_bytes = if begins_backlog { self.last_batch_bytes } else { self.batch.len() };
             self.batch.reserve(limit.min(self.max_bytes).min(other_bytes + append.encoded_len()));

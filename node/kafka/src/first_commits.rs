@@ -1,7 +1,8 @@
-//! Warns when a group's first commit lets `until-read` trim records that nobody has fetched.
+//! Warns when a consumer group's first offset commit skips records that nobody has fetched, and the
+//! retention policy `until-read` may therefore trim them.
 //!
-//! A consumer that was away while its topic was created again may continue at its old offset. Its
-//! requests equal those of a consumer that skips records on purpose, so they cannot be refused.
+//! A consumer that was offline while its topic was recreated may continue at its old offset. Its
+//! requests look like those of a consumer that skips records on purpose, so they cannot be refused.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard};
@@ -20,7 +21,8 @@ const PARTITIONS_MAX: usize = 1 << 17;
 
 #[derive(Debug, Default)]
 pub(crate) struct FirstCommits {
-    /// The ids of the streams that were checked, or fetched from their start at this node.
+    /// The ids of the streams that need no further check: a commit for them was already checked, or
+    /// a consumer has fetched them from their first offset on this node.
     settled: Mutex<HashSet<u64>>,
 }
 
@@ -32,7 +34,8 @@ impl FirstCommits {
         }
     }
 
-    /// Checks the offsets that `group` is about to commit. Best effort, and once per partition.
+    /// Logs a warning if `group` is about to make its first commit in a partition, and the commit
+    /// skips records that nobody has fetched. Best effort: each partition is checked only once.
     pub(crate) async fn check(&self, session: &Session, group: &str, offsets: Vec<&(u64, Committed)>) {
         let mut ids = Vec::new();
         let mut positions = Vec::new();

@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use super::errors::Code;
 use super::wire::Reader;
 
-/// The time for which a group member has been silent is stored in the log in steps of this size.
-/// This applies until the current Raft leader has heard from the member.
+/// Granularity with which a group member's time of silence is stored in the log. That time is
+/// tracked only until the current Raft leader hears from the member.
 const SILENCE_STEP_MS: u64 = 2000;
 /// A new Raft leader waits at least this long for a member's heartbeat, because the member's stored
 /// time of silence may be outdated.
@@ -45,7 +45,7 @@ type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 pub(crate) struct Group {
     /// `kafka.group_initial_delay`, which the coordinator sets before each join.
     pub(crate) first_delay_ms: u64,
-    /// The caller of the first member.
+    /// The caller (authenticated client) that added the group's first member.
     pub(crate) owner: GroupOwner,
     pub(crate) generation: i32,
     pub(crate) protocol_type: String,
@@ -109,7 +109,8 @@ pub(crate) struct GrowthLimit {
 enum State {
     #[default]
     Empty,
-    /// The rebalance does not complete before `not_before`, which is 0 unless the group was empty.
+    /// Waiting for all members to join. The rebalance does not complete before the time
+    /// `not_before`, which is 0 unless the group was empty when the rebalance began.
     Joining {
         not_before: u64,
         deadline: u64,
@@ -341,7 +342,8 @@ impl Group {
         };
         match at.map(|at| &self.members[at]) {
             None => self.check_newcomer(member.bytes() + protocol_type.len(), room)?,
-            // A rejoining member keeps its assignment; only its other fields are replaced.
+            // Refuse a rejoin that grows the member beyond the memory limit. The member keeps its
+            // old assignment, so that counts towards its new size.
             Some(before) if member.bytes() + before.assignment.len() > before.bytes() + room.member => {
                 return Err(Code::GroupMaxSizeReached);
             }

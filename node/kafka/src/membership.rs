@@ -134,7 +134,8 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
         let rules = &session.port.node.config().kafka.rules;
         group.first_delay_ms = rules.group_initial_delay.as_millis() as u64;
         if group.members.is_empty() {
-            // Sticky assignors take the member with the higher generation for the newer owner.
+            // Continue from the group's last stored generation. If two members claim a partition,
+            // Kafka's sticky assignors treat the member with the higher generation as its owner.
             group.generation = group.generation.max(last_generation.map_err(|_| Code::NotCoordinator)?);
         }
 
@@ -169,8 +170,8 @@ async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) 
         if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
 
-    // At older feature levels, a group name can have only one team. A restricted caller must then
-    // not take over another caller's empty group.
+    // At older feature levels, all callers that use a group name share one group. A restricted
+    // caller must then not take over another caller's empty group.
     let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
     if !has_teams && (is_foreign || !rivals.is_empty()) {
         return Err(Code::GroupAuthorizationFailed);

@@ -333,10 +333,12 @@ pub(crate) struct Failover {
 impl Failover {
     fn translate(&mut self, error: Error, now: Instant) -> Error {
         match error.code {
-            // Do not report a timeout: librdkafka would count the batch as stored.
+            // Report a timeout as a leader change too, because librdkafka would count a timed-out
+            // batch as stored.
             Code::NotLeaderOrFollower | Code::RequestTimedOut => self.failed_at = Some(now),
-            // On these errors librdkafka would start a new epoch, and duplicate all batches of
-            // unknown outcome.
+            // Shortly after a failed batch, report these errors as a leader change. Otherwise
+            // librdkafka would start a new producer epoch, and duplicate all batches of unknown
+            // outcome.
             Code::OutOfOrderSequenceNumber | Code::UnknownProducerId
                 if self.failed_at.is_some_and(|at| now < at + FAILOVER_LASTS) => {}
             _ => return error,
@@ -372,7 +374,8 @@ const APPEND_BYTES: usize = 512;
 /// adjusting a precomputed CRC for the header that the leader adds costs more than recomputing the
 /// CRC.
 const EARLY_CRC_BYTES: usize = 8 << 10;
-/// For this long after a failed batch, a gap in the sequence numbers is blamed on that failure.
+/// For this long after a batch has failed, a gap in the producer's sequence numbers is reported as
+/// a leader change, so that the producer resends its batches.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use super::settings::items;
 
-/// The defaults of the settings that do not depend on the cluster. They are Kafka's, except that
-/// timestamps may be any time ahead.
+/// The default values of those topic settings that do not depend on the cluster. They match Kafka's
+/// defaults, except that a record's timestamp may lie arbitrarily far in the future.
 pub(crate) const DEFAULTS: &[(&str, &str)] = &[
     ("compression.gzip.level", "-1"),
     ("compression.lz4.level", "9"),

@@ -37,7 +37,8 @@ pub(crate) struct SettingLimits {
     record_bytes: usize,
     /// The quorum size: the minimum number of nodes that store an acknowledged record.
     majority: usize,
-    /// Whether the leader archives records by age, which compaction requires.
+    /// Whether the leader archives records once they reach a certain age. A topic can set
+    /// `max.compaction.lag.ms` only if it does.
     compacts_by_age: bool,
 }
 
@@ -65,8 +66,8 @@ impl SettingLimits {
         let limit = self.record_bytes as u64;
 
         match name {
-            // Kafka's limit includes the batch framing, and its default is 12 bytes above graven's
-            // limit.
+            // Allow for the batch framing, which Kafka's size limit includes. Kafka's default limit
+            // is 12 bytes above graven's default limit on a record.
             MESSAGE_BYTES if number > limit + (HEADER_BYTES + RECORD_BYTES_MIN) as u64 => {
                 Err(format!("a record has at most {limit} bytes; raise limits.max_record_bytes on all nodes"))
             }
@@ -89,7 +90,7 @@ impl SettingLimits {
     }
 }
 
-/// Refuses bounds for compaction that contradict each other.
+/// Fails if `min.compaction.lag.ms` exceeds `max.compaction.lag.ms`.
 pub(crate) fn check_compaction_lags(settings: &Settings) -> Result<(), Error> {
     match COMPACTION_LAGS.map(|name| settings.get(name)?.trim().parse::<i64>().ok()) {
         [Some(min), Some(max)] if min > max => {

@@ -46,8 +46,8 @@ impl Teams {
     }
 
     /// Encodes the groups that have members, in as much detail as the size limit allows; `None` if
-    /// even the least detail is too large. Without members, encodes the last generation if the
-    /// feature `level` allows it.
+    /// even the least detailed form is too large. If no group has members, encodes only the highest
+    /// generation number, provided that the cluster's feature level (`level`) supports this.
     pub(crate) fn encode(&self, level: u32) -> Option<Vec<u8>> {
         if level >= stored::LAST_GENERATION_LEVEL && self.groups().all(|group| group.members.is_empty()) {
             return self.groups().map(|group| group.generation).max().map(stored::encode_last_generation);
@@ -111,8 +111,8 @@ impl Teams {
     }
 }
 
-/// A snapshot of the topics that other teams consume under one group name, from the point of view
-/// of one caller.
+/// The subscriptions of the teams that share one group name, split into one caller's own team and
+/// the others. A team is a set of callers that share a consumer group.
 #[derive(Debug)]
 pub(crate) struct Rivals<'a> {
     name: &'a str,
@@ -120,7 +120,7 @@ pub(crate) struct Rivals<'a> {
     others: Vec<Subscriber>,
 }
 
-/// One team's subscriptions and rights.
+/// The topics that one team consumes, and the team's access rights.
 #[derive(Debug)]
 struct Subscriber {
     /// The topics to which the team subscribes. `None` means that the subscriptions are unknown, so
@@ -177,8 +177,8 @@ mod tests {
         Team { group, caller: None }
     }
 
-    /// Stores and restores `teams`. Returns each team's metadata size, and whether its generation
-    /// continues.
+    /// Encodes `teams` and decodes them again, as a new Raft leader would. For each team, returns
+    /// the size of its member's metadata and the result of a heartbeat in the old generation.
     fn resumed(teams: Vec<Team>) -> Vec<(usize, Result<(), Code>)> {
         let mut teams = Teams::resume(&Teams(teams).encode(TEAMS_LEVEL).expect("fits"), 0).expect("valid");
         teams.groups_mut().map(|group| (group.members[0].first_metadata().len(), group.heartbeat(CLAIM, 0))).collect()

@@ -33,7 +33,8 @@ use super::wire::{ByTopic, Decoded, Reader, Writer};
 
 /// Kafka's id and epoch for "no producer". Both are -1 on the wire.
 const NO_PRODUCER: ProducerEpoch = ProducerEpoch { id: u64::MAX, epoch: u16::MAX };
-/// The claim of a producer that does not speak for a member of the consumer group.
+/// The member fields that are assumed when a producer's offset commit names no member of the
+/// consumer group.
 const NO_MEMBER: Claim<'static> = Claim { generation: -1, member: "", instance: None };
 /// The transaction states that Kafka defines.
 const KAFKA_STATES: [&str; 8] = [
@@ -211,7 +212,8 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
             staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_group(&failure)));
     }
 
-    // No version of this response has `PRODUCER_FENCED`.
+    // Always replace `PRODUCER_FENCED` with the older error code, because no version of the
+    // `TxnOffsetCommit` response supports it.
     let outcome = outcome.map_err(downgrade_fenced_before(i16::MAX, to));
     to.throttle_since(0).topics(topics, |to, partition| to.code(&outcome.and(partition)));
     Ok(())

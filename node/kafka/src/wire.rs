@@ -188,7 +188,7 @@ pub(crate) struct Writer {
     attached: Vec<Attached>,
 }
 
-/// A byte string of a response that is sent from its own buffer.
+/// A large byte string within a response. It is sent from its own buffer, to avoid a copy.
 #[derive(Debug)]
 struct Attached {
     /// The position in [`Writer::out`] at which the bytes belong.

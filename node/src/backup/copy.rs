@@ -19,10 +19,12 @@ use super::{BackupError, BodyFile, FILE_BYTES, Manifest, Writer};
 /// Maximum number of attempts to copy the log. For example, a trim may delete entries that are not
 /// copied yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
-/// Long enough to dial the leader and commit an entry, at round trips of 600 ms.
+/// Timeout for storing the CA certificates in the log. It is long enough to connect to the leader
+/// and commit an entry, at a round-trip time of 600 ms.
 const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of rounds of copying the log and then its snapshots. Another round is needed only
-/// if a snapshot is replaced just before the backup opens it, or a node is lost.
+/// Maximum number of rounds in a backup. Each round copies the log and then its snapshots. Another
+/// round is needed only if a snapshot is replaced just before the backup opens it, or a node is
+/// lost.
 const ROUNDS: usize = 8;
 /// Number of snapshots that a backup downloads concurrently. Opening the snapshots early keeps them
 /// from being replaced during the backup. The number must not exceed 12, which is a node's limit
@@ -33,24 +35,26 @@ const PIECE_BYTES: usize = 256 << 10;
 const CHUNKS_AT_ONCE: usize = 4;
 const SHOW_EVERY: Duration = Duration::from_millis(100);
 
-/// Copies a cluster. Its methods write and sync files on the calling thread.
+/// Copies a running cluster into a backup. Its methods write and sync files on the calling thread.
 pub struct Copier<'a> {
     /// A client with the role admin.
     pub client: &'a Client,
     /// The only node to copy from; `None` for any.
     pub node: Option<&'a str>,
-    /// Receives the notes and the progress.
+    /// Receives progress reports and messages for the user.
     pub observer: &'a dyn Observer,
 }
 
 impl Copier<'_> {
-    /// Stores the certificate authorities in the log. Best effort: a backup must also work without
-    /// a leader, on a full disk, and with nodes of earlier versions.
+    /// Asks the leader to store its CA certificates in the log, so that the backup includes them.
+    /// Best effort: a backup must also work without a leader, on a full disk, and with nodes of
+    /// earlier versions.
     pub async fn store_authorities(&self) {
         let _ = tokio::time::timeout(AUTHORITIES_TIMEOUT, self.client.run(&StoreAuthorities)).await;
     }
 
-    /// Makes a new backup in `dir`, and begins again if a trim overtakes the copy.
+    /// Makes a new backup in `dir`. Starts over if the cluster trims entries that are not copied
+    /// yet.
     pub async fn create(&self, dir: &Path) -> Result<Manifest, CopyError> {
         self.retrying(&[ErrorCode::Trimmed], async || self.create_once(dir).await).await
     }
@@ -61,7 +65,8 @@ impl Copier<'_> {
         self.complete(stream, writer).await
     }
 
-    /// Runs `work` up to [`ATTEMPTS`] times, as long as it fails with one of these codes.
+    /// Runs `work`, and retries it while it fails with an error code in `codes`. Makes at most
+    /// [`ATTEMPTS`] attempts.
     async fn retrying<T>(
         &self,
         codes: &[ErrorCode],
@@ -100,8 +105,8 @@ impl Copier<'_> {
                 }
             }
 
-            // A snapshot or an archive file was replaced during the copy. Extends the log stream,
-            // so that the next round of copying learns of the replacement.
+            // A snapshot or an archive file was replaced during the copy. Ask for the newer log
+            // entries, so that the next round of copying learns of the replacement.
             stream.extend().await?;
         }
 
@@ -225,8 +230,9 @@ impl Copier<'_> {
     /// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs
     /// this snapshot because the records that the snapshot covers may be trimmed from the log.
     ///
-    /// Asks `source`, which has sent the log, first. So only one machine with its own store writes
-    /// its state, and that node keeps the log for this backup meanwhile.
+    /// The node `source`, which sent the log, is asked first. A state machine with its own store
+    /// writes a snapshot on request, so only one node has to do that. Meanwhile, that node retains
+    /// the log entries that this backup needs.
     async fn copy_newest_state(&self, source: Option<&str>, writer: &mut Writer) -> Result<(), CopyError> {
         let Copier { client, node, observer } = *self;
         let min_offset = writer.begins_at();
@@ -234,10 +240,12 @@ impl Copier<'_> {
             Ok(Some(found)) => Some(found),
             Ok(None) if node.is_some() && min_offset == 0 => None,
             Err(failure) if node.is_some() => return Err(failure.into()),
-            // That node may have just installed a checkpoint, and not have the state yet.
+            // The node that was asked may have just installed a checkpoint, and have no snapshot
+            // yet. Ask any node.
             Ok(None) => client.own_state(None, min_offset).await?,
             Err(failure) => match client.own_state(None, min_offset).await? {
-                // Members that are joining have no state either, which proves nothing.
+                // Report the first node's error. That the others have no snapshot does not prove
+                // that none exists, because members that are still joining have none either.
                 None if failure.code() == ErrorCode::Internal => return Err(failure.into()),
                 found => found,
             },
@@ -254,8 +262,8 @@ impl Copier<'_> {
     }
 }
 
-/// Runs `work`, and shows the progress from `shown`, the counter in which `work` reports the bytes
-/// copied.
+/// Runs `work`, and periodically passes its progress to `show`. `work` counts the bytes that it has
+/// copied in `shown`.
 async fn with_progress<T>(show: &ShowProgress, shown: &Cell<u64>, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
@@ -289,7 +297,7 @@ fn not_copied(file: &BodyFile, cause: &std::io::Error) -> Failure {
     failure
 }
 
-/// Follows the work of a [`Copier`].
+/// Receives progress reports and messages from a [`Copier`].
 pub trait Observer {
     /// Receives a message for the user, such as the cause of a retry.
     fn note(&self, message: &str);
@@ -331,7 +339,7 @@ pub enum CopyError {
 }
 
 impl CopyError {
-    /// The code by which retries are decided.
+    /// The error code that decides whether the copy is retried.
     fn code(&self) -> ErrorCode {
         match self {
             CopyError::Cluster(failure) => failure.code,

@@ -45,7 +45,7 @@ pub async fn create(client: &Client, dir: impl Into<PathBuf>) -> Result<Manifest
     copied.await.map_err(|cause| Failure::refused(ErrorCode::Internal, format!("the backup has failed: {cause}")))?
 }
 
-/// Logs the notes, and shows no progress.
+/// An observer that logs the backup's messages as warnings, and ignores its progress.
 struct Logged;
 
 impl Observer for Logged {

@@ -31,8 +31,8 @@ pub struct Prefix {
     #[doc(hidden)]
     pub state: ReplayedState,
     pub(crate) entries: Entries,
-    /// If set, the backup lacks records before this offset that were still readable at the restore
-    /// point.
+    /// Set if the backup lacks some records that were still readable at the restore point. The
+    /// value is the offset of the first record that the backup has.
     #[doc(hidden)]
     pub lacks_before: Option<u64>,
 }
@@ -119,10 +119,9 @@ impl Prefix {
         self.lacks_before.unwrap_or(self.state.first_offset())..self.state.at().next_offset
     }
 
-    /// Applies the token revocations and the highest fencing token from after the restore point to
-    /// the restored state, so that a restore does not give revoked access back. `whole` is the
-    /// state at the end of the backup. Returns the irreversible changes made after the restore
-    /// point.
+    /// Keeps a restore from giving revoked access back: carries later token revocations and the
+    /// highest fencing token over into the restored state. `whole` is the state at the end of the
+    /// backup. Returns the irreversible changes made after the restore point.
     pub fn keep_prohibitions(&mut self, whole: &ReplayedState) -> Undone {
         self.state.keep_prohibitions(whole)
     }

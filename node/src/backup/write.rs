@@ -52,7 +52,7 @@ pub struct Writer {
     /// The archive files that were copied into the backup directory, or already passed to the
     /// receiver of a streamed backup.
     archived: BTreeSet<FileId>,
-    /// The manifest of the old backup, if the update starts over.
+    /// The manifest of the old backup, if an incremental update had to start over as a full backup.
     earlier: Option<Manifest>,
     open: Option<OpenFile>,
     /// Total size of the checkpoint and the log entries, without snapshots.

@@ -25,10 +25,11 @@ use super::failure::{Cause, explained};
 use super::http::Connector;
 use crate::config::BucketSection;
 
-/// A request is repeated at most this often, and not after `RETRY_TIMEOUT`.
+/// Maximum number of retries of a request. No retry starts after `RETRY_TIMEOUT` has elapsed.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest request, with its retries. Only this limit ends a listing whose pages never end.
+/// Timeout of a whole request, including its retries. Nothing else stops a listing if the server
+/// keeps returning further pages.
 const REQUEST_MAX: Duration = Duration::from_secs(3600);
 
 /// A bucket. All names are relative to the configured prefix. Cheap to clone.
@@ -37,14 +38,14 @@ pub struct Bucket(Arc<Inner>);
 
 struct Inner {
     store: AmazonS3,
-    /// The same store, with a checksum header on each write. A bucket with Object Lock requires the
-    /// header, and some other servers refuse it.
+    /// Like `store`, but sends a checksum header with each write. A bucket with Object Lock
+    /// requires the header, and some other servers refuse it.
     checksummed: AmazonS3,
     needs_checksums: Arc<AtomicBool>,
     prefix: String,
     url: String,
     handle: Handle,
-    /// `None` only while it is dropped.
+    /// The runtime that runs the requests; `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
@@ -57,7 +58,7 @@ pub enum BucketError {
     /// The object is shorter than the requested range. The field is the object's URL.
     #[error("{0} is too short")]
     TooShort(String),
-    /// There are no credentials, or the server refuses the request for a lasting reason.
+    /// There are no credentials, or the server refuses the request with a permanent error.
     #[error("{0}")]
     Denied(String),
     /// Any other failure. A write may have happened all the same.
@@ -72,7 +73,7 @@ pub struct Object {
     /// Relative to the configured prefix, like the argument of [`Bucket::get`].
     pub name: String,
     pub bytes: u64,
-    /// By the server's clock, in milliseconds since 1970.
+    /// When the object was last modified, by the server's clock, in milliseconds since 1970.
     pub modified_ms: u64,
 }
 
@@ -261,7 +262,7 @@ impl Bucket {
         Box::pin(async move {
             bucket.spawn(task.boxed());
             let result = result.await;
-            // The runtime must outlive the task.
+            // Hold `bucket` until here, because it owns the runtime that runs the task.
             drop(bucket);
             result
         })
@@ -296,7 +297,8 @@ fn classify(verb: &str, url: String, cause: &Cause) -> BucketError {
         (404, "NoSuchKey") if verb == "list" => {
             BucketError::Denied(format!("{message}; check that the endpoint does not include the bucket's name"))
         }
-        // A proxy's 404, or a missing bucket, says nothing about the object.
+        // Only `NoSuchKey` shows that the object is missing. Another 404 may come from a proxy, or
+        // mean that the bucket does not exist.
         (404, "NoSuchKey") => BucketError::NotFound(url),
         (416, _) => BucketError::TooShort(url),
         (400, "AuthorizationHeaderMalformed") => {

@@ -24,7 +24,8 @@ const WRONG_REGION: &str = "<Code>AuthorizationHeaderMalformed</Code><Message>KE
 const TRUNCATED: &str = "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>";
 const FIXED_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "KEY"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
 
-/// Serves all requests, and returns its URL and the head of each request.
+/// Starts a mock of S3 and of the credential services. Returns the mock's URL, and a channel that
+/// receives the head (request line and headers) of each request.
 fn mock() -> (String, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let (heads, seen) = channel();
@@ -81,7 +82,8 @@ fn mock() -> (String, Receiver<String>) {
     (url, seen)
 }
 
-/// A client whose environment names the mock as its metadata service, whatever the source.
+/// Creates a client of the mock at `url`. The EC2 metadata endpoint always points to the mock too,
+/// whichever credential source is configured.
 fn client(url: &str, source: CredentialSource, env: &[(&str, &str)]) -> Bucket {
     let section = BucketSection::of_url("s3://b").expect("valid");
     let section = BucketSection { endpoint: Some(url.to_owned()), credentials: source, ..section };
@@ -208,7 +210,8 @@ fn a_read_whose_body_stalls_is_repeated() {
     assert_eq!(bucket.wait(bucket.get("trickles")), Ok("role".into()));
 }
 
-/// A client whose credentials come from `path` of the mock, for a token file with `token`.
+/// Creates a client that gets container credentials from `path` on the mock. Also returns the
+/// client's authorization token file, which contains `token`.
 fn container_client(url: &str, path: &str, token: &str) -> (Bucket, tempfile::NamedTempFile) {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, token).expect("written");

@@ -1,7 +1,7 @@
-//! The sources of credentials.
+//! The sources of the S3 client's credentials.
 //!
-//! A builder without credentials asks the instance's metadata service. So every path through
-//! [`configure`] sets a complete source, or a provider that fails.
+//! If it is given no credentials, `object_store` falls back to the EC2 instance metadata service.
+//! To prevent that, [`configure`] always sets a complete source, or a provider that fails.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -57,8 +57,8 @@ pub(super) fn configure(
 
 fn apply(builder: AmazonS3Builder, (key, value): (Key, String)) -> AmazonS3Builder {
     match key {
-        // `object_store` puts this file into a header as it is, and panics if it ends in a newline.
-        // So it gets an empty file, and the connector sets the header.
+        // `object_store` copies the token file verbatim into a header, and panics if the file ends
+        // in a newline. So give `object_store` an empty file, and let the connector set the header.
         Key::ContainerAuthorizationTokenFile => {
             builder.with_config(key, "/dev/null").with_http_connector(Connector::with_token_file(value.into()))
         }
@@ -86,7 +86,7 @@ fn web_identity(env: Env<'_>) -> Settings {
         (Key::RoleSessionName, env("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "graven".to_owned())),
     ];
     if let Some(url) = url_in(env, "AWS_ENDPOINT_URL_STS")? {
-        // The request contains the token.
+        // Require HTTPS except on loopback, because the STS request contains the identity token.
         let is_loopback = url::Url::parse(&url).is_ok_and(|url| url.host_str() == Some("127.0.0.1"));
         if !url.starts_with("https://") && !is_loopback {
             return Err(Unusable("AWS_ENDPOINT_URL_STS must begin with https://".to_owned()));
@@ -137,7 +137,8 @@ fn keys_in(env: Env<'_>) -> Result<AwsCredential, Unusable> {
     Ok(keys)
 }
 
-/// A setting in a file of `NAME=VALUE` lines. Of a file with profiles, only `[default]` counts.
+/// Looks up the setting `name` in a file of `NAME=VALUE` lines. If the file has profiles, only
+/// `[default]` is read.
 fn setting_in(text: &str, name: &str) -> Option<String> {
     let mut is_default = true;
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
@@ -171,7 +172,8 @@ impl CredentialProvider for Keys {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let keys = match self {
             Keys::Fixed(keys) => keys.clone(),
-            // The path is left out, because a misplaced secret may look like one.
+            // Errors omit the file's path, because a secret that was put into the setting by
+            // mistake may look like a path.
             Keys::File(path) => (read_secret(path).await.map_err(|cause| Unusable(cause.to_string())))
                 .and_then(|text| keys_in(&|name| setting_in(&text, name)).map(Arc::new))
                 .map_err(|why| Unusable(format!("the file of bucket.credentials: {why}"))),

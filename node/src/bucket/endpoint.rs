@@ -12,7 +12,8 @@ pub const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 pub(super) struct Endpoint {
     pub(super) url: String,
     pub(super) region: String,
-    /// Whether the bucket's name is in the host of `url`. Otherwise it begins each path.
+    /// Whether the bucket's name is part of the host name in `url` (virtual-hosted style).
+    /// Otherwise the name is the first segment of each request's path (path style).
     pub(super) is_virtual_hosted: bool,
 }
 
@@ -25,7 +26,8 @@ impl Endpoint {
         }
 
         let given = section.endpoint.clone().or_else(|| ENDPOINT_VARIABLES.into_iter().find_map(env));
-        // AWS's FIPS endpoints have no path style. Its certificates do not cover a name with a dot.
+        // AWS's FIPS endpoints support only virtual-hosted addressing. A bucket name with a dot
+        // needs path-style addressing, because AWS's certificates do not cover such a host name.
         let is_fips = |url: &String| url.starts_with("https://s3-fips.") && url.contains(".amazonaws.com");
         let is_virtual_hosted = given.as_ref().is_none_or(is_fips) && !section.name.contains('.');
 

@@ -1,7 +1,8 @@
-//! Why a request to the bucket, or to a service for credentials, has failed.
+//! The causes of failed requests to the bucket or to a credential service.
 //!
-//! The errors of `object_store` keep the status of an answer private, and their messages may quote
-//! credentials. So the connector notes each answer for the task that has made the request.
+//! The errors of `object_store` hide the HTTP status, and their messages may quote credentials. So
+//! the HTTP connector records each response in a task-local variable, from which the cause is
+//! taken.
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -35,7 +36,7 @@ pub(super) enum Cause {
     Refused(Refusal),
 }
 
-/// An answer with the status of an error.
+/// An HTTP response with an error status.
 #[derive(Debug, Clone)]
 pub(super) struct Refusal {
     pub(super) status: StatusCode,
@@ -44,7 +45,7 @@ pub(super) struct Refusal {
     message: String,
 }
 
-/// Runs a request of `object_store`, and replaces its error with the cause.
+/// Runs a request of `object_store`. If it fails, returns a `Cause` instead of the library's error.
 pub(super) async fn explained<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T, Cause> {
     let request = async { request.await.map_err(|error| Cause::of(&error)) };
     CAUSE.scope(RefCell::new(Cause::NotSent), request).await
@@ -112,8 +113,8 @@ impl Refusal {
     }
 }
 
-/// A server's message, without the credentials that the request has sent. The messages of services
-/// that give out credentials are left out.
+/// Returns a server's error message, with the credentials from the request headers (`sent`) masked.
+/// Returns an empty string for unsigned requests, such as those to a credential service.
 fn without_credentials(message: &str, sent: &HeaderMap) -> String {
     let header = |name: &str| sent.get(name)?.to_str().ok();
     let key_id = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once("Credential=")?.1.split('/').next());

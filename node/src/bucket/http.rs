@@ -32,22 +32,26 @@ use tokio::time::{sleep, timeout};
 use super::credentials::read_secret;
 use super::failure::{element, note_answer};
 
-/// The addresses of a host share this time.
+/// Timeout for connecting to a host. It is divided among the host's IP addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A read that gets less than `BRISK_BYTES` in this time is also sent on another connection.
+/// A GET request that receives less than `BRISK_BYTES` in this time is hedged: it is sent again on
+/// another connection.
 const REPEAT_AFTER: Duration = Duration::from_secs(3);
 const BRISK_BYTES: usize = 768 << 10;
-/// The longest wait for an answer, and for each further `TRICKLE_BYTES` of it.
+/// The longest wait for a response's headers, and then for each `TRICKLE_BYTES` of its body.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 const TRICKLE_BYTES: usize = 64 << 10;
-/// An upload gets one more second for each this many bytes.
+/// The slowest upload rate that is tolerated. A request's timeout grows by the time that its body
+/// takes at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: usize = 256 << 10;
-/// No object is this large.
+/// Maximum size of a response body. It is larger than any object that graven stores.
 const BODY_BYTES_MAX: usize = 1 << 30;
-/// The number of idle connections, and their age. AWS closes them after 20 seconds.
+/// Maximum number of idle connections per host, and how long each may stay idle. AWS closes idle
+/// connections after 20 seconds.
 const IDLE_MAX: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The root certificates of Debian, Red Hat, SUSE, and of Alpine, BSD and macOS.
+/// The paths of the system's root certificates, in this order: Debian; Red Hat; SUSE; Alpine, BSD
+/// and macOS.
 const ROOTS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -59,14 +63,15 @@ type Pool = legacy::Client<HttpsConnector<connect::HttpConnector<Resolver>>, Htt
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Connector {
-    /// It is replaced after a certificate was refused, so that renewed root certificates need no
-    /// restart.
+    /// The connection pool, created lazily. It is recreated after a server's certificate was
+    /// refused, so that updated root certificates take effect without a restart.
     pool: Arc<Mutex<Option<Pool>>>,
     /// The file with the value of each request's `Authorization` header.
     token_file: Option<PathBuf>,
 }
 
-/// Resolves names as the rest of the node does: the last answer bridges a silent name server.
+/// The DNS resolver that the rest of the node uses too. If the name server is slow or fails, the
+/// resolver returns its last result for the name.
 #[derive(Debug, Clone, Copy)]
 struct Resolver;
 
@@ -97,7 +102,8 @@ impl Received {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Waits for the end of the first `period` in which less than `bytes` arrive.
+    /// Measures the bytes received in each `period`. Returns after the first period in which that
+    /// count is below `bytes`.
     async fn until_slower_than(&self, bytes: usize, period: Duration) {
         loop {
             let before = self.bytes();
@@ -125,10 +131,12 @@ impl HttpService for Connector {
         }
 
         self.exchange(&mut request).await.map_err(|cause| {
-            // Names only the origin, because a query may contain a token.
+            // The error shows only the URL's scheme and host, because the query may contain a
+            // token.
             let scheme = request.uri().scheme_str().unwrap_or("");
             let host = request.uri().authority().map_or("", |authority| authority.as_str());
-            // All requests are idempotent, and this kind is always retried.
+            // `object_store` always retries errors of the kind `Request`. That is safe, because all
+            // requests are idempotent.
             HttpError::new(HttpErrorKind::Request, io::Error::other(format!("{scheme}://{host}: {cause}")))
         })
     }
@@ -152,7 +160,8 @@ impl Connector {
 
         let (head, body) = answer.into_parts();
         if !head.status.is_success() {
-            // The body may quote credentials, which `object_store` would log.
+            // Drop an error's body, because it may quote credentials and `object_store` would log
+            // it.
             return Ok(HttpResponse::from_parts(head, Bytes::new().into()));
         }
         if request.uri().query().is_some_and(|query| query.contains("list-type=2")) {
@@ -161,7 +170,8 @@ impl Connector {
         Ok(HttpResponse::from_parts(head, body.into()))
     }
 
-    /// Sends a request. If a read is slow, before or within its answer, a second one races it.
+    /// Sends a request. If the response to a GET is slow to begin or to arrive, sends the request a
+    /// second time and returns whichever response is complete first.
     async fn race(&self, request: &HttpRequest) -> io::Result<Response<Bytes>> {
         let received = Received::default();
         tokio::select! {
@@ -170,8 +180,9 @@ impl Connector {
         }
     }
 
-    /// Sends `request` again once its `first` attempt is slow. Gives up unless the new attempt is
-    /// much faster, because on a slow path it would only halve the speed of the first.
+    /// Sends `request` again once the original attempt, whose progress is in `first`, is slow.
+    /// Cancels the new attempt unless it is at least twice as fast, because on a slow link it would
+    /// only take half of the bandwidth from the original.
     async fn repeat_if_slow(&self, request: &HttpRequest, first: &Received) -> Option<Response<Bytes>> {
         first.until_slower_than(BRISK_BYTES, REPEAT_AFTER).await;
 
@@ -216,7 +227,7 @@ impl Connector {
 
         let advice = match flaw {
             CertificateError::UnknownIssuer => "; install ca-certificates, or set SSL_CERT_FILE",
-            // rustls has no variant for a server that presents an authority's certificate.
+            // rustls reports `Other` if a server presents a CA certificate as its own.
             CertificateError::Other(_) => "; a self-signed certificate of a server needs basicConstraints=CA:FALSE",
             _ => "",
         };
@@ -247,7 +258,8 @@ impl Connector {
     }
 }
 
-/// The error that `error` wraps. The `source` of an [`io::Error`] would skip that one.
+/// The error that `error` wraps. An [`io::Error`] is a special case, because its `source` skips the
+/// wrapped error and returns that error's source.
 fn inner_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a (dyn std::error::Error + 'static)> {
     match error.downcast_ref::<io::Error>() {
         Some(error) => Some(error.get_ref()?),
@@ -285,7 +297,8 @@ async fn collect(mut body: Incoming, received: &Received) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Refuses a page that `object_store` would take for the last one, although it is not.
+/// Fails if a page of a listing is truncated but has no continuation token. `object_store` would
+/// mistake such a page for the last one.
 fn check_listing(xml: &str) -> io::Result<()> {
     if element(xml, "IsTruncated") == "true" && element(xml, "NextContinuationToken").is_empty() {
         let why = "the listing is truncated, but has no continuation token; the server must support ListObjectsV2";

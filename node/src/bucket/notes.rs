@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use graven_replica::bucket::Name;
 use tracing::debug;
 
-/// The ages of some objects. They count only the node's running time, so they trust no wall clock.
+/// A file with the ages of bucket objects, which decide when the objects are deleted. An age counts
+/// only the time for which the node has run, so it does not depend on the wall clock.
 #[derive(Debug)]
 pub(crate) struct AgesFile {
     note: Note,
@@ -22,7 +23,7 @@ impl AgesFile {
         AgesFile { note: Note::open(path), cluster }
     }
 
-    /// The time at which each age began, by a clock that shows `now_ms`.
+    /// Returns, for each object, the time from which its age counts: `now_ms` minus the stored age.
     pub(crate) fn load(&self, now_ms: u64) -> BTreeMap<Name, u64> {
         let parse = |line: &str| {
             let (key, age_ms) = line.split_once(' ')?;
@@ -32,7 +33,7 @@ impl AgesFile {
         self.note.text.lines().filter_map(parse).collect()
     }
 
-    /// Stores the ages, up to `max_ms`.
+    /// Stores each object's age: `now_ms` minus its time in `began_ms`, capped at `max_ms`.
     pub(crate) fn save(&mut self, began_ms: &BTreeMap<Name, u64>, now_ms: u64, max_ms: u64) {
         let mut text = String::new();
         for (name, since_ms) in began_ms {
@@ -42,14 +43,15 @@ impl AgesFile {
     }
 }
 
-/// The range of moments that a restore reaches.
+/// The earliest and the latest point in time to which the backup in the bucket can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Moments {
     pub(crate) recovery_point_ms: u64,
     pub(crate) earliest_ms: u64,
 }
 
-/// The last known [`Moments`] of one folder.
+/// A file with the last known restorable time range ([`Moments`]) of one cluster's folder in the
+/// bucket.
 #[derive(Debug)]
 pub(crate) struct ExtentFile {
     note: Note,
@@ -79,7 +81,7 @@ impl ExtentFile {
 #[derive(Debug)]
 struct Note {
     path: PathBuf,
-    /// Empty if the file is missing or damaged.
+    /// The file's text after the checksum line; empty if the file is missing or damaged.
     text: String,
 }
 

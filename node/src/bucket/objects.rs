@@ -22,52 +22,58 @@ use crate::config::NodeConfig;
 use crate::disk_calls::{Waiter, release_permit};
 
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// The size of the first request for an object, and the maximum size of a request.
+/// The default size of the first range request for an object, and the maximum size of any range
+/// request.
 const REQUEST_BYTES_MIN: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
 /// The read-ahead for one stream: this many bytes after the read position are kept requested.
 const AHEAD_BYTES: u64 = 4 << 20;
-/// Bounds the linear searches, and the number of requests in flight.
+/// Maximum number of cached byte ranges. This bounds the cost of searching them linearly, and the
+/// number of requests in flight.
 const RANGES_MAX: usize = 1024;
 /// A range is evicted when nobody has used it for this long.
 const UNUSED_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of readers that wait for the bucket, each on a thread. Further ones are refused.
+/// Maximum number of readers that may wait for the bucket at once, each blocking a thread. Further
+/// readers get an error.
 const WAITERS_MAX: usize = 128;
 /// The timeout of a wait for one range. The request continues, so a retry may find it complete.
 /// Shorter than a client's default timeout, so that the client learns the cause.
 const WAIT_MAX: Duration = Duration::from_secs(8);
-/// The timeout while a subscription is opened. Clients wait five seconds for the opening.
+/// How long a read waits for the bucket while it opens a subscription. This is below the five
+/// seconds that clients wait for a subscription to open.
 const OPENING_WAIT_MAX: Duration = Duration::from_secs(4);
-/// The timeout for a [`Waiter::Hurried`].
+/// How long a read waits for the bucket if the reader has other work to do, or a fallback result
+/// ([`Waiter::Hurried`]).
 const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A failed request is cached for this long, so that non-blocking readers see its error.
 const FAILURE_KEPT: Duration = Duration::from_secs(1);
-/// After a failure, the archive thread backs off for this multiple of the time that it waited. It
-/// can thus go on archiving while the bucket hangs.
+/// After a failed read, the archive thread does not read from the bucket for this multiple of the
+/// time that the read took. The thread can thus go on archiving while the bucket hangs.
 const BACKOFF_FACTOR: u32 = 5;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// The ranges of objects that a node has requested.
+/// Reads objects from the bucket, and caches the byte ranges that were requested.
 #[derive(Debug)]
 pub(crate) struct ObjectReader {
     pub(crate) bucket: Bucket,
     state: Mutex<State>,
     waiters: Semaphore,
-    /// Whether a wait has timed out since the last successful request. Receivers are also notified
-    /// whenever a request completes.
+    /// Whether the bucket seems to hang: a reader has timed out since the last successful request.
+    /// The channel's receivers are also notified whenever a request completes.
     pub(crate) hangs: watch::Sender<bool>,
     stopped: watch::Receiver<bool>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The least recently used first.
+    /// The cached and in-flight byte ranges, least recently used first.
     ranges: Vec<Requested>,
     backoff: Option<RecentFault>,
     warned: Option<Instant>,
 }
 
-/// The archive thread's last error, which its reads return until the backoff ends.
+/// The error of the archive thread's last failed read. Until the backoff ends, that thread's reads
+/// return this error without contacting the bucket.
 #[derive(Debug)]
 struct RecentFault {
     fault: ObjectFault,
@@ -83,7 +89,7 @@ struct Requested {
     request: Request,
 }
 
-/// Cancels the request when it is dropped.
+/// A handle to a request in flight. Dropping the handle cancels the request.
 #[derive(Debug)]
 struct Request(AbortHandle);
 
@@ -95,7 +101,8 @@ struct ResponseSlot {
 }
 
 impl ObjectReader {
-    /// Makes `records` read from the configured bucket, if there is one. Sends no request.
+    /// Creates a reader of the configured bucket, if there is one, and registers it with `records`.
+    /// Sends no request.
     pub(crate) fn open(
         config: &NodeConfig,
         is_embedded: bool,
@@ -125,7 +132,8 @@ impl ObjectReader {
         lock(&self.state).ranges.retain(|cached| cached.used.elapsed() < UNUSED_MAX || cached.is_awaited());
     }
 
-    /// Finds or requests the range that has the first byte of `wanted`. Returns its start too.
+    /// Finds the cached byte range that contains `wanted.start`, or requests one. Returns the
+    /// range's start offset and the slot for its response.
     fn range_at(
         &self,
         key: &str,
@@ -148,7 +156,8 @@ impl ObjectReader {
         let answer = Arc::clone(&found.answer);
         state.ranges.push(found);
 
-        // A reader that has used a quarter of a range is likely to go on.
+        // Prefetch the next range once the reader is a quarter into this one, because it is then
+        // likely to keep reading.
         let goes_on = wanted.start - start >= (end - start) / 4 && end < limit;
         if goes_on && may_request && state.position(key, end).is_none() {
             let ahead = self.request(&mut state, key, end..end + 1, limit);
@@ -157,7 +166,8 @@ impl ObjectReader {
         Ok((start, answer))
     }
 
-    /// Requests a range from the start of `wanted` on; `None` if readers hold all memory.
+    /// Requests a byte range that begins at `wanted.start`, evicting cached ranges to make room.
+    /// Returns `None` if there is no room because readers are waiting for all remaining ranges.
     fn request(&self, state: &mut State, key: &str, wanted: Range<u64>, limit: u64) -> Option<Requested> {
         let known = state.ranges.iter().filter(|cached| cached.key == key).map(|cached| cached.range.clone());
         let range = next_range(&known.collect::<Vec<_>>(), wanted, limit);
@@ -214,7 +224,7 @@ impl ObjectReader {
                     self.hangs.send_replace(true);
                     return Err(ObjectFault::Unavailable(format!("{} does not answer", self.bucket.url())));
                 }
-                // Wakes up to notice that the node stops.
+                // Wait with a timeout, so that the loop notices when the node stops.
                 None => {
                     let woken = answer.arrived.wait_timeout(result, Duration::from_millis(100));
                     result = woken.unwrap_or_else(PoisonError::into_inner).0;
@@ -263,7 +273,8 @@ impl Objects for ObjectReader {
         read
     }
 
-    /// Reads ahead by [`AHEAD_BYTES`]. The first request is small, to keep its latency low.
+    /// Prefetches up to [`AHEAD_BYTES`] from the start of `range`. The first request is small, to
+    /// keep its latency low.
     fn announce(&self, key: &str, range: Range<u64>) {
         let mut state = lock(&self.state);
         let mut at = range.start;
@@ -316,9 +327,12 @@ impl Drop for Request {
     }
 }
 
-/// The range to request for `wanted`, given the `known` ranges of the object. A sequential read
-/// gets four times the length of the preceding range. The length also doubles with each known
-/// range, because a reader of the whole log reads at one position for each stream.
+/// Chooses the byte range to request for `wanted`. `known` lists the object's ranges that were
+/// already requested.
+///
+/// A sequential read gets four times the length of the preceding range. The minimum length also
+/// doubles with each known range. That helps a reader of the whole log, which reads the object at
+/// many positions at once, one for each stream.
 fn next_range(known: &[Range<u64>], wanted: Range<u64>, limit: u64) -> Range<u64> {
     let continued = known.iter().find(|range| range.end == wanted.start).map_or(0, length);
     let bytes = (REQUEST_BYTES_MIN << known.len().min(5)).max(4 * continued).max(length(&wanted));

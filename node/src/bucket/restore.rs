@@ -1,8 +1,8 @@
 //! Fetches the objects for a restore from a bucket into a temporary [backup](crate::backup).
 //!
-//! The restore begins at the newest base before the wanted moment. If that base lacks an object,
-//! an older base and more of the log may have the same records. Data that cannot be restored from
-//! any base is a [`Loss`].
+//! A *base* is a backup manifest in the bucket. The restore begins at the newest base before the
+//! restore point. If an object of that base is missing, an older base and a longer part of the log
+//! may hold the same records. Data that cannot be restored from any base is a [`Loss`].
 
 mod downloads;
 mod files;
@@ -24,14 +24,15 @@ pub use self::downloads::Downloads;
 use super::Bucket;
 use crate::backup::{Backup, BackupError, BodyFile, FILE_BYTES, Prefix, Until, Writer};
 
-/// Maximum number of folders that an error describes.
+/// Maximum number of the bucket's top-level folders that an error message describes.
 const FOLDERS_SHOWN: usize = 32;
 
 /// Why nothing can be restored from a bucket.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages and the names of the fields say it")]
 pub enum FetchError {
-    /// The bucket has no such cluster, or no such moment.
+    /// The bucket has no backup of the requested cluster, or does not cover the requested restore
+    /// point.
     #[error("{0}")]
     Request(String),
     #[error(transparent)]
@@ -40,17 +41,18 @@ pub enum FetchError {
     Backup(#[from] BackupError),
 }
 
-/// Whether a restore fetches the archive's files.
+/// Whether a restore downloads the archive files, or leaves them in the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
-    /// The new cluster has the same bucket, and reads the files there.
+    /// The archive files stay in the bucket, and the new cluster reads them from there.
     InPlace,
     /// The new cluster gets complete copies of the files.
     Fetched,
 }
 
 impl History {
-    /// The name of the fetched copy of `file`, or of its index.
+    /// The local file name for the download of `file`. With `InPlace`, only the file's index is
+    /// downloaded.
     fn name_of(self, file: &ArchiveFile) -> String {
         match self {
             History::InPlace => file.id.index_name(),
@@ -59,15 +61,15 @@ impl History {
     }
 }
 
-/// A temporary backup.
+/// A temporary backup that was downloaded from the bucket, and the part of it to restore.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Fetched {
     pub backup: Backup,
     pub prefix: Prefix,
-    /// Empty if the backup has everything that the bucket shows.
+    /// The data that cannot be restored; empty if nothing is known to be missing.
     pub losses: Vec<Loss>,
-    /// Removes the backup's files when it is dropped.
+    /// The backup's writer, kept because dropping it removes the backup's files.
     _files: Writer,
 }
 
@@ -77,11 +79,11 @@ pub struct Fetched {
 pub struct Loss {
     pub cause: BucketError,
     pub lost: Lost,
-    /// The affected records of streams, as far as the bucket shows them.
+    /// The streams' records that are lost, as far as the data in the bucket can tell.
     pub streams: Vec<MissingRecords>,
 }
 
-/// The data that is missing in a [`Loss`].
+/// Which data a [`Loss`] concerns.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Lost {
@@ -93,13 +95,14 @@ pub enum Lost {
     Snapshot(String),
 }
 
-/// The results of the attempts with newer bases.
+/// The results of the restore attempts so far. Each attempt starts from another backup manifest
+/// (base), the newest first.
 #[derive(Default)]
 struct Attempts {
-    /// The attempt that restores most.
+    /// The result of the attempt that restores the most data.
     best: Option<Fetched>,
     lost_files: BTreeSet<FileId>,
-    /// The entry after which the log was found broken.
+    /// The index of the last readable log entry, if an attempt found that the log breaks off.
     log_end: Option<Index>,
 }
 
@@ -113,7 +116,8 @@ pub struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// Lists the folder of `cluster`, or the only one.
+    /// Lists the objects in the folder of `cluster`. If `cluster` is `None`, the bucket must hold
+    /// exactly one cluster, which is then used.
     ///
     /// # Errors
     /// [`FetchError`].
@@ -133,10 +137,12 @@ impl<'a> Source<'a> {
         Ok(Source { downloads, cluster, listing, history })
     }
 
-    /// Fetches as much as possible of the state before `until`, or of the newest state.
+    /// Downloads a backup that ends at the restore point `until`, or at the newest state. If
+    /// objects are lost, the backup has as much as can be restored.
     ///
     /// # Errors
-    /// [`FetchError`], if nothing can be restored, or a failed request may hide records.
+    /// [`FetchError`], if nothing can be restored, or if a request has failed and the backup might
+    /// lack records because of it.
     pub async fn fetch(&self, until: Option<Until>) -> Result<Fetched, FetchError> {
         let mut attempts = Attempts::default();
         let mut loss = None;
@@ -174,7 +180,8 @@ impl<'a> Source<'a> {
         best.ok_or_else(|| refusal.or(loss).map_or_else(|| self.without_base(), FetchError::Bucket))
     }
 
-    /// The error for a restore that has no base to begin at.
+    /// The error for a restore that finds no usable backup manifest (base) before its restore
+    /// point.
     fn without_base(&self) -> FetchError {
         let Some(oldest) = self.listing.reached_bases().pop() else {
             let first = self.listing.bases().last().map_or(Index::ZERO, |base| base.checkpoint).next();
@@ -192,8 +199,9 @@ impl<'a> Source<'a> {
         BucketError::Missing(format!("{}/log/{:016x}-*", folder(self.cluster), index.0))
     }
 
-    /// Downloads the backup that begins at the manifest (base) `name`. Returns `None` if that base
-    /// lies after the offset in `until`, or needs a file that an earlier attempt found to be lost.
+    /// Tries to download a backup that starts from the base (backup manifest) called `name`.
+    /// Returns `None` if that base lies after the offset in `until`, or needs a file that an
+    /// earlier attempt found to be lost.
     async fn attempt(
         &self,
         name: BaseName,
@@ -208,8 +216,8 @@ impl<'a> Source<'a> {
         let checkpoint = base.read_checkpoint(&self.downloads, self.cluster).await?;
         let list = self.listing.locate_files(&base, self.cluster);
 
-        // An interrupted run may have left the directory. If the removal fails, creating the writer
-        // fails too.
+        // Remove the directory that an interrupted restore may have left. An error can be ignored
+        // here, because creating the writer then fails too.
         let dir = self.downloads.dir.join(format!("backup-{:016x}-{:016x}", name.index.0, name.digest));
         let _ = std::fs::remove_dir_all(&dir);
         let encoded = checkpoint.as_ref().map(Checkpoint::encode).unwrap_or_default();
@@ -361,7 +369,8 @@ async fn only_cluster(downloads: &Downloads<'_>) -> Result<u128, FetchError> {
     Err(FetchError::Request(format!("{} {why}", bucket.url())))
 }
 
-/// The time of a cluster's newest base or log object. Lists only the log after that base.
+/// When a cluster last uploaded a backup manifest (base) or a log object. Only the log objects
+/// after the newest base are listed.
 async fn last_upload_ms(bucket: &Bucket, cluster: u128) -> Option<u64> {
     let base = bucket.list(&format!("{}/base", folder(cluster)), None).await.ok()?.pop()?;
     let (_, Name::Base(name)) = Name::of_key(&base.name)? else { return None };

@@ -1,8 +1,9 @@
-//! The credentials of a role, which a service gives out and which expire.
+//! The temporary credentials of an IAM role, which a credential service issues.
 //!
-//! Every request asks the source, which answers from its cache until the credentials are about to
-//! expire. That *refresh* runs in a task of its own, one at a time. A request that has earlier
-//! credentials waits for it only briefly, so a silent service stalls nothing while they are valid.
+//! Every S3 request triggers a *refresh*: a call to the credential provider, which answers from its
+//! cache until the credentials are about to expire. Refreshes run in a separate task, one at a
+//! time. If earlier credentials exist, a request waits only briefly for the refresh. So an
+//! unresponsive service stalls no request while those credentials are valid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use super::failure::{Cause, explained};
 
 /// `object_store` refreshes credentials this long before they expire.
 const REFRESH_LEAD: Duration = Duration::from_secs(300);
-/// The longest refresh. It may consist of three requests.
+/// Timeout for a refresh of the credentials, which may take three HTTP requests.
 const REFRESH_MAX: Duration = Duration::from_secs(30);
-/// How long requests wait for a refresh if their credentials are surely valid, and if those may
-/// have expired because they were not used for a while.
+/// How long an S3 request waits for a refresh of the credentials. `VALID_WAIT` applies if the
+/// current credentials are known to be valid. `DOUBTFUL_WAIT` applies if they may have expired,
+/// because they were not used for a while.
 const VALID_WAIT: Duration = Duration::from_millis(250);
 const DOUBTFUL_WAIT: Duration = Duration::from_secs(3);
 /// The pause after a failed refresh doubles within these bounds.
@@ -40,14 +42,14 @@ struct State {
     last: Option<LastKeys>,
     /// When the running refresh began.
     refreshing_since: Option<Instant>,
-    /// `None` unless the last refresh has failed.
+    /// The error and the backoff state, if the last refresh has failed.
     failing: Option<Failing>,
 }
 
 #[derive(Debug)]
 struct LastKeys {
     keys: Arc<AwsCredential>,
-    /// When the source last returned them.
+    /// When the credential provider last returned these keys.
     confirmed: Instant,
 }
 
@@ -99,12 +101,14 @@ impl CredentialProvider for Role {
 }
 
 async fn refresh(source: AwsCredentialProvider) -> Result<Arc<AwsCredential>, Unusable> {
-    // `object_store` panics if a service answers with something that does not fit into a header.
+    // Use a separate task to contain a panic: `object_store` panics if a credential service returns
+    // a value that is not valid in an HTTP header.
     let asked = task::spawn(async move { timeout(REFRESH_MAX, explained(source.get_credential())).await });
     match asked.await {
         Ok(Ok(Ok(keys))) if fit_into_headers(&keys) => Ok(keys),
         Ok(Ok(Ok(_))) | Err(_) => Err(Unusable("the answer has an invalid character".to_owned())),
-        // The settings were checked, so only a web identity's token can be missing.
+        // The request failed before it was sent. The settings were already validated, so the only
+        // possible cause is an unreadable web identity token file.
         Ok(Ok(Err(Cause::NotSent))) => Err(Unusable("the token file cannot be read".to_owned())),
         Ok(Ok(Err(cause))) => Err(Unusable(cause.to_string())),
         Ok(Err(_)) => Err(silence()),

@@ -1,4 +1,4 @@
-//! The client as the [`Store`] of the replica's keeper.
+//! Implements [`Store`], the replica's interface to object storage, for the S3 client.
 
 use bytes::Bytes;
 use graven_replica::bucket::{BucketError as Failure, Pending, Store};

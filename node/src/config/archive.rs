@@ -16,8 +16,8 @@ pub struct ArchiveSection {
     /// While the unarchived part of the log is larger than this size, records are archived even if
     /// they are younger than `after`.
     pub log_bytes: u64,
-    /// The size of the newest files that stay on the disk when the bucket has them. With `None`,
-    /// all files stay.
+    /// How many bytes of the newest archive files stay on the local disk after their upload to the
+    /// bucket. With `None`, all files stay.
     pub local_bytes: Option<u64>,
     /// The lowest `max.compaction.lag.ms` that restricted callers may set.
     pub compaction_floor: Option<Duration>,

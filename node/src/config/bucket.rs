@@ -19,13 +19,14 @@ pub struct BucketSection {
     pub region: Option<String>,
     /// The URL of a server other than AWS. With `None`, the environment may name one.
     pub endpoint: Option<String>,
-    /// The only source of credentials.
+    /// Where the credentials come from. No other source is tried.
     pub credentials: CredentialSource,
     /// The interval of uploads of the log.
     pub every: Duration,
     /// How far back a restore can go.
     pub keep: Duration,
-    /// The period in which the leader reads and verifies every needed object once.
+    /// The time that the leader takes to read and verify all objects that the cluster needs from
+    /// the bucket.
     pub scrub: Duration,
 }
 
@@ -35,7 +36,7 @@ pub struct BucketSection {
 pub enum CredentialSource {
     /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`.
     Env,
-    /// A file with those three settings, which is read for each request.
+    /// A file that sets the same three variables as `Env`. It is read again for each request.
     File(PathBuf),
     /// A role that is assumed with the token in `AWS_WEB_IDENTITY_TOKEN_FILE`.
     WebIdentity,
@@ -49,7 +50,8 @@ impl CredentialSource {
     /// Parses `bucket.credentials`. A relative path of a file is resolved against `dir`.
     ///
     /// # Errors
-    /// The end of an error message. It does not repeat `text`, which may be a secret.
+    /// What is invalid, worded to follow the setting's name. The message omits `text`, which may be
+    /// a secret.
     pub fn parse(text: &str, dir: &Path) -> Result<CredentialSource, String> {
         Ok(match text {
             "env" => CredentialSource::Env,
@@ -72,7 +74,8 @@ impl BucketSection {
     /// The default settings for `url`, such as `s3://logs/prod`.
     ///
     /// # Errors
-    /// The end of an error message. It does not repeat `url`, which may contain a secret.
+    /// What is invalid, worded to follow the setting's name. The message omits `url`, which may
+    /// contain a secret.
     pub fn of_url(url: &str) -> Result<BucketSection, String> {
         let is_plain = |part: &str| {
             !matches!(part, "" | "." | "..")
@@ -99,7 +102,8 @@ impl BucketSection {
     /// Validates the URL of a server.
     ///
     /// # Errors
-    /// The end of an error message. It does not repeat `url`, which may contain a secret.
+    /// What is invalid, worded to follow the setting's name. The message omits `url`, which may
+    /// contain a secret.
     pub fn check_endpoint(url: &str) -> Result<(), String> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         let is_plain = rest
@@ -117,7 +121,8 @@ impl BucketSection {
     }
 }
 
-/// Whether `region` can be part of a host name and of a signature.
+/// Whether `region` is a valid region name, which can appear in a host name and in the signature of
+/// an S3 request.
 pub(crate) fn is_region(region: &str) -> bool {
     (1..=63).contains(&region.len()) && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }

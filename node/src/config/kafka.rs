@@ -26,19 +26,19 @@ pub struct KafkaSection {
     pub chain: Option<PortFiles>,
 }
 
-/// `[kafka]`: the rules that Kafka has as settings of its brokers.
+/// `[kafka]`: the settings that correspond to Kafka's broker settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KafkaRules {
     /// Whether a client that asks for a missing topic creates it.
     pub auto_create_topics: bool,
-    /// The partitions of a topic that is created without a number.
+    /// The number of partitions of a new topic whose creator does not specify one.
     pub partitions: u32,
     /// How long the first rebalance of a group waits for further members.
     pub group_initial_delay: Duration,
-    /// The shortest session timeout that a member may ask for.
+    /// The shortest session timeout that a member of a consumer group may ask for.
     pub group_min_session: Duration,
-    /// The longest session timeout that a member may ask for.
+    /// The longest session timeout that a member of a consumer group may ask for.
     pub group_max_session: Duration,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct RawKafka {
 }
 
 impl RawKafka {
-    /// The files of the port's own chain, relative to `dir`.
+    /// The paths of the Kafka port's own certificate chain and key, resolved against `dir`.
     pub(super) fn chain(&self, dir: &Path, is_plain: bool) -> Result<Option<PortFiles>, InvalidValue> {
         let paths = [self.certificate.as_ref(), self.key.as_ref()];
         port_files::resolve(["kafka.certificate", "kafka.key"], paths, dir, is_plain)

@@ -1,4 +1,4 @@
-//! The longest turn of the protocol thread in the last minute.
+//! Tracks the longest turn (loop iteration) of the protocol thread in the last minute.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use graven_net::lock::lock;
 
-/// The longest turn of each recent second, oldest first.
+/// The protocol thread's longest loop iteration in each recent second, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct LongestTurn(Mutex<VecDeque<Second>>);
 
@@ -32,7 +32,8 @@ impl LongestTurn {
     }
 }
 
-/// The protocol thread's end of a [`LongestTurn`]. Most turns take no lock.
+/// Records the protocol thread's loop iterations in a [`LongestTurn`]. It takes the lock only for
+/// the longest iteration so far in the current second.
 pub(crate) struct Recorder {
     shared: Arc<LongestTurn>,
     current: Option<Second>,

@@ -129,8 +129,9 @@ pub(crate) struct ClientsState {
     /// Runs TCP append streams on the protocol thread. This field is set once that thread has
     /// started.
     pub(crate) tcp_executor: OnceLock<TcpExecutor>,
-    /// Serves callers that have no connection of their own: those that other nodes forward, those
-    /// of the ports, and the embedding program. This works only after the listener has started.
+    /// Serves callers that have no connection to the client listener: callers forwarded by other
+    /// nodes, callers of the HTTP and Kafka ports, and the embedding program. This works only after
+    /// the listener has started.
     pub(crate) listener: ListenerHandle,
     /// The handler for clients' calls to the program that embeds this node. That program sets the
     /// handler.
@@ -160,7 +161,7 @@ impl ClientsState {
     }
 }
 
-/// The address of the client listener, and the limits of the callers.
+/// The configuration of the client listener: its address, and its limits for callers.
 pub(crate) fn listener_config(node: &NodeConfig) -> ServerConfig {
     let mut config = ServerConfig::new(node.listen.client);
     config.max_record_bytes = node.limits.max_record_bytes;

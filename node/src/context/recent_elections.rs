@@ -12,7 +12,8 @@ pub(crate) struct RecentElections(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether this node's campaign began with a pre-vote, which a planned transfer skips.
+    /// Whether this node's campaign was unplanned, meaning that it began with a pre-vote. A
+    /// leadership transfer skips the pre-vote.
     is_unplanned: bool,
     wins: VecDeque<Instant>,
 }

@@ -14,13 +14,14 @@ use super::peer_status::PeerStatus;
 use crate::input::Input;
 use crate::last_answer::LastAnswer;
 
-/// A node has one such handle, in an `Arc`. It must not become `Clone`, because the protocol thread
-/// counts every further receiver of `view` as an active reader.
+/// The handle to the replicated log. A node has exactly one, in an `Arc`. It must not become
+/// `Clone`, because the protocol thread counts every further receiver of `view` as an active
+/// reader.
 pub(crate) struct ReplicatedLog {
     /// The node that holds this replica of the log.
     pub(crate) local: Arc<LocalNode>,
     pub(crate) inputs: mpsc::Sender<Input>,
-    /// Has [`ReplicatedLog::REPORTS_MAX`] permits.
+    /// Limits the queued or running queries on the tables thread to [`ReplicatedLog::REPORTS_MAX`].
     pub(crate) report_permits: Arc<Semaphore>,
     /// State of the replica: role, term, commit and other positions.
     pub(crate) view: watch::Receiver<View>,
@@ -37,8 +38,8 @@ pub(crate) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
-    /// Maximum number of reports that are queued or running. Each keeps a view of the tables alive,
-    /// and delays the next checkpoint.
+    /// Maximum number of queued or running reports, which are queries on the tables thread. Each
+    /// keeps a view of the tables alive, and delays the next checkpoint.
     pub(crate) const REPORTS_MAX: usize = 2;
 
     /// Ends the protocol thread without a graceful shutdown. Does not wait.

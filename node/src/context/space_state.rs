@@ -14,13 +14,14 @@ use tokio::sync::Notify;
 pub(crate) struct SpaceState {
     balance: Mutex<Option<Balance>>,
     retention_stop: Mutex<Option<RetentionStop>>,
-    /// The nodes that had no room when the leader last refused new data.
+    /// The names of the nodes that were out of disk space when the leader last refused new data.
     tight_nodes: Mutex<String>,
-    /// The result of the last survey of the holds, while room is short.
+    /// The largest hold, which is something that keeps old data on the disk. It is measured only
+    /// while disk space is short.
     largest_hold: Mutex<Option<Hold>>,
     /// The bytes of tombstones that each caller has appended since it exceeded its disk share.
     tombstones: Mutex<HashMap<Arc<str>, u64>>,
-    /// Wakes the task that surveys the holds.
+    /// Wakes the task that measures `largest_hold`, when disk space is short.
     pub(crate) is_short: Notify,
     /// See [`Replica::expired_before`].
     expired_before: AtomicU64,
@@ -40,7 +41,8 @@ impl SpaceState {
         }
     }
 
-    /// Whether so little room is left that the explanation of a refusal should be prepared.
+    /// Whether disk space is so short that appends are refused, or soon may be. The largest hold is
+    /// then measured for the error message.
     fn may_refuse_soon(&self) -> bool {
         self.balance().is_some_and(|balance| balance.is_refusing || balance.room_bytes < 2 * balance.owed_bytes)
     }
@@ -53,8 +55,9 @@ impl SpaceState {
         self.expired_before.store(replica.expired_before().0, Ordering::Release);
     }
 
-    /// The error message for a request that found no space. It describes the largest hold without
-    /// naming it, because restricted callers get the message too.
+    /// The error message for a request that is refused for lack of disk space. It describes the
+    /// largest hold (something that keeps old data on the disk). It omits the hold's name, because
+    /// restricted callers get the message too.
     pub(crate) fn explain(&self, replica: &Replica) -> String {
         self.note_tight_nodes(replica);
         self.explanation()
@@ -81,7 +84,8 @@ impl SpaceState {
         )
     }
 
-    /// Charges `bytes` of tombstones to `caller`, unless they would exceed a sixteenth of the disk.
+    /// Adds `bytes` to the size of the tombstones that `caller` has appended. Returns `false`
+    /// instead if the caller's total would exceed a sixteenth of the disk.
     pub(crate) fn try_charge_tombstones(&self, caller: &Arc<str>, bytes: u64) -> bool {
         let allowance = self.balance().map_or(0, |balance| balance.capacity_bytes / 16);
         let mut tombstones = lock(&self.tombstones);
@@ -93,7 +97,7 @@ impl SpaceState {
         fits
     }
 
-    /// Notes that `caller` is within its disk share.
+    /// Resets the count of tombstone bytes of `caller`, which is within its disk share again.
     pub(crate) fn forget_tombstones(&self, caller: &str) {
         lock(&self.tombstones).remove(caller);
     }

@@ -1,5 +1,5 @@
-//! Requests for the state of a machine with its own store, which has no snapshot until a peer or a
-//! backup needs one.
+//! Requests for a snapshot of a state machine that has its own durable store. Such a machine writes
+//! a snapshot only when a peer or a backup needs one.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,14 +10,16 @@ use graven_net::lock::lock;
 use graven_replica::LogOffset;
 use tokio::sync::Notify;
 
-/// How long requests get the error of a failed write, before the write is tried again.
+/// After writing a snapshot has failed, requests get that error for this long. A later request
+/// retries the write.
 const FAILURE_KEPT: Duration = Duration::from_secs(30);
 /// How long the log is kept for a backup that has stopped reading.
 const BACKUP_IDLE_MAX: Duration = Duration::from_secs(30);
-/// The number of backups for which the log is kept: twice as many as a node serves at once.
+/// Maximum number of running backups for which the node retains its log. This is twice the number
+/// that a node serves at once.
 const BACKUPS_MAX: usize = 4;
 
-/// Shared by the machine's thread and those who ask it for a snapshot.
+/// The pending request for a snapshot, shared by the state machine's thread and the requesters.
 #[derive(Debug, Default)]
 pub(crate) struct StateRequests {
     state: Mutex<State>,
@@ -27,7 +29,8 @@ pub(crate) struct StateRequests {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.
+    /// The offset up to which the state machine's store is durable; `None` if the machine writes
+    /// periodic snapshots instead.
     synced: Option<LogOffset>,
     phase: Phase,
     /// The most recent backups, oldest first.
@@ -39,7 +42,7 @@ enum Phase {
     #[default]
     Idle,
     Wanted,
-    /// No client has been given the new snapshot yet.
+    /// The requested snapshot is written, but no client has been given it yet.
     Written,
     Failed {
         cause: String,
@@ -58,7 +61,7 @@ struct Backup {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Requested {
     NoStore,
-    /// The store does not reach the offset yet.
+    /// The state machine's store is not yet synced up to the requested offset.
     Behind,
     Writing,
     Failed(String),
@@ -69,7 +72,8 @@ impl StateRequests {
         lock(&self.state)
     }
 
-    /// The offset up to which the store is durable; `None` if the machine has periodic snapshots.
+    /// The offset up to which the state machine's store is durable; `None` if the machine writes
+    /// periodic snapshots instead.
     pub(crate) fn synced(&self) -> Option<LogOffset> {
         self.state().synced
     }
@@ -78,7 +82,8 @@ impl StateRequests {
         self.state().synced = synced;
     }
 
-    /// Asks for a snapshot at `min_offset` or later. The caller looks for the file again later.
+    /// Asks for a snapshot whose offset is at least `min_offset`. Does not wait: the caller polls
+    /// for the snapshot's file.
     pub(crate) fn request(&self, min_offset: LogOffset) -> Requested {
         let mut state = self.state();
         let Some(synced) = state.synced else { return Requested::NoStore };
@@ -107,8 +112,8 @@ impl StateRequests {
         };
     }
 
-    /// Returns `true` once for each new snapshot. Writing may take so long that the log is trimmed
-    /// beyond the snapshot, which is still new enough for the backup that asked for it.
+    /// Returns `true` once for each newly written snapshot. The backup that requested the snapshot
+    /// then accepts it, even if the log was trimmed beyond the snapshot during a slow write.
     pub(crate) fn take_written(&self) -> bool {
         let mut state = self.state();
         let is_written = matches!(state.phase, Phase::Written);
@@ -129,14 +134,16 @@ impl StateRequests {
         backups.push_back(Backup { next_offset: offsets.end, active_at: Instant::now() });
     }
 
-    /// Records that some backup is waiting for the state, or is reading it.
+    /// Records that some backup is waiting for a snapshot, or is reading one. This resets the idle
+    /// timers of all running backups.
     pub(crate) fn on_backup_active(&self) {
         for backup in self.state().backups.iter_mut().filter(|backup| backup.is_running()) {
             backup.active_at = Instant::now();
         }
     }
 
-    /// The offset from which running backups need the log, to connect their copies to the state.
+    /// The lowest offset from which a running backup still needs the log. A backup must copy the
+    /// log without a gap up to the state machine's snapshot.
     pub(crate) fn needed_by_backup(&self) -> Option<LogOffset> {
         self.state().backups.iter().filter(|backup| backup.is_running()).map(|backup| backup.next_offset).min()
     }

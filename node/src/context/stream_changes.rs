@@ -35,12 +35,13 @@ struct Listed {
     readers: Readers,
 }
 
-/// The readers of each topic and prefix. They watch the serial number after the last change that
-/// concerns them.
+/// The readers of each topic and prefix. Each reader watches a channel that holds the serial number
+/// after the last change to one of its streams.
 #[derive(Debug, Default)]
 struct Readers {
     topics: Watchers,
-    /// By the length of the prefix, so that a name needs one lookup for each length in use.
+    /// The readers of prefixes, grouped by the prefix's length. Matching a stream name then takes
+    /// one lookup for each length in use.
     prefixes: BTreeMap<usize, Watchers>,
 }
 
@@ -72,7 +73,7 @@ impl Readers {
         }
     }
 
-    /// Wakes the readers that the stream `name` may belong to.
+    /// Wakes the readers whose topic or prefix may include the stream `name`.
     fn wake(&self, name: &str, serial: u64) {
         let topics = [name, split_partition(name).0].into_iter().filter_map(|topic| self.topics.get(topic));
         let prefixes = self.prefixes.range(..=name.len()).filter_map(|(len, watchers)| watchers.get(name.get(..*len)?));
@@ -165,7 +166,8 @@ impl StreamChanges {
                 None => has_drops = true,
             }
         }
-        // The name of a dropped stream is no longer known.
+        // Wake all readers after a drop: a dropped stream's name is unknown, so it cannot be
+        // matched against topics and prefixes.
         if has_drops {
             listed.readers.wake_all(listed.next);
         }

@@ -18,16 +18,18 @@ use tokio::sync::watch;
 
 use crate::config::NodeConfig;
 
-/// Maximum number of findings in the status, which must fit into one message.
+/// Maximum number of missing or damaged objects that the node's status lists. The status must fit
+/// into one message.
 const FINDINGS_SHOWN: usize = 64;
 
 /// This node's view of the backup in the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The progress of the uploads. Normally only the leader reports it. If the leader has no
-    /// bucket, every node with a bucket does.
+    /// The progress of the uploads. Normally only the leader reports progress. If the leader has no
+    /// bucket configured, every node that has a bucket reports it.
     pub(crate) progress: watch::Sender<Option<Reported>>,
-    /// The last known extent of the backup. It outlasts elections, also while the bucket is down.
+    /// How far the backup reached when this node last heard of it. The value is kept across
+    /// elections, even while the bucket is unreachable.
     pub(crate) extent: watch::Sender<Option<Extent>>,
     /// The number of the last verification that a caller has asked for.
     pub(crate) requested_run: watch::Sender<u64>,
@@ -58,7 +60,7 @@ pub(crate) struct Verification {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Extent {
     pub(crate) recovery_point_ms: Option<u64>,
-    /// The last entry that needs no upload.
+    /// The index up to which no log entry remains to be uploaded.
     pub(crate) uploaded: Index,
     /// The earliest moment that a restore reaches.
     pub(crate) earliest_ms: Option<u64>,
@@ -69,13 +71,14 @@ pub(crate) struct Extent {
 pub struct UploadSummary {
     /// A restore has everything that was committed up to this time; `None` if that is unknown.
     pub recovery_point_ms: Option<u64>,
-    /// The age of the recovery point, or the time for which it has been unknown.
+    /// The age of the recovery point. If the recovery point is unknown, the time since this node
+    /// began to report progress.
     pub lag_ms: u64,
     /// The earliest moment that a restore reaches.
     pub earliest_ms: Option<u64>,
     /// The size of the entries, files and snapshots that are not known to be uploaded.
     pub waiting_bytes: u64,
-    /// Number of archive files that are only in another cluster's folder.
+    /// Number of archive files that are stored only in an earlier cluster's folder in the bucket.
     pub inherited_files: u64,
     /// The most recent failure.
     pub problem: Option<String>,
@@ -86,7 +89,8 @@ impl Uploads {
         Uploads { needs_bucket: config.bucket.is_none() && has_index_files(&config.data_dir), ..Uploads::default() }
     }
 
-    /// Publishes `progress`, or withdraws the report if either argument is `None`.
+    /// Publishes `progress`, which this node has been reporting from the time `since` on. Clears
+    /// the published progress if either argument is `None`.
     pub(crate) fn report(&self, progress: Option<Progress>, since: Option<Instant>) {
         let report = progress.zip(since).map(|(progress, since)| Reported { progress, since });
         self.progress.send_replace(report);

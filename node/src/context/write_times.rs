@@ -20,7 +20,8 @@ struct Round {
 /// Number of write durations kept; enough for ten samples to lie above the 99th percentile.
 const ROUNDS_KEPT: usize = 1024;
 const RECENT_ROUNDS: usize = 9;
-/// Older rounds are not reported, so that a warning about a slow disk also ends on an idle node.
+/// Maximum age of the write durations that are reported. Without this limit, a warning about a slow
+/// disk would never end on an idle node.
 const REPORTED_FOR: Duration = Duration::from_secs(300);
 
 impl WriteTimes {

@@ -19,7 +19,8 @@ use crate::replace_file::replace_file;
 #[derive(Debug)]
 pub(crate) struct Zones {
     own: Mutex<Option<String>>,
-    /// Held while the file is written, so that readers of `own` do not wait for the disk.
+    /// Held while the file `zone` is written. It is separate from the lock of `own`, so that
+    /// readers do not wait for the disk.
     writing: Mutex<()>,
     peers: Mutex<BTreeMap<u64, PeerZone>>,
 }

@@ -126,13 +126,15 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 item = self.feed.next(APPLY_BYTES) => self.on_item(item).await?,
                 () = self.saving.changed() => {}
             }
-            // The feed may also advance without an item: a machine can be ahead of the commit index
-            // that its node knows after a crash. The node does not campaign until it hears of that.
+            // Report even if no item arrived. After a crash, the machine can be ahead of its node's
+            // commit index, and the feed then skips entries without yielding them. The node does
+            // not campaign until those entries are reported as applied.
             self.report();
         }
     }
 
-    /// Compares the store with the log, once the log has everything that it had before.
+    /// Checks that the machine's store belongs to this log. First waits until the node has regained
+    /// any entries that its log has lost.
     async fn check_store(&mut self) -> Result<(), Stop> {
         self.context.log.view.clone().wait_for(|view| !view.recovering).await.map_err(|_| Stop::Node)?;
         store::check(&self.machine, &self.context.local, &self.context.storage.reader).map_err(Stop::Failed)
@@ -185,7 +187,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             return Err(format!("{} records were applied, {} responses returned", batch.len(), self.out.len()));
         }
 
-        // A caller that has its response must find its record in `Node::applied`.
+        // Publish the applied offset before the responses, so that `Node::applied` already covers a
+        // record when its caller gets the response.
         self.next = self.next.max(LogOffset(frame.next_offset()));
         self.channels.applied.send_replace(self.next.0);
         self.channels.waiting.on_applied(frame, self.out.drain(..));
@@ -239,8 +242,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             view.wait_for(|view| LogOffset(view.next_offset) >= offset).await.map_err(|_| Stop::Node)?;
         }
 
-        // A machine may change a store or shared memory while it reads, so it gets only intact
-        // files.
+        // Verify the file before the machine reads it. A machine may modify its store or shared
+        // memory while it restores, so it must never see a damaged file.
         let verified = body::verify(disk, file).map(drop).map_err(std::io::Error::from);
         let cause = match verified.and_then(|()| self.read_machine(disk, file)) {
             Ok(timestamp_ms) => return self.skip_to(offset, timestamp_ms).map(|()| true),
@@ -252,7 +255,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 Ok(name) => warn!("{cause}; it was renamed to {name}, check the disk"),
                 Err(_) => warn!("{cause}"),
             },
-            // The file is intact, so the store has failed. Another copy would not help.
+            // The snapshot file is intact, so the failure lies in the machine's store. Restoring
+            // another snapshot would not help.
             Ok(_) if self.saving.has_store() => return Err(Stop::Failed(cause)),
             _ => warn!("{cause}"),
         }
@@ -322,7 +326,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 )));
             }
 
-            // Every store that is asked writes its whole state, so at first only one is asked.
+            // A machine with a store asks only the leader at first, because every node that is
+            // asked has to write a snapshot of its whole store.
             let only = context.log.view.borrow().leader.filter(|_| is_first_attempt && self.saving.has_store());
             is_first_attempt = false;
             let fetched = tokio::select! {
@@ -346,7 +351,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
     }
 
-    /// Whether this node is the only member. Nobody else could then have changed the members.
+    /// Whether this node is the cluster's only member. If so, this node's view of the membership is
+    /// current, because no other node could have changed it.
     fn is_alone(&self) -> bool {
         let own_id = self.context.local.identity.node;
         self.context.log.members.borrow().present().map(|member| member.id).eq([own_id])

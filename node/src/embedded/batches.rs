@@ -16,9 +16,10 @@ use tokio::sync::oneshot;
 use super::state_machine::NodeError;
 use crate::config;
 
-/// Records join a batch only up to this size, so that the leader can still schedule clients fairly.
+/// Size up to which the records of several calls are merged into one batch. Small batches let the
+/// leader schedule clients fairly.
 const BATCH_BYTES: usize = 64 << 10;
-/// The memory that a waiting record takes beside its bytes: its channel and its response.
+/// Memory overhead of each unanswered record, for its reply channel and its response.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
 /// The metadata and the payload of a record.
@@ -61,7 +62,8 @@ impl ProposalLimits {
         Ok(bytes)
     }
 
-    /// Counts `bytes` as waiting. Any amount fits while nothing else waits.
+    /// Adds `bytes` to `waiting_bytes`, or fails if the sum would exceed `queue_bytes`. Always
+    /// succeeds while no other record is waiting.
     fn charge(&self, bytes: usize) -> Result<(), NodeError> {
         let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         if before > 0 && before + bytes > self.queue_bytes {
@@ -76,12 +78,13 @@ impl ProposalLimits {
 #[derive(Debug)]
 pub(super) enum Reply<R> {
     One(oneshot::Sender<Result<R, NodeError>>),
-    /// The call has this many records.
+    /// The reply to a call with several records: the number of records, and the channel for their
+    /// responses.
     Many(usize, oneshot::Sender<Result<Vec<R>, NodeError>>),
 }
 
-/// The calls whose records are in one batch, in order. Dropping this value tells them that the node
-/// has stopped.
+/// The callers whose records are in one batch, in order. If this value is dropped unanswered, the
+/// callers get the error that the node has stopped.
 #[derive(Debug)]
 pub(super) struct Callers<R> {
     replies: Vec<Reply<R>>,
@@ -91,7 +94,7 @@ pub(super) struct Callers<R> {
     charge: WaitingBytes,
 }
 
-/// A part of [`ProposalLimits::waiting_bytes`], which is given back on drop.
+/// One batch's share of [`ProposalLimits::waiting_bytes`]. Dropping this guard subtracts the share.
 #[derive(Debug)]
 struct WaitingBytes {
     bytes: usize,
@@ -109,7 +112,8 @@ impl<R> Callers<R> {
         self.records
     }
 
-    /// Takes a response for each record from `responses`. A caller may have stopped waiting.
+    /// Sends each caller its responses, taking one per record from `responses`. Responses for
+    /// callers that have stopped waiting are discarded.
     pub(super) fn answer(self, responses: &mut impl Iterator<Item = R>) {
         drop(self.charge);
         for reply in self.replies {
@@ -136,8 +140,8 @@ impl<R> Callers<R> {
 pub(super) struct ProposalBatch<R> {
     pub(super) builder: GroupBuilder,
     pub(super) callers: Callers<R>,
-    /// Whether later calls may join. A leader may refuse large metadata, which must not fail
-    /// others.
+    /// Whether later calls may add records to this batch. A call with large metadata gets its own
+    /// batch, so that other calls do not fail if the leader refuses that metadata.
     is_shared: bool,
 }
 
@@ -188,7 +192,8 @@ impl<R> Batches<R> {
         callers.charge.bytes += charged;
         for (meta, payload) in records {
             if let Err(cause) = builder.push(meta, payload) {
-                // Only metadata can still be too large, and then the batch is this call's alone.
+                // Only oversized metadata can fail here. A call with such metadata has a batch of
+                // its own, so removing the batch affects no other call.
                 self.queue.pop_back();
                 return Err(Failure::refused(ErrorCode::TooLarge, cause.to_string()).into());
             }

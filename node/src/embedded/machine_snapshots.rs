@@ -29,14 +29,17 @@ use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 /// bounds the disk space used. A node whose snapshot is removed because of this limit has to
 /// restart its download.
 const IN_USE_MAX: usize = 2;
-/// The bytes that a snapshot leaves free for the growth of a store, beside those for the log.
+/// Disk space that is left free when a snapshot of a machine's store is written, so that the store
+/// can grow. This is in addition to the space that is left free for the log.
 const STORE_ROOM: u64 = 64 << 20;
-/// How often outdated snapshots are removed, which may have been kept for a download.
+/// How often outdated snapshots are removed. A periodic check is needed, because a download may
+/// have prevented their removal earlier.
 const TIDY_EVERY: Duration = Duration::from_secs(30);
 
 /// Writes and removes snapshots on a thread of its own.
 pub(super) struct Saver<S> {
-    /// Holds at most one save, and one removal for each restore.
+    /// The queue to the snapshot thread. It holds at most one `Save`, plus one `Tidy` for each
+    /// restored snapshot.
     tasks: Option<Sender<Task<S>>>,
     results: mpsc::Receiver<Result<(), String>>,
     stop: Arc<AtomicBool>,
@@ -136,7 +139,7 @@ fn save_and_log<S: WriteSnapshot>(
     info!(offset = offset.0, bytes, "wrote a snapshot of the state machine");
 
     if context.state_requests.synced().is_some() {
-        // Keeps the file until whoever asked for it comes back.
+        // Mark the file as recently downloaded, so that it is kept until its requester asks again.
         drop(context.snapshot_readers.register(&body::own_file_at(offset.0)));
     }
     // Partial downloads of snapshots up to `offset` are useless now that the machine is past them.
@@ -158,8 +161,8 @@ fn write<S: WriteSnapshot>(
         timestamp_ms: save.timestamp_ms,
     };
 
-    // A periodic snapshot frees the log, so it may take all room. The copy of a store frees
-    // nothing.
+    // A periodic snapshot may use all free disk space, because it lets the log be trimmed. A
+    // snapshot of a machine's store frees nothing, so it must leave some space.
     let pace = BackgroundPace::new(&context.storage.log_activity, 0);
     let mut options = Options { pace: Some(Box::new(pace)), ..Options::default() };
     if context.state_requests.synced().is_some() {
@@ -188,8 +191,9 @@ pub(crate) fn set_damaged_aside(disk: &RealDisk) {
     }
 }
 
-/// Removes the snapshots that a store covers, which is `synced` up to an offset. Without a store,
-/// removes all but the newest [`KEPT`]. Snapshots that are being downloaded stay.
+/// Removes outdated snapshots, except those that are being downloaded. For a machine with its own
+/// store, snapshots up to the offset `synced` are outdated. Otherwise, all but the newest [`KEPT`]
+/// are.
 pub(crate) fn remove_older(
     log: &LogActivity,
     readers: &SnapshotReaders,
@@ -237,7 +241,8 @@ pub(crate) fn first_offset(storage: &Storage) -> Option<LogOffset> {
 
 /// Downloads a state machine snapshot whose offset is at least `min_offset` from another node.
 /// Resumes a partial download if there is one, and otherwise fetches the newest snapshot. Returns
-/// the snapshot's offset and its local file. With `only`, a new download asks only that node.
+/// the snapshot's offset and its local file. If `only` names a node, a new download asks no other
+/// node.
 pub(super) async fn fetch(
     context: &MachineContext,
     min_offset: LogOffset,

@@ -1,10 +1,11 @@
 //! The state machine of an embedded node: its thread, and the proposals, queries and subscriptions
 //! of the program. `graven::Node` adds the ports, and documents the methods.
 //!
-//! Records that the program proposes at the same time are gathered in `batches`. A batch goes to
-//! the protocol thread (`proposals`), or through a session to any leader (`submitter`). It is then
-//! `waiting` until the machine's thread (`apply`) has the responses. That thread is also `saving`
-//! the state: in files (`machine_snapshots`), or in the machine's own `store`.
+//! Records that the program proposes at the same time are gathered into batches (module `batches`).
+//! A batch goes to the protocol thread (`proposals`), or through a session to any leader
+//! (`submitter`). Its callers wait (`waiting`) until the machine's thread has applied it (`apply`).
+//! That thread also saves the state (`saving`), in snapshot files (`machine_snapshots`) or in the
+//! machine's own store (`store`).
 
 mod apply;
 mod batches;
@@ -63,7 +64,8 @@ impl<M: StateMachine> Machine<M> {
     /// Starts the thread that applies the log to `machine`. The thread ends when the node stops.
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
-        // A node that has lost the end of its log checks the store when that end is back.
+        // Check that the machine's store belongs to this log. If the log has lost its last entries,
+        // the machine's thread does this check after the node has regained them.
         if !context.log.view.borrow().recovering {
             let dir = || context.local.config.data_dir.clone();
             let checked = store::check(&machine, &context.local, &context.storage.reader);
@@ -140,14 +142,15 @@ impl<M: StateMachine> Machine<M> {
         applied
     }
 
-    /// Saves the state now, and returns the first offset that it does not cover.
+    /// Saves the machine's state now. Returns the first offset that the saved state does not cover.
     pub async fn snapshot(&self) -> Result<Offset, NodeError> {
         let (reply, saved) = oneshot::channel();
         self.commands.send(Command::Save(reply)).await.map_err(|_| NodeError::Stopped)?;
         saved.await.unwrap_or(Err(NodeError::Stopped)).map(|offset| offset.0)
     }
 
-    /// Connects a client with the role admin, which this node serves without its client port.
+    /// Returns a client with the admin role. This node serves the client in-process, bypassing the
+    /// client port.
     pub fn admin(&self) -> BoxFuture<'_, Result<Client, NodeError>> {
         Box::pin(async move {
             let config = &self.context.local.config;

@@ -49,7 +49,8 @@ pub(super) struct Proposer<R> {
 }
 
 struct Shared<R> {
-    /// While there are batches, exactly one [`Collector`] is on its way to the protocol thread.
+    /// The batches that the protocol thread has not collected yet. While there are any, exactly one
+    /// [`Collector`] is on its way to that thread.
     batches: Mutex<Batches<R>>,
     waiting: Arc<Waiting<R>>,
 }
@@ -80,7 +81,8 @@ impl<R: Send + 'static> Proposer<R> {
         if let Some(room) = room {
             let collector = Collector(Some(Arc::clone(&self.shared)));
             room.send(Input::Proposals(Box::new(move || collector.collect())));
-            // A queue that was closed after the reservation keeps the message, and never drops it.
+            // If the queue was closed after the slot was reserved, the collector stays in the queue
+            // and is never run or dropped. Drop a second collector to fail the waiting callers.
             if self.inputs.is_closed() {
                 drop(Collector(Some(Arc::clone(&self.shared))));
             }
@@ -89,8 +91,8 @@ impl<R: Send + 'static> Proposer<R> {
     }
 }
 
-/// Takes the batches on the protocol thread. If that thread ends first, their callers learn that
-/// the node has stopped.
+/// Runs on the protocol thread and takes all waiting batches. If the collector is dropped because
+/// that thread has ended, the batches' callers get the error that the node has stopped.
 struct Collector<R>(Option<Arc<Shared<R>>>);
 
 impl<R: Send + 'static> Collector<R> {

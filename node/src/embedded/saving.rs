@@ -1,7 +1,8 @@
-//! Decides when the machine's state is saved, and tells the replica how far it is durable.
+//! Decides when to save the embedded state machine, and tells the replica up to which offset the
+//! machine's state is durable.
 //!
-//! A machine in memory is saved by periodic snapshots. A machine with its own store is synced
-//! instead, and a snapshot of it is written only for a peer or a backup.
+//! A state machine that lives in memory is saved by periodic snapshots. A machine with its own
+//! durable store syncs that store instead, and writes a snapshot only for a peer or a backup.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +23,12 @@ use crate::config::SnapshotSection;
 use crate::input::Input;
 use crate::machine_files::{self, LogSpan};
 
-/// How often a changed store is synced, at the least.
+/// Maximum interval between two syncs of a state machine's store that has unsynced changes.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the files of snapshots are listed, to notice one that was deleted or set aside.
+/// How often the snapshot files are listed, to notice a file that was deleted or set aside.
 const LIST_EVERY: Duration = Duration::from_secs(5);
-/// A store is also synced after this fraction of `snapshot.keep_bytes`, so that the log stays
-/// short.
+/// A state machine's store is also synced after every `snapshot.keep_bytes / SYNCS_PER_TAIL` bytes
+/// of applied log. Frequent syncs keep the log short.
 const SYNCS_PER_TAIL: u64 = 8;
 const SYNC_BYTES_MIN: u64 = 64 << 10;
 
@@ -45,16 +46,18 @@ pub(super) struct Saving<M: StateMachine> {
     writing: Option<Writing>,
     /// Calls of `Node::snapshot` that wait for the next save.
     requests: Vec<Saved>,
-    /// Whether the newest snapshot was lost, so that none reaches the log's front.
+    /// Whether the newest snapshot was lost, and all remaining snapshots end before the log's first
+    /// record.
     lacks_snapshot: bool,
-    /// Whether the replica must be told of a change.
+    /// Whether the offsets up to which the log may be trimmed must be reported to the replica
+    /// again.
     has_news: bool,
 }
 
 /// The progress of a machine's own store.
 #[derive(Default)]
 struct Store {
-    /// The offset of the last sync by this process.
+    /// The offset up to which the store was last synced; 0 until the first sync since startup.
     synced: LogOffset,
     unsynced_bytes: u64,
     is_due: bool,
@@ -86,10 +89,11 @@ impl Since {
 }
 
 impl<M: StateMachine> Saving<M> {
-    /// Must be called on a runtime.
+    /// Starts the thread that writes snapshots. Must be called within a Tokio runtime.
     pub(super) fn start(context: &Arc<MachineContext>, machine: &M) -> std::io::Result<Saving<M>> {
         let files = machine_files::kept(&RealDisk::open(&context.local.config.data_dir));
-        // A machine that resumes does not apply again what it has applied since its last snapshot.
+        // A machine with its own store does not reapply the entries since its last snapshot after a
+        // restart. Count those entries here, so that they bring the next snapshot closer.
         let applied = machine.applied().map(LogOffset);
         let resumed = applied.map(|next| machine_files::span(&context.storage.reader, files.newest, next));
         let LogSpan { bytes, entries } = resumed.unwrap_or_default();
@@ -130,7 +134,8 @@ impl<M: StateMachine> Saving<M> {
             store.unsynced_bytes += frame.encoded_len() as u64;
             let limit = self.context.local.config.keep_bytes() / SYNCS_PER_TAIL;
             store.is_due |= store.unsynced_bytes >= limit.max(SYNC_BYTES_MIN);
-            // A store without a mark fits any log, so the first records are synced at once.
+            // Sync the first records at once. Until its first sync, a store has no `Mark` that ties
+            // it to this log, and would be accepted with any other log.
             store.is_due |= store.synced == LogOffset::ZERO;
         }
     }
@@ -185,8 +190,8 @@ impl<M: StateMachine> Saving<M> {
         self.has_news = true;
     }
 
-    /// Syncs the store and begins a snapshot, as far as they are due. `next` is the first offset
-    /// that `machine` has not applied.
+    /// Syncs the machine's store if a sync is due, and starts a snapshot if a snapshot is due.
+    /// `next` is the first offset that `machine` has not applied.
     ///
     /// # Errors
     /// The store cannot be synced.
@@ -223,7 +228,8 @@ impl<M: StateMachine> Saving<M> {
         if store.synced == next {
             return Ok(());
         }
-        // Without a mark, the store is behind the log's front and is about to be replaced.
+        // `Mark::at` fails if the store is behind the log's first record. Such a store is about to
+        // be replaced from a snapshot, so it needs no sync.
         let Some(mark) = Mark::at(&self.context.local, &self.context.storage.reader, next) else { return Ok(()) };
 
         machine.sync(&mark.encode()).map_err(|cause| format!("it cannot sync its store: {cause}"))?;
@@ -232,7 +238,8 @@ impl<M: StateMachine> Saving<M> {
         Ok(())
     }
 
-    /// The offset up to which the store is durable, if the store replaces snapshots.
+    /// The offset up to which the machine's store is durable. `None` if periodic snapshots are
+    /// needed: the machine has no store, or the cluster's feature level is too low for stores.
     fn synced(&self) -> Option<LogOffset> {
         let store = self.store.as_ref()?;
         (self.context.log.members.borrow().feature_level >= STORES_LEVEL).then_some(store.synced)

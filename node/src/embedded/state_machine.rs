@@ -36,8 +36,9 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// For a machine with its own store: makes everything that is applied durable, together with
-    /// `mark`. The node calls this about once a second, and then trims the log by it.
+    /// For a machine with its own store: makes all applied records durable, and stores `mark` with
+    /// them. The node calls this method about once a second, and may then trim the synced records
+    /// from the log.
     ///
     /// The mark has less than 100 bytes, and says which log the store belongs to. Leave it out of
     /// snapshots. A crash must leave the records, [`StateMachine::applied`] and the mark consistent
@@ -154,7 +155,8 @@ impl From<NodeError> for Failure {
 /// A closure that runs on the state machine's thread. It sends its result to the caller itself.
 pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
-/// Receives the offset of a state once it is durable.
+/// The reply channel of a request to save the state. Once the state is durable, it gets the first
+/// offset that the saved state does not cover.
 pub(crate) type Saved = oneshot::Sender<Result<LogOffset, NodeError>>;
 
 pub(crate) enum Command<M: StateMachine> {

@@ -14,7 +14,8 @@ use crate::context::LocalNode;
 use crate::machine_files::entry_before;
 
 const MARK_VERSION: u8 = 1;
-/// The log is in use during the check, so an entry may vanish between two reads.
+/// Number of attempts to compare a store with the log. The log is in use meanwhile, so an entry may
+/// vanish between two reads.
 const CHECK_ATTEMPTS: usize = 3;
 
 /// Identifies the log entry with the last record that a store has synced. The encoding is the
@@ -27,7 +28,8 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// The mark for a store with all records before `offset`; `None` unless the log reaches there.
+    /// The mark for a store that has applied all records before `offset`. `None` if `offset` is
+    /// outside the log, or the log cannot be read there.
     pub(super) fn at(local: &LocalNode, reader: &LogReader, offset: LogOffset) -> Option<Mark> {
         let entry = entry_before(reader, offset)?;
         Some(Mark { cluster: local.identity.cluster, index: Index(entry.index), chain: entry.chain })
@@ -65,7 +67,8 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
             store away, and the node builds a new one"
         )),
         Some(None) => Ok(()),
-        // The scrubber repairs a damaged entry, which needs a running node.
+        // The log is unreadable at the store's position. Start anyway, because the scrubber can
+        // repair a damaged entry only in a running node.
         None => {
             warn!("the machine's store is not compared with the log, which cannot be read at that position");
             Ok(())
@@ -91,9 +94,10 @@ fn find_mismatch(
     }
 
     let Some(mark) = Mark::decode(mark) else { return Ok(Some("has a mark that `sync` did not give it".to_owned())) };
-    // The hash decides where the log still has the entry, because a recovery gives the same log a
-    // new cluster id. A store before the log's front would be overwritten by a restored state, so
-    // it must be this cluster's.
+    // If the log still has the marked entry, compare chain hashes and not cluster ids, because a
+    // recovery gives the same log a new cluster id. If the entry is already deleted, compare
+    // cluster ids: the store is going to be overwritten from a snapshot, so it must belong to this
+    // cluster.
     let is_same = match mark.index.0 {
         index if index > last_index => false,
         index if index > base.index => reader.header(index)?.chain == mark.chain,

@@ -26,17 +26,17 @@ use super::state_machine::NodeError;
 use super::waiting::{AppendId, Waiting};
 use crate::service::LeaderLink;
 
-/// Maximum distance between the oldest and the newest unanswered append. A session remembers twice
-/// as many results.
+/// Maximum span of sequence numbers from the oldest to the newest unanswered append. The leader
+/// remembers twice this many results per session.
 const WINDOW: u64 = 256;
-/// Submissions fail when the leaders have confirmed none of them for this long.
+/// Pending submissions fail if no leader confirms any of them for this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The program's end of the queue of submissions.
+/// The handle through which the embedding program queues records for submission.
 pub(super) struct Submitter<R>(Arc<Queue<R>>);
 
 struct Queue<R> {
-    /// `None` once the node has stopped.
+    /// The batches that wait to be sent; `None` once the node has stopped.
     batches: Mutex<Option<Batches<R>>>,
     filled: Notify,
 }
@@ -59,7 +59,7 @@ impl<R> Queue<R> {
 }
 
 impl<R: Send + 'static> Submitter<R> {
-    /// Starts the task, which ends when the node stops.
+    /// Starts the task that sends queued records to the leader. The task ends when the node stops.
     pub(super) fn start(link: Box<dyn LeaderLink>, limits: ProposalLimits, waiting: Arc<Waiting<R>>) -> Submitter<R> {
         let queue = Arc::new(Queue { batches: Mutex::new(Some(Batches::new(limits))), filled: Notify::new() });
         let sender = Sender { link, queue: Arc::clone(&queue), waiting };
@@ -106,7 +106,7 @@ impl<R: Send + 'static> Submitter<R> {
     }
 }
 
-/// The task's end of the queue of submissions.
+/// The background task that takes batches from the queue and sends them to the leader.
 struct Sender<R> {
     link: Box<dyn LeaderLink>,
     queue: Arc<Queue<R>>,
@@ -158,15 +158,17 @@ struct Session<'a, R> {
     /// The appends that no leader has confirmed, by sequence number.
     unconfirmed: BTreeMap<u64, Unconfirmed>,
     in_flight: FuturesUnordered<BoxFuture<'static, AppendResult>>,
-    /// The most telling failure since the appends were last sent.
+    /// The most significant failure since the appends were last sent. A permanent failure outranks
+    /// a temporary one, and a conflict ranks below other temporary failures.
     failure: Option<Failure>,
-    /// When the last append was confirmed, or the first of the unconfirmed ones was sent.
+    /// The start of the timeout: when an append was last confirmed, or sent while no other append
+    /// was unconfirmed.
     progress_at: Instant,
 }
 
 struct Unconfirmed {
     group: Group,
-    /// The number of attempts that were not refused.
+    /// The number of attempts to send this append that were not refused, and so may have stored it.
     open_attempts: u32,
 }
 
@@ -222,7 +224,8 @@ impl<'a, R> Session<'a, R> {
             self.progress_at = Instant::now();
         }
 
-        // Tasks that were woken together with the first caller add their records meanwhile.
+        // Yield first, so that other tasks that are ready to run can add their records to the
+        // batch.
         tokio::task::yield_now().await;
         for ProposalBatch { mut builder, callers, .. } in self.sender.queue.take(room) {
             let sequence = self.next_sequence;
@@ -268,7 +271,8 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// Fails the unconfirmed appends. If no leader was reached, the queued ones fail too.
+    /// Ends the session, and fails its unconfirmed appends. If `failure` is temporary, no leader
+    /// was reached in time, and the batches that are still queued fail too.
     fn end(self, failure: Failure) {
         for (sequence, append) in self.unconfirmed {
             let outcome = if append.open_attempts > 0 { Outcome::Unknown } else { Outcome::Refused };
@@ -281,8 +285,8 @@ impl<'a, R> Session<'a, R> {
     }
 }
 
-/// Whether a later attempt may succeed. A conflict means that an earlier append of the session has
-/// not arrived.
+/// Whether a retry may succeed. `Conflict` counts as temporary, because it means that an earlier
+/// append of the session has not reached the leader.
 fn is_temporary(failure: &Failure) -> bool {
     matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict)
 }

@@ -42,12 +42,13 @@ impl<R> Waiting<R> {
         lock(&self.0)
     }
 
-    /// Adds a batch that is committed at `first`, and that the machine cannot have applied yet.
+    /// Adds a committed batch whose first record has the offset `first`. The state machine must not
+    /// have applied the batch yet.
     pub(super) fn insert_committed(&self, first: LogOffset, callers: Callers<R>) {
         self.table().insert_committed(first, callers);
     }
 
-    /// Adds a batch before it is sent as `id`.
+    /// Adds a batch that is about to be sent to the leader as the append `id`.
     pub(super) fn insert_sent(&self, id: AppendId, callers: Callers<R>) {
         let mut table = self.table();
         if table.next.is_some() {
@@ -55,7 +56,8 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// Records the leader's answer that the append `id` is committed at `first`.
+    /// Records the leader's answer that the append `id` is committed, with its first record at the
+    /// offset `first`.
     pub(super) fn on_committed(&self, id: AppendId, first: LogOffset) {
         let mut table = self.table();
         if let Some(callers) = table.by_id.remove(&id) {
@@ -71,7 +73,8 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// Answers the batches in `frame`. `responses` belong to the last records of the frame.
+    /// Answers the callers of the batches in `frame`. `responses` has one item per applied record.
+    /// If it is shorter than the frame, the frame's first records were skipped.
     pub(super) fn on_applied(&self, frame: &Frame, mut responses: impl ExactSizeIterator<Item = R>) {
         let applied = self.table().remove_applied(frame);
 
@@ -121,7 +124,8 @@ impl<R> Table<R> {
         self.advance(LogOffset(frame.next_offset()))
     }
 
-    /// Moves on to `next`, and removes the batches before it.
+    /// Advances the applied offset to `next`. Removes and returns the batches that begin before
+    /// `next`.
     fn advance(&mut self, next: LogOffset) -> BTreeMap<LogOffset, Callers<R>> {
         self.next = self.next.map(|before| before.max(next));
         let later = self.by_offset.split_off(&next);

@@ -1,4 +1,5 @@
-//! Gives nodes and clients their certificates, or requests for them under an outside authority.
+//! Issues the certificates of nodes and clients. With an external certificate authority, writes
+//! certificate signing requests instead.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,11 +13,13 @@ use graven_net::tls::{self, Holder, Signer, Validity};
 use super::{InitError, write_file};
 use crate::replace_file::replace_file;
 
-/// The file in the authority's directory with a line `NAME SECONDS` for each node: when its newest
-/// certificate expires. It covers nodes whose directories have left the cluster's directory.
+/// The file in the certificate authority's directory that records when each node's newest
+/// certificate expires, as lines `NAME UNIX_SECONDS`. It also covers nodes whose directories were
+/// moved out of the cluster's directory.
 const EXPIRIES_FILE: &str = "node-expiries";
 
-/// Writes `STEM.key` into `dir`, and `STEM.crt` or, under an outside authority, `STEM.csr`.
+/// Writes the key `STEM.key` and the certificate `STEM.crt` into `dir`. With an external
+/// certificate authority, writes the signing request `STEM.csr` instead of the certificate.
 pub(super) fn certify(
     dir: &Path,
     stem: &str,
@@ -39,8 +42,8 @@ pub(super) fn certify(
     write_file(&request, requested.request_pem.as_bytes())
 }
 
-/// Chooses and records the validity of a new certificate for the node `name` of the cluster in
-/// `dir`. It ends at least a week from that of every other node.
+/// Chooses and records the validity period of a new certificate for the node `name` of the cluster
+/// in `dir`. The certificate expires at least a week before or after every other node's.
 ///
 /// # Errors
 /// The record in `dir/ca` cannot be written.
@@ -52,7 +55,8 @@ pub fn node_validity(dir: &Path, name: &str) -> Result<Validity, InitError> {
     let now = seconds_of(SystemTime::now());
     expiries.retain(|node, at| *node != name && *at > now);
 
-    // Earlier versions kept no record.
+    // Also read the expiry dates from the nodes' certificates, because earlier versions did not
+    // write `EXPIRIES_FILE`.
     let homes = fs::read_dir(dir).into_iter().flatten().flatten();
     let reports = homes.filter_map(|home| tls::check([home.path().join("node.crt")]).ok()?.into_iter().next());
     let present = reports.filter(|report| report.name() != Some(name));

@@ -1,4 +1,5 @@
-//! The mark of a data directory that was put back to an older copy, along with all others.
+//! The marker file for a return to a cold copy, in which the data directories of all nodes are
+//! replaced by older copies.
 //!
 //! The file makes the cluster begin a new [history](graven_replica::histories) at its next start.
 //! It has one line: the history of the copied log, and `keep-tokens` or `void-tokens`.
@@ -21,8 +22,8 @@ const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";
 const VOID_TOKENS: &str = "void-tokens";
 
-/// Marks the directory of a stopped node as a cold copy. Returns the names of the tokens that the
-/// cluster is going to revoke.
+/// Marks the data directory of a stopped node as restored from a cold copy. Returns the names of
+/// the access tokens that the cluster is going to revoke.
 ///
 /// # Errors
 /// [`RecoverError`]: the node runs, its log cannot be read, or its feature level is too low.
@@ -52,7 +53,7 @@ pub fn mark(config: &NodeConfig, tokens: Tokens) -> Result<Vec<String>, RecoverE
     Ok(voided)
 }
 
-/// Reads the mark of a starting node; `None` if it has none.
+/// Reads the marker file `cold-copy` at startup; `None` if the file does not exist.
 pub(crate) fn read(config: &NodeConfig) -> Result<Option<ColdCopy>, StartError> {
     let cause = match fs::read_to_string(config.data_dir.join(FILE)).map(|text| parse(&text)) {
         Ok(Some(copy)) => return Ok(Some(copy)),

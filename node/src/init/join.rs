@@ -44,7 +44,8 @@ pub struct JoinFiles {
 
 impl JoiningNode {
     /// Creates the joining node's directory inside the cluster directory, named after the node.
-    /// Under an outside authority, it has the request `node.csr` in place of a certificate.
+    /// With an external certificate authority, the node gets the signing request `node.csr` in
+    /// place of a certificate.
     ///
     /// # Errors
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this

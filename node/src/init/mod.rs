@@ -41,8 +41,8 @@ pub struct NewNode {
     pub name: String,
     /// Host name or address at which other hosts reach the node.
     pub host: String,
-    /// The port for traffic between nodes. Clients use `port + 1`, HTTP `port + 2` and Kafka `port
-    /// + 3`.
+    /// The port for traffic between nodes. Clients use `port + 1`, HTTP `port + 2` and Kafka
+    /// `port + 3`.
     pub port: u16,
 }
 
@@ -230,7 +230,7 @@ impl Setting {
     }
 }
 
-/// The key of one node's zone in a [`Setting`], before the node's name.
+/// Key prefix of a [`Setting`] that holds one node's zone. The node's name follows the prefix.
 const ZONE_OF: &str = "zone of ";
 
 /// The id of a newly created cluster, and the paths of its configuration files.
@@ -307,9 +307,9 @@ impl NewCluster {
         self.create_with(|staging, cluster| self.stage(staging, &Signer::create(cluster, None)?))
     }
 
-    /// Like [`NewCluster::create`], for a cluster under an outside authority. In place of each
-    /// `node.crt` and of `client.crt`, it writes a request for that authority: `node.csr` and
-    /// `client.csr`.
+    /// Like [`NewCluster::create`], but for a cluster with an external certificate authority. In
+    /// place of each `node.crt` and of `client.crt`, it writes a certificate signing request:
+    /// `node.csr` and `client.csr`.
     ///
     /// # Errors
     /// As [`NewCluster::create`].
@@ -340,7 +340,7 @@ impl NewCluster {
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
 
-        // There is either a certificate or a request for the admin.
+        // Skip missing files: the admin has either a certificate or a signing request, never both.
         for name in self.entries().into_iter().filter(|name| staging.join(name).exists()) {
             move_into_place(&staging.join(&name), &self.dir.join(&name))?;
         }
@@ -474,8 +474,8 @@ fn stage_node(
         .map_err(|cause| InitError::Data { name: node.name.clone(), cause })
 }
 
-/// Writes the CA certificate, a key, and a certificate or a request into a node's directory `dir`,
-/// which is in that of its cluster.
+/// Writes the CA certificate, a key, and a certificate or a signing request into a node's directory
+/// `dir`. The parent of `dir` must be the cluster's directory.
 fn write_node_certificates(dir: &Path, signer: &Signer, name: &str, id: u64, host: &str) -> Result<(), InitError> {
     write_file(&dir.join("ca.crt"), signer.trusted_pem().as_bytes())?;
     let holder = Holder::node(signer.cluster(), name, id, [host])?;
@@ -484,8 +484,8 @@ fn write_node_certificates(dir: &Path, signer: &Signer, name: &str, id: u64, hos
     certify(dir, "node", signer, &holder, validity)
 }
 
-/// Writes `client.toml` for an administrator, with the CA certificate, a key, and a certificate or
-/// a request.
+/// Writes an administrator's files: `client.toml`, the CA certificate, a key, and a certificate or
+/// a signing request.
 fn write_client_files(dir: &Path, signer: &Signer, nodes: &[NewNode]) -> Result<(), InitError> {
     write_file(&dir.join("ca.crt"), signer.trusted_pem().as_bytes())?;
     certify(dir, "client", signer, &Holder::client(signer.cluster(), "admin", Role::Admin, None)?, None)?;

@@ -117,7 +117,8 @@ pub enum RecoverError {
         /// Free space on the disk, in bytes.
         free: u64,
     },
-    /// An interrupted recovery was begun with another authority.
+    /// An interrupted recovery must be completed, but it used a different certificate authority
+    /// than the one given.
     #[error(
         "the interrupted recovery did not use this authority; complete it without naming one, then replace its authority"
     )]
@@ -127,7 +128,8 @@ pub enum RecoverError {
         "the cluster is at feature level {in_force}, this software knows levels up to {FEATURE_LEVEL}; use a newer graven"
     )]
     FeatureLevel { in_force: u32 },
-    /// The feature level of a cold copy is too low to begin a new history in the same cluster.
+    /// `graven recover --cold-copy` needs a higher feature level than the copied data directory
+    /// has. That level lets the same cluster begin a new history.
     #[error(
         "the copy is at feature level {in_force}, and --cold-copy needs {HISTORIES_LEVEL}; recover one node with --accept-data-loss instead"
     )]
@@ -207,8 +209,8 @@ pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredClu
     recover_under(config, tokens, None)
 }
 
-/// Like [`recover_with`], but the new cluster may be under an `outside` authority. The node then
-/// has no certificate, but a request for one with the ending `.csr`.
+/// Like [`recover_with`], but `outside` may name an external certificate authority for the new
+/// cluster. The node then gets a certificate signing request (`.csr`) instead of a certificate.
 ///
 /// # Errors
 /// As [`recover`].
@@ -340,8 +342,9 @@ impl RecoveryDir {
         self.at.file_name().is_some_and(|name| name == STAGING)
     }
 
-    /// Copies the new certificates to the paths in the node's configuration. A request goes beside
-    /// the old certificate, which is removed.
+    /// Copies the new certificates to the paths in the node's configuration. If the node has a
+    /// certificate signing request instead, puts it beside the old certificate, and removes the old
+    /// certificate.
     fn install(&self, config: &NodeConfig, cluster: u128) -> Result<(), InitError> {
         let node = self.at.join(&config.name);
         let certificate = &config.tls.certificate;
@@ -354,7 +357,8 @@ impl RecoveryDir {
                 remove(certificate, fs::remove_file)?;
             }
         } else {
-            // A request from before the recovery names the old cluster.
+            // Remove any certificate signing request from before the recovery, because it names the
+            // old cluster.
             remove(&request, fs::remove_file)?;
         }
 

@@ -150,7 +150,8 @@ impl Restoration {
         Restoration { outside: Some(root), ..self }
     }
 
-    /// The directory for the files from a bucket. An earlier run may have left some in it.
+    /// The directory into which files are downloaded from a bucket. It may still hold files from an
+    /// earlier attempt to restore.
     #[doc(hidden)]
     #[must_use]
     pub fn fetch_dir(&self) -> std::path::PathBuf {
@@ -267,8 +268,8 @@ fn copy_archive(
     wrote: &mut impl FnMut(u64),
 ) -> Result<(), RestoreError> {
     for file in &archive.files {
-        // A file that stays in the bucket was fetched without its blocks. The index of
-        // a lost file is empty.
+        // For an archive file that stays in the bucket, only the index was downloaded. An empty
+        // index means that the archive file is lost.
         let stored = match archive.home_of(file) {
             Some(_) => fs::read(backup.dir().join(file.id.index_name()))
                 .and_then(|index| if index.is_empty() { Ok(()) } else { store_index(disk, file, index, &mut |_| {}) }),

@@ -17,7 +17,7 @@ use super::survivor::state_of;
 /// Whether the surviving node has all archive files.
 pub(super) enum SurvivorArchive {
     Complete,
-    /// The node lacks the newest archive files, but still has the older files that were replaced.
+    /// The node lacks the newest archive files, but still has the older files that they replaced.
     /// The value is the body of the log entry that reverts to the older files.
     Earlier(Vec<u8>),
     /// The node lacks archived records before this offset.

@@ -39,7 +39,7 @@ pub fn json_group(group: &GroupInfo) -> Value {
 }
 
 /// Like [`json_topic`], but marks `kept_records` and `kept_bytes` as upper bounds if the log begins
-/// after offset 0. The tables do not know what a trim of the log has taken from each topic.
+/// after offset 0. The replicated state does not track how much of each topic a log trim removed.
 pub fn json_topic_in_log(topic: &TopicInfo, log_first_offset: u64) -> Value {
     let mut value = json_topic(topic);
     if log_first_offset > 0 {

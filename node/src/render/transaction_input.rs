@@ -18,7 +18,7 @@ pub struct TransactionInput(pub(super) Vec<InputLine>);
 pub(super) struct InputLine {
     pub(super) number: u32,
     pub(super) line: Line,
-    /// `ByKey` if the line names a `topic`.
+    /// How the line's record is assigned to a partition: `ByKey` if the line has the field `topic`.
     pub(super) placement: Placement,
 }
 
@@ -26,13 +26,14 @@ pub(super) struct InputLine {
 #[derive(Debug, Default)]
 pub struct PlacedTransaction {
     pub lines: Vec<(u32, Line)>,
-    /// Set if a record with a key goes to partition 0 because its line names the topic as a stream.
+    /// A warning that a record with a key goes to partition 0, because its line addresses a topic
+    /// as a plain stream.
     pub warning: Option<String>,
 }
 
 impl TransactionInput {
-    /// The names whose partitions [`TransactionInput::place`] must know. The count of a name with
-    /// `Placement::Stream` only decides about a warning, so it may be stale.
+    /// The streams and topics whose partition counts [`TransactionInput::place`] needs. For a name
+    /// with `Placement::Stream`, a stale count is fine, because it only decides whether to warn.
     ///
     /// # Errors
     /// `too_large`, if there are more names than a transaction may have.
@@ -57,7 +58,8 @@ impl TransactionInput {
     }
 
     /// Chooses each record's partition, and joins the scheduled records into one line. A name that
-    /// `partitions` lacks stays as it is: the leader reports it, after it has looked for a retry.
+    /// is missing from `partitions` is left unchanged. The leader reports such an unknown name,
+    /// unless the transaction is a retry of a committed one.
     #[must_use]
     pub fn place(self, partitions: &BTreeMap<String, u32>) -> PlacedTransaction {
         let keyless = now_ms() as u32;
@@ -92,7 +94,8 @@ impl TransactionInput {
     }
 }
 
-/// The warning for a request that names a topic of `count` partitions as a stream. It is ASCII.
+/// The warning for a request that addresses a topic with `count` partitions as a plain stream. The
+/// text contains only ASCII.
 #[must_use]
 pub fn only_partition_zero(name: &str, count: u32) -> String {
     format!("the stream \"{}\" is only partition 0 of {count}; name it as a topic to use all", name.escape_default())
@@ -104,7 +107,8 @@ fn key_of(line: &Line) -> Option<Vec<u8>> {
     RecordFields::of(meta).key.map(Into::into)
 }
 
-/// Adds the records of `next` to `first`, if both schedule for the same target and time.
+/// Adds the records of `next` to `first`, if both lines schedule records for the same target and
+/// time. Returns whether it did.
 fn maybe_join(first: &mut Line, next: &Line) -> bool {
     let Line::Schedule { name, placement, due, records } = first else { return false };
     let Line::Schedule { name: next_name, placement: next_placement, due: next_due, records: more } = next else {

@@ -100,7 +100,8 @@ impl Admitted {
     }
 
     /// Commits a transaction through the leader. If the answer is lost, the transaction is retried
-    /// only if it has an idempotency key. A session's owner must learn of each lost attempt.
+    /// only if it has an idempotency key. A transaction in a session is not retried, because the
+    /// session's owner must learn of each lost answer.
     pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             let semantics = match request.retry {
@@ -228,8 +229,8 @@ impl Admitted {
         })
     }
 
-    /// Opens a subscription to `source`, if `position` can be resumed there. Ignores the start in
-    /// `request`.
+    /// Opens a subscription to `source` at `position`, or fails if a read cannot resume there.
+    /// Ignores the start in `request`.
     pub fn read<'a>(
         &'a self,
         source: &'a ReadSource,

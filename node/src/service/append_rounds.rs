@@ -23,20 +23,21 @@ use super::own_appends::unanswered;
 use crate::append_unit::UnitReply;
 use crate::context::NodeContext;
 
-/// The queue of a port's latest round.
+/// The queue in which a port collects concurrent appends for its next batch, called a round.
 #[derive(Debug, Default)]
 pub(crate) struct AppendRounds(Mutex<Option<mpsc::Sender<Queued>>>);
 
 impl AppendRounds {
-    /// Appends `group` at this node, together with the other appends of the current round.
+    /// Appends `group` at this node, batched with the appends of other concurrent requests.
     pub(super) async fn append(
         &self,
         context: &Arc<NodeContext>,
         caller: &Caller,
         group: &Group,
     ) -> Result<Ack, Failure> {
-        // A restricted caller's quota check may wait for the disk. A unit would cancel that check
-        // every time, and the cached result would never be updated.
+        // Do not batch a restricted caller's appends. Its quota check may wait for the disk, but a
+        // batch never waits. The check would be cancelled every time, and its cached result would
+        // never be updated.
         if caller.scope.is_some() {
             return append_alone(context, caller, group).await;
         }
@@ -53,8 +54,8 @@ impl AppendRounds {
         }
     }
 
-    /// Adds `append` to the latest round. If that round is full or closed, returns a new round
-    /// that begins with `append`.
+    /// Adds `append` to the batch (round) that is being collected. If that batch is full or closed,
+    /// starts a new one with `append`, and returns its receiver.
     fn enqueue(&self, append: Queued) -> Option<mpsc::Receiver<Queued>> {
         let mut latest = lock(&self.0);
         if let Some(Ok(place)) = latest.as_ref().map(mpsc::Sender::try_reserve) {
@@ -69,7 +70,8 @@ impl AppendRounds {
     }
 }
 
-/// Appends `group` as a unit of its own, waiting for the caller's limits.
+/// Appends `group` without batching it with other appends. Waits until the caller's limits allow
+/// it.
 async fn append_alone(context: &Arc<NodeContext>, caller: &Caller, group: &Group) -> Result<Ack, Failure> {
     let (reply, appending) = UnitReply::new(1, None);
     Box::pin(submit(Arc::clone(context), caller.clone(), vec![group.clone()], reply)).await;
@@ -119,8 +121,8 @@ impl Unit {
         let (reply, appending) = UnitReply::new(self.groups.len(), None);
         let submitting = submit(Arc::clone(context), self.caller, self.groups, reply);
 
-        // A pending future has submitted nothing, so the requests' own attempts create no
-        // duplicates.
+        // If the batch would have to wait, let each request submit its own append. This creates no
+        // duplicates, because the pending future has submitted nothing.
         if unconstrained(submitting).now_or_never().is_none() {
             for reply in self.replies {
                 let _ = reply.send(Reply::NotSubmitted);
@@ -145,10 +147,11 @@ enum Reply {
     NotSubmitted,
 }
 
-/// Maximum number of appends in a round. The port's budget for request bodies bounds their size.
+/// Maximum number of appends that a port collects in one batch (round). The port's memory budget
+/// for request bodies bounds their total size.
 const ROUND_APPENDS_MAX: usize = 256;
-/// Maximum size of a unit with several appends. It is small, because each append's answer waits for
-/// the whole unit.
+/// Maximum size of several appends that are submitted together as one unit. It is small, because
+/// each append's answer waits for the whole unit.
 const UNIT_BYTES_MAX: usize = 128 << 10;
 
 #[cfg(test)]

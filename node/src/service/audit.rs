@@ -150,8 +150,9 @@ pub(super) async fn audited<T: Send + 'static>(
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
 }
 
-/// Whether the audit log has the same request of the same caller from the last minute. A command
-/// repeats a replacement several times a second until the new node has caught up.
+/// Whether the audit log has an identical request from the same caller within the last minute. The
+/// command that replaces a member repeats its request several times a second, until the new node
+/// has caught up.
 async fn is_just_recorded(log: &ReplicatedLog, asked: &AuditEvent) -> bool {
     let asked = asked.clone();
     let has_same = move |replica: &Replica| {

@@ -189,8 +189,8 @@ fn read(context: &NodeContext, next: Index, last: Index) -> Result<Vec<Frame>, F
     Ok(frames)
 }
 
-/// The longest wait for the bucket. It is below the default timeout of clients, so that they learn
-/// the cause.
+/// How long a backup's read waits for the bucket. This is below the clients' default timeout, so
+/// that a client gets the bucket's error instead of timing out.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Execute for ArchiveRange {
@@ -214,7 +214,8 @@ impl Execute for ArchiveRange {
     }
 }
 
-/// Reads a range of a file of which this node has only the index. The client verifies it.
+/// Reads a range of an archive file from the bucket, if this node has only the file's index. The
+/// client verifies the bytes.
 fn read_object(context: &NodeContext, wanted: ArchiveRange) -> Result<Option<Vec<u8>>, ObjectFault> {
     let ArchiveRange { from, to, .. } = wanted;
     let id = FileId { serial: wanted.serial, crc: wanted.crc };
@@ -223,7 +224,8 @@ fn read_object(context: &NodeContext, wanted: ArchiveRange) -> Result<Option<Vec
     let Some(objects) = context.bucket.objects.as_ref().filter(|_| is_valid && has_index()) else { return Ok(None) };
     match context.storage.records.object_of(id) {
         Some((key, bytes)) => objects.read(&key, from..to, bytes).map(Some),
-        // A file that was replaced during the backup is no longer listed, but its object may stay.
+        // An archive file that was replaced during the backup is missing from the file list, but
+        // its object may still be in the bucket.
         None => Ok(objects.read(&Name::Archive(id).key(context.local.identity.cluster), from..to, to).ok()),
     }
 }

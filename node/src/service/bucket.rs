@@ -1,4 +1,4 @@
-//! The verification of the bucket.
+//! Handles requests to verify the objects in the bucket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ impl Execute for VerifyBucket {
 
         let uploads = &context.bucket.uploads;
         let mut run = 0;
-        // A number that this node has not given out is from an earlier leader.
+        // Start a new verification run unless the request has a run number that this node issued.
+        // Any other number comes from an earlier leader.
         uploads.requested_run.send_modify(|wanted| {
             run = self.0.filter(|run| (1..=*wanted).contains(run)).unwrap_or(*wanted + 1);
             *wanted = run.max(*wanted);

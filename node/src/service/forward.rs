@@ -2,8 +2,8 @@
 //!
 //! Each caller has one network stream to the leader, on which its appends are pipelined. The stream
 //! ends when it is idle, when the leader changes, or when the connection breaks. Appends that were
-//! sent but not answered then have an unknown outcome. When the connection is replaced for its
-//! certificates, the stream moves to the new one after its appends are answered.
+//! sent but not answered then have an unknown outcome. When a certificate renewal replaces the
+//! connection, the stream moves to the new connection after its appends are answered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -127,7 +127,7 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
     while serve_stream(&node, leader, &caller, &mut queue).await.is_continue() {}
 }
 
-/// Forwards appends on one network stream. Returns whether to go on with another.
+/// Forwards appends on one network stream. Returns whether to continue on a new network stream.
 async fn serve_stream(
     node: &NodeContext,
     leader: NodeId,

@@ -65,7 +65,7 @@ fn revision(answer: Answer) -> Result<u64, Refused> {
     }
 }
 
-/// Returns one page of the keys or changes that the caller may read.
+/// Returns one page of the keys or key changes in `range` that the caller may read.
 pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
     let scope = caller.scope.clone();
     match range {

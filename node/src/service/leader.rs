@@ -96,7 +96,8 @@ fn was_checked(failure: &Failure) -> bool {
         || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
 }
 
-/// Whether the table of idempotency keys is full. That lasts longer than a node retries.
+/// Whether `failure` says that the table of idempotency keys is full. The table stays full for
+/// longer than a node keeps retrying.
 fn lacks_keys(failure: &Failure) -> bool {
     failure.reason(Numbering::None) == Reason::KeysFull
 }

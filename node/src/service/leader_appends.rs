@@ -15,11 +15,12 @@ use crate::append_unit::{Unit, UnitReply};
 use crate::context::NodeContext;
 use crate::input::{Input, PendingAppend};
 
-/// Submits `groups` as one [`Unit`]. The future ends when they are in the protocol thread's queue.
-/// A caller's units get there in the order in which their futures were first polled.
+/// Submits the appends `groups` as one [`Unit`]. The future resolves when they are in the protocol
+/// thread's queue. A caller's units enter that queue in the order in which their futures were first
+/// polled.
 ///
 /// # Cancel safety
-/// A future that is dropped before its end has submitted nothing.
+/// A future that is dropped before it resolves has submitted nothing.
 pub(super) async fn submit(context: Arc<NodeContext>, caller: Caller, groups: Vec<Group>, reply: UnitReply) {
     let mut forbidden = Vec::new();
     let mut allowed = Vec::with_capacity(groups.len());
@@ -49,8 +50,8 @@ pub(super) async fn submit(context: Arc<NodeContext>, caller: Caller, groups: Ve
         (group, pending)
     };
     let appends = allowed.into_iter().map(pending).collect();
-    // The protocol thread must hold the last reference, because it decides when the unit is
-    // answered.
+    // Drop this reference before sending. The protocol thread must hold the last reference to
+    // `unit`, because that thread decides when the appends are answered.
     drop(unit);
     place.send(Input::Appends(appends));
 }
@@ -59,12 +60,14 @@ pub(super) async fn submit(context: Arc<NodeContext>, caller: Caller, groups: Ve
 struct Allowed {
     position: usize,
     group: Group,
-    /// Why the append is refused, unless it is the retry of a stored one.
+    /// The error for an append that this node does not accept. It does not apply if the append
+    /// turns out to be a retry of one that is already stored.
     refusal: Option<Failure>,
 }
 
-/// Replaces the appends that this node does not accept by placeholders. The replica recognises a
-/// retry in a placeholder, and refuses any other.
+/// Replaces each append that this node does not accept with a placeholder that cannot be stored.
+/// The replica acknowledges a placeholder if the append is a retry of one that is already stored,
+/// and refuses it otherwise.
 async fn mark_refused(context: &NodeContext, caller: &Caller, appends: &mut [Allowed]) {
     let permission = may_append(context, caller);
     let quota = check_quota(context, caller).await;

@@ -58,7 +58,8 @@ pub(super) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
-/// Gives the members time to report the files that were deleted just before a change of voters.
+/// Before a change of voters, waits so that the members can report snapshot or archive files that
+/// were just deleted.
 async fn await_roll_calls(log: &ReplicatedLog, change: &MemberChange) {
     let changes_voters =
         matches!(change, MemberChange::Promote { .. } | MemberChange::Remove { .. } | MemberChange::Replace { .. });

@@ -18,7 +18,8 @@ use crate::handle::NodeHandle;
 use crate::input::{Input, PendingAppend};
 use crate::refused::client_error;
 
-/// The caller's name for these appends. No certificate or token can have this name.
+/// The caller name for the appends of the program that embeds this node. No certificate or token
+/// can have this name.
 pub(super) const PROGRAM: &str = "(program)";
 /// Pause before appends are sent again. A change of leader ends it early.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
@@ -26,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Resolves to the offset of an append's first record.
 pub(crate) type Confirmation = BoxFuture<'static, Result<LogOffset, Failure>>;
 
-/// The way to the current leader. Tests put a faulty cluster in its place.
+/// Sends requests to the current leader. Tests implement this trait with a faulty cluster.
 pub(crate) trait LeaderLink: Send + Sync {
     fn open_session(&self) -> BoxFuture<'_, Result<u64, Failure>>;
 
@@ -48,12 +49,13 @@ impl OwnAppends {
     }
 }
 
-/// Submits an append of the node itself or of its program, outside the callers' limits. Resolves
-/// when later appends can no longer overtake it.
+/// Submits an append from this node itself or from the program that embeds it. The per-caller
+/// limits do not apply. Resolves when later appends can no longer overtake this one.
 pub(super) async fn send_here(log: &ReplicatedLog, group: Group) -> Confirmation {
     let (reply, answered) = oneshot::channel();
     let on_answer = move |answer: Result<Placed, Rejection>| {
-        // The program appends only to the log. A dead letter gets a stream offset, which is unused.
+        // Treat the offset as a log offset, because the embedding program appends only to the log.
+        // For a dead letter it is a stream offset, but nobody uses that result.
         let _ = reply.send(answer.map(|placed| LogOffset(placed.first)).map_err(client_error));
     };
 

@@ -1,9 +1,10 @@
-//! Opens reads, and decides what their readers have lost.
+//! Opens reads, and detects whether records that a reader still needs are gone.
 //!
-//! Native clients, commands and HTTP send a position, and [`judge`] decides whether it can be
-//! resumed. Only the records of the source count. A position whose own record is gone is valid as
-//! long as no later record of the source is gone. A Kafka fetch opens no feed, so it calls the rule
-//! for streams, [`lost_in_stream`], directly.
+//! A read's *source* is the log, one stream or a set of streams. Native clients, commands and HTTP
+//! send a position in the source, and [`judge`] decides whether the read can resume there. Only the
+//! source's own records matter. A position whose own record is gone is valid as long as no later
+//! record of the source is gone. A Kafka fetch opens no feed, so it calls the rule for streams,
+//! [`lost_in_stream`], directly.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ use crate::render::RecordId;
 pub enum ReadPosition {
     /// At an offset, a time or an end of the source.
     At(StreamStart),
-    /// After this record, which must belong to the source.
+    /// After this record, which must belong to the log or streams being read.
     After(RecordId),
 }
 
@@ -42,7 +43,8 @@ impl ReadPosition {
     }
 }
 
-/// A position that a node has issued to a reader of a stream, together with its origin.
+/// A position that a node has issued to a reader of a stream. It also identifies the stream and the
+/// log's history, which changes with each restore.
 #[derive(Debug, Clone, Copy)]
 pub struct IssuedPosition {
     /// The offset of the reader's next record.
@@ -54,8 +56,9 @@ pub struct IssuedPosition {
 }
 
 impl Admitted {
-    /// The failure for a reader of `stream`, if `position` is of another stream or history. Such a
-    /// position is valid only within the records that both share, through a fork or a restore.
+    /// Returns an error for a reader of `stream`, if `position` was issued for another stream or
+    /// another history of the log, such as before a restore. Such a position is still accepted
+    /// within the records that both sides share through a fork, or that survived the restore.
     pub fn foreign_position<'a>(
         &'a self,
         stream: &'a StreamInfo,
@@ -76,7 +79,8 @@ impl Admitted {
         })
     }
 
-    /// Whether the record before `position`, or a later one, is from the position's history.
+    /// Whether the record before `position` survived the restores since `position` was issued. If
+    /// that record has been removed, the next remaining record decides.
     async fn survives_restore(&self, stream: &StreamInfo, position: IssuedPosition) -> Result<bool, Failure> {
         let Some(last) = position.next.checked_sub(1) else { return Ok(true) };
         if last >= StreamOffset(stream.next_offset) {
@@ -91,18 +95,19 @@ impl Admitted {
     }
 }
 
-/// What a position is worth in its source.
+/// Whether a read can resume at a given position.
 enum Verdict {
-    /// The source has all its records from the position on, except those replaced by compaction.
+    /// No record from the position on is missing, except those that compaction has replaced.
     Whole,
-    /// Records at or after the position were trimmed. The failure tells which.
+    /// Records at or after the position were trimmed. The `Failure` says which records.
     Lost(Failure),
-    /// This record is of another source with the same name, or of another history of the log.
+    /// The position follows this record, which belongs to another stream or topic of the same name,
+    /// or was lost in a restore.
     Foreign(RecordId),
 }
 
-/// Opens a read of `source` at `position`. Ignores the start in `request`. If the request skips
-/// trimmed records or resumes, the feed reports losses as its first items.
+/// Opens a read of `source` at `position`. Ignores the start in `request`. If `request` sets
+/// `skip_trimmed` or `resume`, trimmed records are no error: the feed's first items report them.
 ///
 /// # Errors
 /// `trimmed` or `conflict` as [`judge`] decides; `out_of_range`; `not_found`; `forbidden`.
@@ -132,7 +137,8 @@ pub(crate) fn open<'a>(
     })
 }
 
-/// Decides whether a read that was `opened` at `position` continues where its reader stopped.
+/// Decides whether `opened`, a read that begins at `position`, continues exactly where its reader
+/// stopped.
 async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<ClientFeed>) -> Result<Verdict, Failure> {
     if let ReadPosition::After(id) = position
         && !read.has_had(id, &opened.feed).await?
@@ -169,12 +175,13 @@ pub fn lost_in_stream(from: StreamOffset, begins: StreamOffset) -> Option<Failur
     (from < begins).then(|| trimmed(message(), begins.0))
 }
 
-/// `first_offset` is a log offset or a stream offset, depending on what was trimmed.
+/// Builds a `trimmed` error. `first_offset` is a log offset or a stream offset, depending on what
+/// was trimmed.
 fn trimmed(message: String, first_offset: u64) -> Failure {
     Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
 }
 
-/// A caller's access to one source.
+/// One caller's read of the log, of a stream or of a set of streams.
 struct Read<'a> {
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -182,7 +189,7 @@ struct Read<'a> {
 }
 
 impl Read<'_> {
-    /// Opens a feed, whatever its reader has lost.
+    /// Opens a feed at `start`, without checking whether the requested records were trimmed.
     async fn open(&self, start: StreamStart, request: &SubscribeRequest) -> Result<Opened<ClientFeed>, Failure> {
         let Read { context, caller, source } = *self;
         match source {
@@ -202,15 +209,16 @@ impl Read<'_> {
         }
     }
 
-    /// Whether the record `id` is, or may have been, one of the source. `feed` reads that source.
+    /// Whether the record `id` belongs, or may once have belonged, to `self.source`. `feed` is an
+    /// open feed of that source.
     async fn has_had(&self, id: RecordId, feed: &ClientFeed) -> Result<bool, Failure> {
         let has_offset = |entry: &Header| (entry.base_offset..entry.next_offset()).contains(&id.offset);
         if let Some(entry) = self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await? {
             return Ok(entry.timestamp_ms == id.timestamp());
         }
 
-        // The record is gone. After a restore, newer records may have its offset or lower ones, and
-        // the reader would skip them.
+        // The record is gone. Reject the position if a newer record has the same or a lower offset.
+        // That can happen after a restore, and the reader would skip such a record.
         let newer_ms = id.timestamp().saturating_add(1);
         let is_newer = |entry: &Header| entry.base_offset <= id.offset && entry.timestamp_ms >= newer_ms;
         if self.find(StreamStart::Time(newer_ms), id.offset, is_newer).await?.is_some() {

@@ -118,8 +118,8 @@ fn synced(replica: &Replica, index: Index) -> Option<Vec<String>> {
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
 }
 
-/// Adds the authorities that `credentials` trust, and their chain, to the replicated state. Skips
-/// what is already stored.
+/// Adds the certificate authorities that `credentials` trust, and this node's certificate chain, to
+/// the replicated state. Skips those that are already stored.
 async fn store_authorities(log: &ReplicatedLog, credentials: &Credentials, caller: &Caller) -> Result<(), Refused> {
     let mut authorities: Vec<Vec<u8>> = credentials.authorities().map(<[u8]>::to_vec).collect();
     let chain = chain_of(credentials);
@@ -134,7 +134,8 @@ async fn store_authorities(log: &ReplicatedLog, credentials: &Credentials, calle
     Ok(())
 }
 
-/// The chain of a node under an outside authority; `None` under the cluster's own.
+/// The node's certificate chain if an external authority issued its certificate; `None` if the
+/// cluster's own authority did.
 fn chain_of(credentials: &Credentials) -> Option<Chain> {
     let intermediates = credentials.intermediates().map(<[u8]>::to_vec).collect();
     let chain = Chain { cluster: credentials.identity().cluster(), intermediates };

@@ -109,7 +109,8 @@ pub(super) fn streams_of<'a>(
     found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
 }
 
-/// Fails if only the program in the nodes may append, and `caller` is someone else.
+/// Fails if appends are reserved for the program that embeds the nodes, and `caller` is not that
+/// program.
 pub(super) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     if context.local.config.limits.direct_appends || *caller.name == *PROGRAM {
         return Ok(());
@@ -146,7 +147,8 @@ impl DiskShares {
             if is_fresh(known) {
                 return known.result.clone();
             }
-            // Concurrent requests keep the old result, so that they do not all read samples.
+            // Mark the old result as fresh, so that concurrent requests reuse it. Otherwise each of
+            // them would sample the log to estimate the caller's disk usage.
             known.at = Instant::now();
         }
 

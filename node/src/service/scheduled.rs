@@ -28,7 +28,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Pause between two checks for due records, while no record is due soon. A newly scheduled record
 /// is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
-/// A record is due soon within this time. It allows for a node whose clock is somewhat behind.
+/// A record counts as due soon if it is due within this many milliseconds. The value leaves a
+/// margin for a node whose clock is somewhat behind.
 const SOON_MS: u64 = 5_000;
 
 /// Starts the task that delivers scheduled records.
@@ -79,7 +80,8 @@ impl Rounds {
             return Ok(PAUSE);
         }
 
-        // A round takes time for each stream with waiting records, even if none of them is due.
+        // Poll less often while nothing is due soon, because each round spends time on every stream
+        // that has scheduled records.
         let pause = if survey.has_work_by(now_ms() + SOON_MS) { PAUSE } else { IDLE_PAUSE };
 
         let mut mover = std::mem::take(&mut self.mover);

@@ -342,8 +342,8 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
     blocking(find).await
 }
 
-/// Asks a machine with its own store for a snapshot, unless `newest` is recent enough for a backup.
-/// Fails until the snapshot is written.
+/// Requests a new snapshot from an embedded state machine that has its own store, unless the
+/// snapshot `newest` is recent enough for a backup. Fails while the new snapshot is being written.
 fn request_state_if_outdated(context: &NodeContext, newest: Option<&Info>) -> Result<(), Failure> {
     let requests = &context.snapshots.state_requests;
     requests.on_backup_active();
@@ -401,7 +401,8 @@ struct Stored {
     reader: BodyReader<RealDisk>,
     file: String,
     id: u64,
-    /// Keeps the file of a machine's state; `None` for a named snapshot.
+    /// Keeps the snapshot file of an embedded state machine from being deleted during the download;
+    /// `None` for a named snapshot.
     state_guard: Option<SnapshotReaderGuard>,
 }
 

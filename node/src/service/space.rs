@@ -36,7 +36,8 @@ impl Execute for DescribeSpace {
     }
 }
 
-/// Measures the holds of a leader, and publishes the largest one for the errors of appends.
+/// Measures the holds, that is, whatever keeps old data on the disk. Publishes the largest hold, so
+/// that the error of a refused append can name it. Fails unless this node is the leader.
 async fn survey_holds(log: &ReplicatedLog, storage: &Storage, local_bytes: u64) -> Result<Vec<Hold>, Refused> {
     let survey = look(log, |replica| replica.leads().then(|| replica.deferred_hold_survey())).await?;
     let survey = survey.ok_or(Rejection::NotLeader { leader: None })?;
@@ -53,7 +54,8 @@ fn local_bytes(context: &NodeContext) -> u64 {
     context.local.config.archive.local_bytes.unwrap_or(u64::MAX)
 }
 
-/// Starts the task that keeps the largest hold current while a leader has little room.
+/// Starts the task that measures what keeps the most old data on the disk. The task measures only
+/// while this node is the leader and is short of disk space.
 pub(crate) fn start(context: &NodeContext) {
     task::spawn(keep_surveying(Arc::downgrade(&context.log), Arc::downgrade(&context.storage), local_bytes(context)));
 }
@@ -77,12 +79,13 @@ async fn keep_surveying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, local_
 }
 
 impl NodeHandle {
-    /// This node's account of disk space; `None` if its file system does not report free space.
+    /// A summary of this node's disk space; `None` if its file system does not report free space.
     pub fn balance(&self) -> Option<Balance> {
         self.context.storage.space.balance()
     }
 
-    /// What has stopped the log's retention; `None` unless this node leads.
+    /// The topic or snapshot that keeps retention from trimming the log, if any. Always `None`
+    /// unless this node is the leader.
     pub fn retention_stop(&self) -> Option<RetentionStop> {
         self.context.storage.space.retention_stop()
     }
@@ -93,9 +96,9 @@ impl NodeHandle {
     }
 }
 
-/// Whether `caller` may append `group` beyond its disk share: tombstones are the only way to delete
-/// single keys of a compacted stream. They need not free anything, so they get a share of their
-/// own.
+/// Whether `caller` may append `group` although its disk quota is used up. This is allowed for
+/// tombstones, because they are the only way to delete single keys of a compacted stream. A
+/// tombstone might free no space, so tombstones are charged to a separate quota.
 pub(super) async fn waives_share(context: &NodeContext, caller: &Caller, group: &Group) -> bool {
     let Some(id) = stream_of(group.header().fence).filter(|_| has_only_tombstones(group)) else { return false };
     let is_compacted = move |replica: &Replica| replica.streams().get(id).is_some_and(|stream| stream.is_compacted());
@@ -103,7 +106,8 @@ pub(super) async fn waives_share(context: &NodeContext, caller: &Caller, group: 
         && context.storage.space.try_charge_tombstones(&caller.name, group.body().len() as u64)
 }
 
-/// Like [`waives_share`], for all records of a transaction.
+/// Whether `caller` may commit a transaction although its disk quota is used up. Each append must
+/// pass [`waives_share`], and no record may be scheduled.
 pub(super) async fn waives_share_for_steps(context: &NodeContext, caller: &Caller, steps: &[(u32, Step)]) -> bool {
     for (_, step) in steps {
         let is_waived = match step {
@@ -117,7 +121,8 @@ pub(super) async fn waives_share_for_steps(context: &NodeContext, caller: &Calle
     true
 }
 
-/// Like [`waives_share`], for all batches that a request stages in a Kafka transaction.
+/// Whether `caller` may stage `batches` in a Kafka transaction although its disk quota is used up.
+/// Each batch must pass [`waives_share`].
 pub(super) async fn waives_share_for_batches(context: &NodeContext, caller: &Caller, batches: &[Group]) -> bool {
     for batch in batches {
         if !waives_share(context, caller, batch).await {
@@ -127,7 +132,8 @@ pub(super) async fn waives_share_for_batches(context: &NodeContext, caller: &Cal
     true
 }
 
-/// Refuses a restricted caller's new `max.compaction.lag.ms` below `archive.compaction_floor`.
+/// Fails if a restricted caller changes `max.compaction.lag.ms` to a value below
+/// `archive.compaction_floor`.
 pub(super) fn check_compaction_lag(
     local: &LocalNode,
     caller: &Caller,
@@ -152,11 +158,11 @@ fn compaction_lag(settings: &Settings) -> Option<Duration> {
     settings.get(MAX_LAG)?.trim().parse().ok().map(Duration::from_millis)
 }
 
-/// The free bytes that the upload of the snapshot `name` must leave to other callers. Snapshots do
-/// not record who stored them, so all callers but admins have one share together.
+/// The number of bytes that must remain free on the disk after `caller` uploads the snapshot
+/// `name`. Snapshots do not record who stored them, so all callers except admins share one quota.
 ///
 /// # Errors
-/// The name is new, and only the admins' quarter of the names is left.
+/// The name is new, and only the quarter of the snapshot names that is reserved for admins is left.
 pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: &str) -> Result<u64, Failure> {
     let Some(balance) = context.storage.space.balance().filter(|_| caller.role != Role::Admin) else { return Ok(0) };
     let names = Arc::clone(&context.snapshots.names.borrow());
@@ -165,7 +171,8 @@ pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, 
         Capacity { limit: NAMES_MAX, of: "names of snapshots" }.check(&caller.name, count, count)?;
     }
 
-    // A snapshot may always be replaced by one of its size, which lets the log be trimmed.
+    // Always allow a snapshot to be replaced by one of the same size, because the newer snapshot
+    // lets the log be trimmed.
     let replaced = names.get(name).and_then(|named| named.current).map_or(0, |snapshot| snapshot.bytes);
     let stored: u64 = names.iter().filter_map(|(_, named)| named.current).map(|snapshot| snapshot.bytes).sum();
     let capacity = balance.capacity_bytes + stored;
@@ -177,12 +184,13 @@ pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, 
     Ok(free.map_or(for_others, |free| for_others.min(free.saturating_sub(share_left))))
 }
 
-/// After a survey of the holds, the next one waits for this multiple of its duration, within these
-/// bounds.
+/// The pause after measuring what keeps old data on the disk, as a multiple of the measurement's
+/// duration. It is clamped between `SURVEY_PAUSE_MIN` and `SURVEY_PAUSE_MAX`.
 const SURVEY_REST: u32 = 20;
 const SURVEY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(30);
 const MAX_LAG: &str = "max.compaction.lag.ms";
 const NAMED_TOPICS_MAX: usize = 8;
-/// Covers a snapshot's header and checksums, and the log's growth during a short upload.
+/// Margin added to the disk quota for snapshots. It covers a snapshot's header and checksums, and
+/// the log's growth during a short upload.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 64 << 10;

@@ -54,7 +54,7 @@ pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
 /// The name of the status field with the earliest expiry of all certificates that a node presents.
 pub const FIRST_CERTIFICATE_EXPIRES: &str = "first_certificate_expires";
-/// The name of the status field that names those of them whose renewal is overdue.
+/// The name of the status field that lists the node's certificates whose renewal is overdue.
 pub const CERTIFICATE_WARNING: &str = "certificate_warning";
 /// The name of the status field with the fingerprints of the authorities that a node trusts.
 pub const TRUSTED_AUTHORITIES: &str = "trusted_authorities";
@@ -309,8 +309,8 @@ pub const FIELDS: &[StatusField] = &[
         name: BUCKET_NUMBERS[2],
         heading: None,
         read: |context| {
-            // The summary may predate the last append. Report 0 only if that append is uploaded,
-            // because callers poll for 0.
+            // The upload summary may predate the last append. Report 0 waiting bytes only if that
+            // append is uploaded, because clients poll until they see 0.
             let summary = context.bucket.uploads.summary()?;
             let commit = Index(context.log.view.borrow().commit_index);
             let is_current = context

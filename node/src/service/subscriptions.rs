@@ -115,16 +115,18 @@ pub(super) async fn check_not_beyond(
     check_within_log(from, read_index(&context.log).await?.max(next_offset))
 }
 
-/// How a reader sees the offsets that the log's retention has expired around kept records.
+/// How a reader sees the part of the log that retention has expired, but that is not trimmed
+/// because some of its records are still kept.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Expired {
-    /// A reader of the whole log finds them trimmed.
+    /// Expired records count as trimmed. This applies to readers of the whole log.
     AreTrimmed,
-    /// A reader of streams gets the records that its streams keep there.
+    /// Records that their streams still keep are readable. This applies to readers of streams.
     MayBeKept,
 }
 
-/// The start of a subscription to the whole log, without the kinds that only other readers have.
+/// Converts the start position of a subscription to the whole log. Fails for the kinds of `Start`
+/// that apply only to other subscriptions.
 pub(crate) fn start_in_log(start: &Start) -> Result<StreamStart, Failure> {
     match *start {
         Start::Beginning => Ok(StreamStart::Beginning),

@@ -1,4 +1,4 @@
-//! Reports the usage of the shared tables.
+//! Reports how full each replicated table is. All callers share these tables.
 
 use std::sync::Arc;
 

@@ -20,7 +20,8 @@ use crate::context::zones::{PeerZone, Zones};
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::refused::Refused;
 
-/// Starts the tasks of this feature. They end with the node.
+/// Starts the tasks that learn the peers' zones and move the leadership into `raft.leader_zones`.
+/// They end with the node.
 pub(crate) fn start(context: &NodeContext) {
     task::spawn(keep_asking_peers(
         Arc::downgrade(&context.log),
@@ -98,7 +99,7 @@ async fn ask_peer(log: &ReplicatedLog, storage: &Storage, zones: &Zones, id: u64
         _ => true,
     };
 
-    // A leader with a much slower disk would hand the leadership back.
+    // Do not choose a peer with a much slower disk as leader: it would hand the leadership back.
     let slow_us = 2 * storage.write_times.recent_us() + SLOWER_DISK_US;
     let is_slow = matches!(fields.get(RECENT_WRITE_US), Some(NodeValue::Number(us)) if *us > slow_us);
     let keeps_leadership = keeps_leadership && !is_slow;
@@ -106,8 +107,8 @@ async fn ask_peer(log: &ReplicatedLog, storage: &Storage, zones: &Zones, id: u64
 }
 
 async fn keep_placing_leader(log: Weak<ReplicatedLog>, zones: Arc<Zones>) {
-    // A member whose transfer has failed is passed over for a while, because each attempt
-    // interrupts the appends.
+    // After a failed leadership transfer, skip its target for a while, because each attempt
+    // interrupts appends.
     let mut failed_at = BTreeMap::<String, Instant>::new();
 
     while let Some(log) = log.upgrade() {
@@ -154,6 +155,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a member must keep up before it gets the leadership, so that a node that restarts again
 /// and again does not get it.
 const KEPT_UP_FOR: Duration = Duration::from_secs(10);
-/// Differences between two disks below this are noise.
+/// A difference between two disks' write latencies below this many microseconds is noise.
 const SLOWER_DISK_US: u64 = 20_000;
 const RETRY_AFTER: Duration = Duration::from_secs(60);

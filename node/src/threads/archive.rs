@@ -44,7 +44,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// archive has changed. It lets archiving steps follow each other quickly.
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
-/// Replaces [`IDLE`] while a node runs out of room.
+/// Pause between two rounds of archive maintenance while a node is running out of disk space. It
+/// replaces [`IDLE`].
 const PRESSED: Duration = Duration::from_millis(200);
 /// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
 /// delay keeps slightly lagging readers of the whole log from seeing gaps. It does not apply while
@@ -53,12 +54,13 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
 /// damage.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
-/// If log segments are at most this large, the archive always keeps its reserve of disk space. The
-/// reserve is small in that case, and a disk that needs such small segments can fill up between two
-/// rounds of archive maintenance.
+/// If log segments are at most this large, the archiver reserves disk space for its work
+/// permanently. Such a reserve is small, and a disk that needs such small segments can fill up
+/// between two rounds of archive maintenance.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
-/// After a survey for retention by size, the next one waits for this multiple of its duration, but
-/// at most for [`SIZE_SURVEY_REST_MAX`]. The log outgrows `retention.bytes` meanwhile.
+/// The pause after measuring how far the log exceeds `retention.bytes`, as a multiple of that
+/// measurement's duration. The pause is capped at [`SIZE_SURVEY_REST_MAX`], because the log keeps
+/// growing meanwhile.
 const SIZE_SURVEY_REST: u32 = 10;
 const SIZE_SURVEY_REST_MAX: Duration = Duration::from_secs(5);
 /// Minimum interval between two warnings about a problem with the archive.
@@ -116,7 +118,7 @@ fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
 struct ArchiveThread<'a> {
     archiver: Archiver<RealDisk>,
     nodes: Nodes<'a>,
-    /// Serial number of the last archiving step that this thread has seen.
+    /// Serial number of the last archive step (a change of the archive files) seen by this thread.
     serial: u64,
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
@@ -124,7 +126,7 @@ struct ArchiveThread<'a> {
     /// The log's end offset at `settling_since`. This offset becomes the next value of `settled`.
     settling: LogOffset,
     settling_since: Instant,
-    /// The smallest size of the log since the start.
+    /// The smallest size that the log has had since this thread started.
     min_log_bytes: u64,
     surveys: SurveySchedule,
     size_surveyor: SizeSurveyor,
@@ -132,7 +134,7 @@ struct ArchiveThread<'a> {
     /// The index of the next archive file to verify.
     scrub_index: usize,
     next_scrub: Instant,
-    /// `None` between two passes.
+    /// The running pass that verifies all archive files; `None` between two passes.
     scrub_pass: Option<Pass>,
     roll_calls: RollCalls,
     /// When to log the next warning about the archive's current problem; `None` if there is no
@@ -141,9 +143,10 @@ struct ArchiveThread<'a> {
     reach: Option<KnownReach>,
 }
 
-/// How far back a backup could be restored when that was last determined.
+/// The cached result of the search for the earliest time to which a backup can be restored.
 struct KnownReach {
-    /// The [`FileList::as_of`] for which `earliest_ms` holds; `None` if it is only an upper bound.
+    /// The version ([`FileList::as_of`]) of the archive for which `earliest_ms` was computed;
+    /// `None` if `earliest_ms` is only an upper bound.
     as_of: Option<Index>,
     earliest_ms: u64,
     next_search: Instant,
@@ -194,9 +197,9 @@ impl<'a> ArchiveThread<'a> {
         }
     }
 
-    /// A new node waits until its addition to the cluster is committed. After a restore from a
-    /// backup, older log entries may describe more of the log as archived than really is, and the
-    /// node would delete those unarchived records.
+    /// Waits until this node's addition to the cluster is committed. If the cluster was restored
+    /// from a backup, earlier log entries may overstate how much of the log is archived. A new node
+    /// that acted on those entries would delete unarchived records.
     fn wait_until_added(&self) {
         let context = self.nodes.context;
         let me = context.local.identity.node;
@@ -287,7 +290,8 @@ impl<'a> ArchiveThread<'a> {
         })
     }
 
-    /// Runs the survey that retention by size is waiting for, if any. `None` if the node stops.
+    /// Measures how far the log exceeds `retention.bytes`, if the replica is waiting for that
+    /// measurement. Returns `None` if the node stops.
     fn maybe_survey_size(&mut self) -> Option<()> {
         let context = self.nodes.context;
         if context.local.config.retention.bytes.is_none() || Instant::now() < self.next_size_survey {
@@ -327,8 +331,9 @@ impl<'a> ArchiveThread<'a> {
         });
     }
 
-    /// Whether archiving stops yielding to appends. A log that was too large from the start, as
-    /// after an upgrade, counts only if it grows further or the disk has a limit.
+    /// Whether the log is so large that archiving must stop yielding to appends. A log may be too
+    /// large already at startup, for example after an upgrade. Such a log counts only if it grows
+    /// further, or if `archive.local_bytes` is set.
     fn is_behind(&mut self, timing: Timing) -> bool {
         let context = self.nodes.context;
         self.min_log_bytes = self.min_log_bytes.min(context.storage.reader.stats().bytes);
@@ -395,8 +400,8 @@ impl<'a> ArchiveThread<'a> {
 
     fn maybe_scrub(&mut self, now: Instant) {
         let pace = &self.nodes.context.storage.scrub_pace;
-        // Let the rate limit count the pause since the last round as available time, so that one
-        // round can verify several small archive files.
+        // Credit the scrub's rate limit with the pause since the last round, so that one round can
+        // verify several small archive files.
         self.next_scrub = self.next_scrub.max(now.checked_sub(IDLE).unwrap_or(now));
 
         while self.next_scrub <= now && now.elapsed() < IDLE {
@@ -430,7 +435,7 @@ struct Nodes<'a> {
     runtime: &'a Runtime,
     stopped: watch::Receiver<bool>,
     pace: BackgroundPace,
-    /// Whether the log has grown so far that this round does not yield to appends.
+    /// Whether the log is so large that archiving runs at full speed, without yielding to appends.
     is_behind: bool,
     /// Connections by node id; `None` for a node that did not answer.
     clients: BTreeMap<u64, Option<BulkClient>>,

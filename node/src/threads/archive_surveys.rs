@@ -2,27 +2,29 @@
 
 use std::time::{Duration, Instant};
 
-/// After a survey that finds nothing, the next one waits for this multiple of its duration.
+/// The pause after a survey of the log that finds nothing to archive, as a multiple of that
+/// survey's duration.
 pub(super) const SURVEY_REST: u32 = 50;
-/// Replaces [`SURVEY_REST`] under pressure or after a failed archive step. It is small, because
-/// appends may be refused until the next step frees space.
+/// Replaces [`SURVEY_REST`] while a node is running out of disk space, or after archiving has
+/// failed. It is small, because appends may be refused until archiving frees space.
 const URGENT_REST: u32 = 3;
-/// Limits the urgent rest, because a stalled disk or host can make any survey take very long.
+/// Upper limit for a pause computed from `URGENT_REST`. It is needed because a stalled disk or host
+/// can make any survey take very long.
 const URGENT_REST_MAX: Duration = Duration::from_secs(5);
 
-/// The result of a survey.
+/// The result of one scan of the log for something to archive.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Survey {
     pub(super) began: Instant,
     pub(super) ended: Instant,
-    /// Whether the archive changed, or has more work.
+    /// Whether the archive changed, or the archiver has more work to do.
     pub(super) is_busy: bool,
-    /// Whether a node runs out of room.
+    /// Whether a node is running out of disk space.
     pub(super) is_pressed: bool,
     pub(super) has_failed: bool,
 }
 
-/// The time of the next survey, which depends only on the last one.
+/// Decides when to scan the log for something to archive. Only the previous scan affects the time.
 #[derive(Debug)]
 pub(super) struct SurveySchedule {
     next: Instant,
@@ -34,12 +36,13 @@ impl SurveySchedule {
         SurveySchedule { next: now, is_pressed: false }
     }
 
-    /// Whether the last survey found that a node runs out of room.
+    /// Whether the last survey found that a node is running out of disk space.
     pub(super) fn is_pressed(&self) -> bool {
         self.is_pressed
     }
 
-    /// Whether a survey should run now. Refused appends end a rest that began without pressure.
+    /// Whether a survey should run now. If the node refuses appends (`is_refusing`), a survey is
+    /// due at once, unless the last survey already found that disk space is running out.
     pub(super) fn is_due(&self, now: Instant, is_refusing: bool) -> bool {
         now >= self.next || (is_refusing && !self.is_pressed)
     }
@@ -67,7 +70,7 @@ impl SurveySchedule {
 mod tests {
     use super::*;
 
-    /// Surveys of all kinds and of several durations.
+    /// `Survey` values with every combination of flags, and with several durations.
     fn all_surveys(began: Instant) -> impl Iterator<Item = Survey> {
         [1, 1_000, 60_000].into_iter().flat_map(move |ms| {
             (0..8).map(move |flags| Survey {

@@ -46,26 +46,29 @@ const FAILED: Duration = Duration::from_secs(1);
 /// Pause after a round of the scrub that had nothing to do, or that failed.
 const MEND_IDLE: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
-/// The grace period in which a reader or a restore can finish with an unneeded object.
+/// How long an unneeded object stays in the bucket, so that a reader or a restore can finish
+/// reading it.
 const GRACE_MS: u64 = 6 * HOUR_MS;
 /// The value of the monotonic clock at startup. It is far above zero, so that the clock can also
 /// express times before the start, as the saved ages of objects require.
 const STEADY_START_MS: u64 = 1 << 50;
-/// Interval at which the ages of objects and a moving recovery point are saved.
+/// Interval at which the ages of bucket objects are saved to disk. The backup's recovery point is
+/// saved as often while it advances.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// How long a node that stops tries to upload its last entries.
 const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
-/// How long a verification waits until its findings are committed.
+/// How long a verification of the bucket waits until the losses that it found are committed.
 const COMMIT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// The interval between sweeps, as a multiple of `bucket.every`: an hour by default.
+/// The interval between sweeps, which delete unneeded objects from the bucket, as a multiple of
+/// `bucket.every`. By default, that is an hour.
 const SWEEP_INTERVALS: u64 = 360;
-/// Maximum size of the log that is kept only because it may not be uploaded.
+/// Maximum size of the log entries that a node keeps only because they might not be uploaded yet.
 const HELD_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which a follower asks the leader how much of the log is uploaded.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings.
 const WARN_EVERY: Duration = Duration::from_secs(60);
-/// Maximum number of losses that a verification names.
+/// Maximum number of lost objects that the result of a bucket verification lists.
 const LOSSES_MAX: usize = 32;
 
 /// The parts of the node that the bucket thread uses.
@@ -166,12 +169,14 @@ fn settings(config: &NodeConfig, section: &BucketSection) -> Settings {
     }
 }
 
-/// Maximum number of checkpoints that are kept only because their entries may not be uploaded.
+/// Maximum number of checkpoints that a node keeps only because their entries might not be uploaded
+/// yet.
 pub(crate) fn held_checkpoints_max(config: &NodeConfig) -> usize {
     (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize
 }
 
-/// The files that keep objects' ages across restarts. The sweep deletes objects by these ages.
+/// The files that preserve the ages of bucket objects across restarts. These ages decide when the
+/// objects are deleted.
 struct Ages {
     unneeded: AgesFile,
     ahead: AgesFile,
@@ -202,7 +207,7 @@ struct BucketThread<'a> {
     uploader: BucketUploader<RealDisk>,
     /// Whether another node leads, and has no bucket.
     has_idle_leader: Cell<bool>,
-    /// The committed findings.
+    /// The missing, damaged or unreadable objects of the bucket, as committed to the log.
     findings: RefCell<Findings>,
     extent_file: RefCell<ExtentFile>,
 }
@@ -244,7 +249,8 @@ impl BucketThread<'_> {
         if uploaded >= committed {
             return Ok(());
         }
-        // Only a recovery point proves that a leader has found the folder to be this cluster's.
+        // Upload only if a recovery point is known. Nothing else proves that a leader has verified
+        // that the bucket's folder belongs to this cluster.
         if extent.is_none_or(|extent| extent.recovery_point_ms.is_none()) {
             return Err("this node knows no recovery point".to_owned());
         }
@@ -291,7 +297,8 @@ impl BucketThread<'_> {
         view.leader.filter(|leader| leader.0 == self.context.local.identity.node).map(|_| view.term.0)
     }
 
-    /// Publishes the progress, and tells the replica which entries may not be uploaded.
+    /// Keeps publishing the upload progress, and tells the replica to keep the entries that might
+    /// not be uploaded yet.
     async fn watch(&self) -> Option<()> {
         let uploads = &self.context.uploads;
         let held_max = held_checkpoints_max(&self.context.local.config);
@@ -329,7 +336,8 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Saves the extent if the saved extent overstates the backup, or lags by more than `slack`.
+    /// Saves the range of times to which the backup can be restored. Skips the write if the saved
+    /// range begins at the right time, and its end lags by at most `slack`.
     fn maybe_save_extent(&self, slack: Duration) {
         let Some(extent) = self.context.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
@@ -345,13 +353,15 @@ impl BucketThread<'_> {
         }
     }
 
-    /// The entry after which this node's log is not known to be in the bucket.
+    /// The index of the last entry that is known to be in the bucket, or that this node's log has
+    /// already deleted.
     fn known_uploaded(&self) -> Index {
         let uploaded = self.context.uploads.extent().map_or(Index::ZERO, |extent| extent.uploaded);
         uploaded.max(Index(self.context.storage.reader.base().index))
     }
 
-    /// The progress to report; `None` on a follower, unless its leader has no bucket.
+    /// The upload progress that this node reports. A follower reports `None`, unless its leader has
+    /// no bucket.
     fn progress(&self) -> Option<Progress> {
         let uploads = &self.context.uploads;
         let term = self.own_term();
@@ -366,8 +376,9 @@ impl BucketThread<'_> {
             progress.recovery_point_ms = uploads.extent().and_then(|extent| extent.recovery_point_ms);
             progress.earliest_ms = uploads.extent().and_then(|extent| extent.earliest_ms);
 
-            // All nodes have restarted during an outage. The file only informs the operator: it
-            // does not prove that the folder still fits this log.
+            // If all nodes have restarted while the bucket is unreachable, report the restorable
+            // times from `extent_file`. They only inform the operator, and do not prove that the
+            // bucket's folder still matches this log.
             if uploads.extent().is_none()
                 && progress.failing.contains_key("listing")
                 && let Some(saved) = self.extent_file.borrow().load()
@@ -394,8 +405,8 @@ impl BucketThread<'_> {
         Some(progress)
     }
 
-    /// Learns the extent of the backup from the leader. A leader that has not listed the bucket
-    /// asks all others, because it may have just started.
+    /// Polls the leader for how far the backup in the bucket reaches. A leader that has not listed
+    /// the bucket yet polls all other members instead, because it may have just started.
     async fn ask_others(&self) -> Option<()> {
         let me = self.context.local.identity.node;
         loop {
@@ -416,8 +427,9 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Adopts the extent that the leader reports, or a newer one from another node. Returns whether
-    /// that node has a bucket; `None` if it does not answer.
+    /// Asks `node` how far the backup reaches. Always adopts the leader's answer, but another
+    /// node's answer only if it is newer. Returns whether `node` has a bucket; `None` if it does
+    /// not answer.
     async fn ask(&self, node: u64) -> Option<bool> {
         let answer = Box::pin(ask_other_member(&self.context.log, node, Request::NodeValues)).await;
         let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
@@ -428,7 +440,8 @@ impl BucketThread<'_> {
         if let Some(uploaded) = number(BUCKET_UPLOADED).map(Index).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
-            // The leader's recovery point may fall, when it finds an object missing.
+            // Adopt the leader's recovery point even if it is older. It moves back when the leader
+            // finds an object missing.
             let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == node);
             let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
             self.context.uploads.extent.send_modify(adopt);
@@ -457,14 +470,16 @@ impl BucketThread<'_> {
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
 
-            // The caller's next request must see the finding.
+            // Publish the progress before the verdict, so that the caller's next request sees the
+            // losses that were found.
             let since = uploads.progress.borrow().as_ref().map(|reported| reported.since);
             uploads.report(self.progress(), since);
             uploads.verified.send_replace(Verification { run, verdict });
         }
     }
 
-    /// Records a verification's losses as findings, and waits a limited time for their commit.
+    /// Records the lost objects that a verification of the bucket has found. Waits a limited time
+    /// until they are committed to the log.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
         let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
         self.uploader.on_verified(&task, losses);
@@ -478,8 +493,9 @@ impl BucketThread<'_> {
         Some(())
     }
 
-    /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a
-    /// folder that has lost its last log objects or all its bases would look complete.
+    /// Verifies this cluster's folder in the bucket, and compares it with the leader's upload
+    /// progress. Without that comparison, a folder that has lost its last log objects or all its
+    /// backup manifests (bases) would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
         let cluster = self.context.local.identity.cluster;
         let progress = self.uploader.progress(term);

@@ -295,7 +295,8 @@ impl LogThread {
     }
 
     fn maybe_measure(&mut self, reports: &Sender<LogReport>) -> Result<(), DiskError> {
-        // The replica counts the entries, but not the unused ends of segments.
+        // The replica's estimate of the free space accounts for new entries, but not for the unused
+        // ends of segments. So measure early while little space is free.
         let may_have_drifted = self.is_low && self.unmeasured_bytes > self.wal.segment_bytes() / 2;
         let now = Instant::now();
         if now < self.next_measurement && !may_have_drifted {
@@ -385,8 +386,9 @@ impl LogThread {
     }
 
     fn idle(&mut self) -> Result<(), DiskError> {
-        // Segments can become deletable without a new trim: through a rotation, or because the last
-        // run ended while it installed a checkpoint. Index 0 keeps all checkpoints.
+        // Segments can become deletable without a new trim: when the log moves to a new segment, or
+        // if the process last exited while installing a checkpoint. Releasing index 0 deletes those
+        // segments, but no checkpoint.
         if self.released.is_none() && self.wal.is_releasing() {
             self.released = Some(Index::ZERO);
         }
@@ -411,7 +413,8 @@ impl LogThread {
         Ok(())
     }
 
-    /// Schedules or performs the preallocation that replaces the space used by `appended` bytes.
+    /// Preallocates segment space after a write of `appended` bytes. After a small write, the
+    /// preallocation is only scheduled.
     fn keep_ahead(&mut self, appended: usize) -> Result<(), DiskError> {
         self.preparing |= appended > 0;
         if appended < BULK_BYTES {

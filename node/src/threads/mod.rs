@@ -36,10 +36,11 @@ use tracing::error;
 
 use crate::errors::StartError;
 
-/// The pause before a thread's work starts again after a panic doubles within these bounds.
+/// The first pause before a thread restarts its work after a panic. Each further panic doubles the
+/// pause, up to `RESTART_PAUSE_MAX`.
 const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How often that pause looks whether the node stops.
+/// How often a thread that pauses after a panic checks whether the node is stopping.
 const STOP_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Starts a thread. The caller's [`Supervisor`], if it has one, learns of the thread's panic.

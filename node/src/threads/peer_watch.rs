@@ -20,10 +20,10 @@ use crate::metrics::{Histogram, Metric, Metrics};
 pub(super) struct PeerWatch {
     status: Arc<PeerStatus>,
     round_trips: Histogram,
-    /// The commit index at each of the last [`LOOKS_KEPT`] looks, oldest first.
+    /// The last [`LOOKS_KEPT`] periodic samples of the commit index, oldest first.
     commits: VecDeque<Index>,
-    /// When the commit index last advanced, or the whole log was last committed. Elections do not
-    /// reset it, so a stall is reported even if no leader lasts.
+    /// The last time at which the commit index advanced, or no entry was uncommitted. Elections do
+    /// not reset this time, so a stall is reported even if the leader keeps changing.
     progressed_at: Instant,
 }
 
@@ -107,7 +107,8 @@ impl PeerWatch {
     }
 }
 
-/// Why `follower` has not acknowledged the entry after `commit`, worded to follow its name.
+/// Why `follower` has not acknowledged the entry after `commit`. The text continues a sentence that
+/// begins with the follower's name.
 fn cause_of_delay(follower: &Follower, link: Option<&LinkStats>, commit: Index) -> &'static str {
     let Some(link) = link.filter(|link| link.up) else { return "is not connected" };
 
@@ -142,7 +143,9 @@ const PEER_ROUND_TRIP: Metric =
 
 /// A leader reports that it cannot commit after this time, which is the default timeout of clients.
 const STALL_AFTER: Duration = Duration::from_secs(10);
-/// Number of looks in two seconds, which is more than a follower needs on the longest path.
+/// Number of samples of the commit index that cover two seconds. That is longer than a follower
+/// needs to receive an entry, even over the longest network path.
 const LOOKS_KEPT: usize = 8;
-/// A nearby follower still keeps up after a pause of this length, which a busy host can cause.
+/// A follower that is silent for less than this always counts as alive, however short its round
+/// trip. A busy host can cause such a pause.
 const SILENCE_MAX_US: u64 = 1_000_000;

@@ -28,8 +28,8 @@ fn threads_for(processors: usize) -> usize {
     processors.saturating_sub(SERIAL_THREADS).clamp(1, DEFAULT_THREADS_MAX)
 }
 
-/// The threads that serve the connections of the HTTP port or the Kafka port. They have the normal
-/// priority: at a lower one, renewals and health checks would starve on a busy host.
+/// The threads that serve the connections of the HTTP port or the Kafka port. They run at normal
+/// priority, because lease renewals and health checks would otherwise starve on a busy host.
 #[derive(Debug, Clone, Copy)]
 pub struct PortThreads {
     name: &'static str,

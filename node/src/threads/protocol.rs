@@ -84,7 +84,8 @@ struct Protocol {
     /// Wakers of the client connections that have new answers. They fire at the end of the loop
     /// iteration, so that each client's answers are sent together.
     answered_streams: Vec<DeferredWake>,
-    /// Likewise, the units of the HTTP and Kafka ports that have new answers.
+    /// The batches of appends from the HTTP and Kafka ports that have new answers. Like
+    /// `answered_streams`, they are handled at the end of the loop iteration.
     answered_units: Vec<Arc<Unit>>,
     /// Memory reservations for the replication messages received in this loop iteration. They count
     /// against the limit for data from peers.
@@ -258,7 +259,7 @@ impl Protocol {
         }
     }
 
-    /// Handles the first of `events`, and further ones while the turn has time.
+    /// Handles `events` until the time budget of this loop iteration is spent, but at least one.
     fn on_events(&mut self, events: &mut Vec<PeerEvent>) {
         let mut waiting = events.drain(..);
         for event in waiting.by_ref() {
@@ -272,8 +273,8 @@ impl Protocol {
         events.extend(left);
     }
 
-    /// Handles `inputs` while the turn has time. Appends are only queued, so they need no time, and
-    /// at least one other input is handled.
+    /// Handles `inputs` until the time budget of this loop iteration is spent. The budget is
+    /// checked after each input except an append, which is only queued.
     fn on_inputs(&mut self, inputs: &mut Vec<Input>) -> Go {
         let now = self.now();
         let mut waiting = inputs.drain(..);

@@ -5,8 +5,8 @@
 //! sent to the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is
 //! repaired at once. The active segment is not scrubbed: its damage is found at the next start.
 //!
-//! A pass over a large log takes hours. So a regular roll call checks that the segments and the
-//! replica's [other files](NeededFile) exist, without reading them.
+//! A pass over a large log takes hours. So the scrubber also checks regularly that the segments and
+//! the replica's [other files](NeededFile) still exist, without reading them.
 //!
 //! Opening a log reads little more than segment footers, so older damage is found only by the
 //! scrubber's first pass. That pass runs at the configured rate, and later ones more slowly.
@@ -152,22 +152,21 @@ struct State {
     scrubber: Scrubber,
     /// The damaged segments that are not repaired yet.
     broken: BTreeMap<SegmentId, Broken>,
-    /// The position in the peer list of the node to ask first for missing entries. This is the peer
-    /// that last supplied entries.
+    /// The index, in the list of peers, of the peer that last supplied missing entries. That peer
+    /// is asked first the next time.
     turn: usize,
-    /// `None` between two passes.
+    /// The scrub pass in progress; `None` between two passes.
     pass: Option<Pass>,
     position: Position,
     first_pass: bool,
-    /// The damage flag as last sent to the protocol thread. While the flag is true, the node does
-    /// not vote.
+    /// Whether the protocol thread was last told that log damage keeps this node from voting.
     is_abstaining: bool,
 }
 
-/// What a pass verifies next.
+/// How far the current scrub pass has got. A pass verifies the log first, then the checkpoints.
 enum Position {
     Log(ScrubPosition),
-    /// The indexes of the checkpoints that are left.
+    /// The indexes of the checkpoints that this scrub pass has yet to verify.
     Checkpoints(Vec<Index>),
 }
 
@@ -230,7 +229,7 @@ impl State {
         }
     }
 
-    /// Checks that every file exists that the replica counts on.
+    /// Checks that the files that the replica needs still exist, and reports each missing file.
     async fn find_lost_files(&self) {
         let dir = &self.scrubber.log.local.config.data_dir;
         for file in self.needed_files().await {
@@ -247,7 +246,8 @@ impl State {
         }
     }
 
-    /// Empty if the node is stopping.
+    /// The checkpoints and other files that the replica believes to be on disk. Empty if the node
+    /// is stopping.
     async fn needed_files(&self) -> Vec<NeededFile> {
         look(&self.scrubber.log, Replica::needed_files).await.unwrap_or_default()
     }
@@ -257,8 +257,8 @@ impl State {
         let _ = self.scrubber.log.inputs.send(Input::FileLost(file)).await;
     }
 
-    /// Verifies the next piece of the log, or the next checkpoint. Returns the time from the start
-    /// of this step to the start of the next one.
+    /// Verifies the next piece of the log, or the next checkpoint. Returns the interval from the
+    /// start of this call to the start of the next call.
     async fn step(&mut self) -> Duration {
         let Some(pass) = self.pass.take().or_else(|| self.scrubber.pace.begin()) else { return PASS_PAUSE };
         let bytes = match &mut self.position {
@@ -277,7 +277,8 @@ impl State {
         time
     }
 
-    /// Verifies one piece of the log. Returns the number of bytes to count against the rate.
+    /// Verifies about `STEP_BYTES` of the log at `position`. Returns the number of bytes that count
+    /// against the scrubber's rate limit.
     async fn verify_log(&mut self, position: ScrubPosition) -> u64 {
         let (next, bytes) = match self.scrubber.reader.scrub(position, STEP_BYTES) {
             Ok(step) => (step.next, step.bytes),
@@ -313,7 +314,8 @@ impl State {
         bytes
     }
 
-    /// Prepares the next pass, and returns the pause before it.
+    /// Ends a scrub pass and rewinds to the start of the log. Returns the pause before the next
+    /// pass.
     fn finish_pass(&mut self) -> Duration {
         if std::mem::take(&mut self.first_pass) {
             info!("verified all sealed segments once since the start");
@@ -329,7 +331,8 @@ impl State {
         self.note_damage(Damage { segment, from: 0, to: 0, first_index: index.0, last_index: index.0, what });
     }
 
-    /// Makes the repair of a segment due at once, unless its damage is known already.
+    /// Schedules the immediate repair of a damaged segment, unless the segment is already known to
+    /// be damaged.
     fn note_damage(&mut self, damage: Damage) {
         if self.broken.contains_key(&damage.segment) {
             return;
@@ -347,7 +350,8 @@ impl State {
         let due: Vec<Damage> =
             self.broken.values().filter(|broken| broken.retry_at <= now).map(|broken| broken.damage.clone()).collect();
 
-        // A segment is rebuilt with the header of the next one, so the newest goes first.
+        // Repair the newest segment first, because the repair of a segment needs the header of the
+        // following segment.
         for damage in due.into_iter().rev() {
             self.scrubber.log_health.send_replace(LogHealth::repairing(&damage));
             self.tell_protocol().await;

@@ -18,8 +18,8 @@ pub(super) struct Turn<R> {
 }
 
 /// Waits for an input or the deadline, then takes the available messages from every queue. `None`
-/// means that a queue is closed because the node is stopping. It does not wait if the last turn
-/// has left something in `events` or `inputs`.
+/// means that a queue is closed because the node is stopping. Does not wait if `events` or `inputs`
+/// still hold messages from the previous loop iteration.
 ///
 /// Even a queue that is never empty cannot starve the other queues or delay the deadline. An
 /// overloaded leader therefore still sends heartbeats.
@@ -41,7 +41,8 @@ pub(super) async fn next<R, P, I>(
             () = tokio::time::sleep_until(deadline.into()) => {}
         }
     } else {
-        // The peers' connections run on this thread, and send the last turn's messages now.
+        // Yield, so that the peer connections can send the previous iteration's messages. Their
+        // tasks run on this thread too.
         tokio::task::yield_now().await;
         report = reports.try_recv().ok();
     }

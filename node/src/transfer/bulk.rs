@@ -30,8 +30,8 @@ pub(crate) struct NodeBulk {
     log: Arc<ReplicatedLog>,
     storage: Arc<Storage>,
     snapshots: SnapshotSource,
-    /// Highest entry index that a peer has requested to check for log divergence. It is stored so
-    /// that this node warns only once, although the peer repeats its requests.
+    /// Highest index of an entry that a peer has requested in order to check for log divergence.
+    /// Peers repeat such requests, and this index lets the node warn only once.
     compared: AtomicU64,
 }
 

@@ -121,8 +121,8 @@ pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
 /// `fetches` is closed.
 ///
-/// A node without room for a checkpoint asks for it again every few seconds. So the last download
-/// stays in memory for as long as the requests go on.
+/// The last downloaded checkpoint is cached in memory while requests for it keep arriving. A node
+/// that lacks the disk space to store a checkpoint requests it again every few seconds.
 async fn fetch_all<F: Future<Output = Option<Download>>>(
     mut fetches: mpsc::Receiver<Wanted>,
     inputs: mpsc::Sender<Input>,
@@ -210,7 +210,7 @@ impl FetchError {
 /// A checkpoint to fetch.
 pub(crate) struct Wanted {
     pub(crate) fetch: Fetch,
-    /// The offering node's address, if that node is not a known member.
+    /// The address of the node that offers the checkpoint, if that node is not a known member.
     pub(crate) guest: Option<RosterEntry>,
 }
 

@@ -41,7 +41,8 @@ const MARK_BYTES_MAX: u64 = 4096;
 /// comparison.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// Timeout for comparing logs with one peer, so that an unreachable peer does not hold up the other
-/// results. A comparison reads about twenty entries one by one, so thirty round trips are added.
+/// results. The caller adds thirty round-trip times, because a comparison fetches about twenty
+/// entries one by one.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
 /// Starts the task that compares logs.
@@ -108,9 +109,8 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: Index) -> Result<Opt
         return Ok(Some(true));
     }
 
-    // All three logs agree up to index `at`, which does not show whether this node or the leader is
-    // right. The peer's log still contradicts `own` if the peer's entry at `index` equals the
-    // leader's entry.
+    // All three logs agree up to index `at`, so that index does not show who is right. The peer can
+    // still side with the leader against this node, by having the leader's entry at `index`.
     let Some(theirs) = there else { return Ok(None) };
     Ok(matches!(leader.at(index).await?, Found::Entry(leaders) if leaders == theirs).then_some(false))
 }

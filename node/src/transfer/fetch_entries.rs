@@ -71,9 +71,10 @@ impl Fetcher {
         Fetcher { local: local.bulk_identity(), tls: local.tls.clone() }
     }
 
-    /// Fetches the entries that `hole` lacks, asking `peers` in order from position `turn`. Goes
-    /// through the peers again as long as entries keep arriving, because each peer may have a
-    /// different part of the range. Sets `turn` to the peer that supplied the last entries.
+    /// Fetches the entries that `hole` lacks, asking the peers in order, starting with
+    /// `peers[*turn]`. Goes through the peers again as long as entries keep arriving, because each
+    /// peer may have a different part of the range. Sets `turn` to the index of the peer that
+    /// supplied the last entries.
     ///
     /// # Errors
     /// An I/O error of this node's own disk.
@@ -178,8 +179,9 @@ impl Fetcher {
 impl Asked {
     fn of(error: &BulkError) -> Asked {
         match error {
-            // These errors say nothing about the peer's log, so the peer is asked again later. Even
-            // a rejection may come from another node that now has the peer's address.
+            // These errors say nothing about the peer's log, so the peer is asked again later. That
+            // includes a refused handshake, which may come from another node that has taken over
+            // the peer's address.
             BulkError::Refused { refusal: Refusal::Busy, .. }
             | BulkError::Unreachable { .. }
             | BulkError::Unwelcome { .. } => Asked::Away(error.to_string()),

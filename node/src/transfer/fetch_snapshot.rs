@@ -129,7 +129,8 @@ impl SnapshotFetcher {
             tls: local.tls.clone(),
             disk: RealDisk::open(&local.config.data_dir),
             bytes_per_second: local.config.snapshot.transfer_rate,
-            // A snapshot may use half of the margin, because storing one can free the log.
+            // A snapshot may use half of the disk space that is reserved as a margin for
+            // bookkeeping, because storing a snapshot can allow the log to be trimmed.
             keep_free_bytes: match storage.space.balance() {
                 Some(balance) => balance.owed_bytes.saturating_sub(balance.margin_bytes / 2),
                 None => 2 * local.config.wal.segment_bytes + LOG_MARGIN_BYTES,
@@ -399,9 +400,9 @@ const CHUNKS_AHEAD: usize = 1;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum backoff when no peer delivers a snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of consecutive rounds in which all peers are asked for a snapshot without any
-/// progress. These rounds take about half a minute. The download then starts over with another
-/// snapshot, or fails.
+/// How many times in a row all peers are asked for a snapshot while no data arrives. Together,
+/// these attempts take about half a minute. The download then starts over with another snapshot, or
+/// fails.
 const IDLE_ROUNDS_MAX: u32 = 8;
 /// The log treats the disk as full when less than this much space is free.
 const LOG_MARGIN_BYTES: u64 = 16 << 20;

@@ -173,7 +173,8 @@ impl BulkSource for RecoveringService {
     }
 
     fn frames(&self, wanted: FrameRange, max_bytes: usize) -> Result<Vec<Frame>, Refusal> {
-        // The commit index is not known for certain during the repair.
+        // Refuse a request that is limited to committed entries, because the commit index is not
+        // known for certain during the repair.
         if wanted.only == FrameFilter::Committed {
             return Err(Refusal::Busy);
         }

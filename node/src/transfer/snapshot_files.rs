@@ -163,9 +163,9 @@ async fn remove_files(local: &LocalNode, storage: &Storage, id: u64) {
     }
 }
 
-/// Removes unfinished snapshot files at startup. Partial downloads are kept if they are worth
-/// resuming. These are the downloads of the snapshots in `named` and, if `state_machine` is true,
-/// the downloads of state machine snapshots.
+/// Removes unfinished snapshot files at startup. A partial download is kept for resuming if its
+/// snapshot's id is in `named`. If `state_machine` is true, partial downloads of state machine
+/// snapshots are kept too.
 ///
 /// Complete files always stay, because log entries that refer to them may exist on other nodes.
 ///
@@ -184,8 +184,8 @@ pub(crate) fn sweep<D: Disk>(
     Ok(())
 }
 
-/// Verifies the named snapshots and those of the state machine periodically and slowly, until the
-/// node stops. Damaged files are set aside and replaced.
+/// Periodically verifies the files of named snapshots and of state machine snapshots at a limited
+/// rate, until the node stops. Damaged files are set aside and replaced.
 async fn scrub(log: Weak<ReplicatedLog>, pace: ScrubPace) {
     while let Some(files) = files_to_verify(&log).await {
         let Some(pass) = pace.begin() else { return };
@@ -198,7 +198,8 @@ async fn scrub(log: Weak<ReplicatedLog>, pace: ScrubPace) {
     }
 }
 
-/// The names of the snapshot files that this node counts on; `None` if the node is stopping.
+/// The file names of the named snapshots and state machine snapshots that this node stores; `None`
+/// if the node is stopping.
 async fn files_to_verify(log: &Weak<ReplicatedLog>) -> Option<Vec<String>> {
     let log = log.upgrade()?;
     let named = look(&log, |replica| replica.held().clone()).await.ok()?;
@@ -238,7 +239,8 @@ async fn scrub_one(log: &Weak<ReplicatedLog>, pace: &ScrubPace, pass: &Pass, fil
     };
 
     let Some(running) = log.upgrade() else { return };
-    // A missing file may have been removed on purpose. The roll call finds the others.
+    // Ignore a missing file, which may have been removed on purpose. A separate periodic check
+    // detects needed files that are missing.
     if !cause.is_missing() {
         let id = body::id_of(&file).unwrap_or_default();
         drop(task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
@@ -259,7 +261,8 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
     match body::set_aside(&disk, file) {
         Ok(aside) if body::id_of(file).is_none() => {
             error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
-            // The machine's thread lists its snapshots periodically, and tells the replica.
+            // The replica need not be told here. The state machine's thread periodically reports
+            // which of its snapshots exist.
             return;
         }
         Ok(aside) => {

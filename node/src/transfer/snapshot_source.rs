@@ -67,7 +67,8 @@ impl SnapshotSource {
 
     /// Chooses which state machine snapshot to send; its offset must be at least `offset`. Prefers
     /// the snapshot that the peer has partly downloaded (`begun`), and falls back to the newest if
-    /// that snapshot no longer exists. If there is none, a machine with its own store writes one.
+    /// that snapshot no longer exists. If no snapshot is recent enough and the state machine has
+    /// its own durable store, asks the state machine to write a snapshot.
     fn choose_own(&self, offset: LogOffset, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());

@@ -213,8 +213,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         Ok(())
     }
 
-    /// Opens the client listener for use during the repair, unless it is open already or no peers
-    /// are known.
+    /// Opens the client listener for use during the repair. Does nothing if the listener is open
+    /// already, or if no peers are known.
     async fn maybe_listen(&mut self) -> Result<(), StartError> {
         if self.server.is_some() || self.peers.is_empty() {
             return Ok(());
@@ -427,8 +427,8 @@ impl Beginning {
         }
     }
 
-    /// Whether the log can be started from: either it needs no checkpoint, or an intact checkpoint
-    /// exists.
+    /// Whether the node can start from this log: either the log was never trimmed, or an intact
+    /// checkpoint matches it.
     fn is_startable(&self, disk: &RealDisk) -> bool {
         if self.base.index == 0 {
             return true;

@@ -52,7 +52,8 @@ impl std::str::FromStr for Role {
     }
 }
 
-/// Why a certificate, a name or a role was rejected as the identity of a node, client or authority.
+/// Why a certificate does not identify a node, a client or a CA, or why a name or a role is
+/// invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {

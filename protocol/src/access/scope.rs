@@ -52,8 +52,9 @@ impl Scope {
         Ok(())
     }
 
-    /// Whether a prefix or cursor name ends with the wildcard `*`. Versions below feature level 9
-    /// reject a final `*`, so it cannot be a literal character in an older credential.
+    /// Whether a prefix or cursor name in this scope ends with the wildcard `*`. An older
+    /// credential cannot mean such a `*` literally, because versions below feature level 9 reject a
+    /// final `*`.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.items().any(|(_, text)| text.ends_with('*'))
@@ -77,14 +78,15 @@ impl Scope {
         [name, source, topic].into_iter().any(|name| self.allows(name, access))
     }
 
-    /// The access that a caller needs to a stream in order to use that stream's cursor `name`.
+    /// The access to a stream that a caller needs for using the stream's cursor `name`: `Read` if
+    /// the scope lists that cursor, otherwise `Write`.
     #[must_use]
     pub fn access_for_cursor(&self, name: &str) -> Access {
         if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }
     }
 
-    /// The key prefixes to scan when this scope lists the keys under `prefix`. They cover every key
-    /// that the scope may read, are sorted, and do not overlap.
+    /// The key prefixes to scan when a client with this scope lists the keys under `prefix`. The
+    /// returned prefixes cover every key that the scope may read, are sorted, and do not overlap.
     #[must_use]
     pub fn ranges<'a>(&'a self, prefix: &'a str) -> Vec<&'a str> {
         let narrower = |own: &'a String| {

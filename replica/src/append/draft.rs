@@ -59,10 +59,12 @@ impl EntryDraft {
         }
     }
 
-    /// Turns this empty draft into the entry that opens a session for the client with `tag`.
+    /// Turns this empty draft into a log entry that opens a session. `tag` becomes part of the
+    /// session id. It identifies a client with restricted access, and is 0 for other clients.
     pub(super) fn open_session(&mut self, ctx: &Context, sessions: &mut Sessions, request: RequestId, tag: u32) {
-        // Each process has a new seed. The time covers a virtual machine that is restored with its
-        // memory.
+        // The seed for the random session id. The Raft seed is new in each process. The time is
+        // mixed in because a virtual machine that is restored from a memory image keeps its Raft
+        // seed.
         let seed = ctx.config.raft.seed ^ self.spec.timestamp_ms;
         let index = self.index();
         let opening = Opening::new(sessions, self.feature_level, tag, index, seed);
@@ -83,12 +85,13 @@ impl EntryDraft {
         Index(self.spec.index)
     }
 
-    /// Whether `group` keeps the entry within `max_bytes`. The first append may have any size.
+    /// Whether the entry stays within `max_bytes` if the append `group` is added. An empty entry
+    /// has room for an append of any size.
     pub(super) fn has_room_for(&self, group: &Group, max_bytes: usize) -> bool {
         self.bytes == 0 || self.bytes + group.body().len() <= max_bytes
     }
 
-    /// Adds an append of `client` to the entry, unless the append is a retry or invalid.
+    /// Adds a client's append to this log entry, unless the append is a retry or is invalid.
     pub(super) fn add(
         &mut self,
         ctx: &Context,
@@ -102,7 +105,8 @@ impl EntryDraft {
         let meta = record.borrowed_meta();
         let mut target = tables.rules.resolve(header, &record, &meta, self.next_offset());
 
-        // A retry gets its first answer, even if a new append would be refused now.
+        // Detect a retry before validating: a retry gets the result of the original append, even if
+        // a new append would be refused by now.
         if let Some(placed) = self.check_sequence(tables, header, &target)? {
             return Ok(Added::Duplicate(placed));
         }
@@ -129,8 +133,8 @@ impl EntryDraft {
         Frame::seal_requiring(self.features, self.spec, chain, body, self.crc)
     }
 
-    /// Checks that the append comes next, by its sequence number, idempotency key, expected offset
-    /// and fencing token. For a retry, returns the result of the earlier attempt.
+    /// Checks an append's sequence number, idempotency key, expected offset and fencing token.
+    /// Returns the result of the earlier attempt if the append is a retry, and `None` if it is new.
     fn check_sequence(
         &self,
         tables: &AppendTables<'_>,
@@ -156,7 +160,7 @@ impl EntryDraft {
         }
     }
 
-    /// Puts a valid append into the tables and the entry.
+    /// Adds a validated append to this log entry, and records the append in the in-memory tables.
     fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &AppendTarget<'_>) -> Placed {
         let HeaderSpec { term, timestamp_ms, .. } = self.spec;
         let placed = placed(group.header(), self.index(), target.offset, term, timestamp_ms);
@@ -199,7 +203,7 @@ pub(super) enum Added {
     Duplicate(Placed),
 }
 
-/// The refusal of an append whose sequence number belongs to a transaction of the same session.
+/// The error for an append whose sequence number was already used by a transaction of its session.
 pub(crate) fn used_by_transaction(sequence: u64) -> Rejection {
     let message = format!(
         "the session has used the sequence number {sequence} for a transaction or an append to a topic, so these \

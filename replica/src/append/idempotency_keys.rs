@@ -62,8 +62,8 @@ struct KeyedAppend {
     /// The append's result. `placed.sequence` holds the digest of the records instead of a sequence
     /// number.
     placed: Placed,
-    /// How many appends earlier the same key was last used, so that a truncation can go back to
-    /// that append. 0 if the key was new.
+    /// The distance, in serial numbers, back to the previous append with the same key; 0 if there
+    /// is none. A truncation uses it to make the key refer to that earlier append again.
     reused_after: u32,
 }
 

@@ -34,7 +34,8 @@ pub(crate) struct PendingReplies {
     rounds: BTreeMap<u64, Vec<(Index, Ready)>>,
     /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
     reads: HashMap<u64, RequestId>,
-    /// Confirmed reads, each with the read index that must become readable on this node.
+    /// Linearizable reads for which leadership is confirmed. Each waits until its read index is
+    /// readable on this node.
     reads_at: VecDeque<(Index, RequestId)>,
 }
 

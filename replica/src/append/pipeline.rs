@@ -1,15 +1,15 @@
 //! The leader's pipeline: when the next log entry is proposed, and how many bytes may be in flight.
 //!
-//! An entry is *in flight* from its proposal until it is committed and durable on this node. Both
-//! rules follow the *commit time*: the time in flight of entries that queue behind few bytes. It
-//! includes the path to a majority and the disks.
+//! An entry is *in flight* from its proposal until it is committed and durable on this node. The
+//! *commit time* is the average time in flight, measured on entries with few bytes ahead of them.
+//! It includes the round trip to a majority and the disk syncs. Two rules depend on it:
 //!
 //! 1. **Spacing.** While an entry is in flight, the next one follows after an eighth of the commit
 //!    time, and not before [`SPACING_MIN_US`]. Requests that arrive meanwhile share that entry,
 //!    because each entry costs every node a sync, thread switches and packets.
-//! 2. **Window.** The bytes in flight are those that the cluster commits in two commit times. Fewer
-//!    would leave links and disks idle. More would only queue, and delay the next append of every
-//!    other client.
+//! 2. **Window.** The bytes in flight are limited to what the cluster commits in two commit times.
+//!    Fewer would leave links and disks idle. More would only queue, and delay the next append of
+//!    every other client.
 //!
 //! Measurements: `docs/decisions/replication.md`.
 
@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 
 use graven_raft::{Index, Tick};
 
-/// The entries in flight, and the limits that follow from their timing.
+/// The entries in flight, with the entry spacing and the window derived from their commit times.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     /// Oldest first.
@@ -26,11 +26,13 @@ pub(crate) struct Pipeline {
     bytes: usize,
     /// The earliest time for the next entry; `None` once it has passed, or nothing is in flight.
     next_entry_at: Option<Tick>,
-    /// The smoothed commit time; `None` before the first commit.
+    /// Moving average of the time from an entry's proposal to its commit; `None` before the first
+    /// commit.
     commit_us: Option<u64>,
-    /// The window according to the last commits, before its bounds are applied.
+    /// The window size computed from the rate of recent commits, before it is clamped.
     measured_bytes: usize,
-    /// The transport's window for the follower that completes the quorum.
+    /// The transport's window, in bytes, for the follower whose acknowledgement completes the
+    /// quorum. It is a lower bound of the pipeline's window.
     path_bytes: usize,
 }
 
@@ -44,7 +46,8 @@ struct InFlight {
 }
 
 impl Pipeline {
-    /// Sets a lower bound of the window, so that a long path is full from the first round trip on.
+    /// Sets a lower bound of the window. A high-latency link is then fully used from the first
+    /// round trip on, before any commit was measured.
     pub(crate) fn set_path_bytes(&mut self, path_bytes: u64) {
         self.path_bytes = usize::try_from(path_bytes).unwrap_or(usize::MAX);
     }
@@ -80,7 +83,8 @@ impl Pipeline {
         }
     }
 
-    /// The time until which queued requests wait for others to share their entry, if they do.
+    /// The earliest time at which the next entry may be proposed; `None` if there is no need to
+    /// wait.
     pub(crate) fn next_entry_at(&self) -> Option<Tick> {
         self.next_entry_at
     }
@@ -107,35 +111,38 @@ impl Pipeline {
         let covering_bytes = covering_bytes.min(WINDOW_BYTES_MAX as u64) as usize;
 
         if took_us <= target_us {
-            // The rate may be low only because the clients had no more to send.
+            // Never shrink the window here: the rate may be low only because the clients had no
+            // more to send.
             self.measured_bytes = self.measured_bytes.max(covering_bytes);
         } else if entry.was_queued() {
-            // At most half at once, because a single slow sync says little about the rate.
+            // Shrink the window by at most half, because one slow sync says little about the rate.
             self.measured_bytes = covering_bytes.max(self.measured_bytes / 2);
         }
     }
 }
 
 impl InFlight {
-    /// Whether the entries ahead may have lengthened this entry's time in flight. With the smallest
-    /// window no entry counts as queued, so the commit time then follows a slower path or disk.
+    /// Whether this entry may have been delayed by the entries ahead of it. Such an entry is left
+    /// out of the average commit time. At the minimum window no entry is left out, so the average
+    /// can still adapt to a slower network or disk.
     fn was_queued(&self) -> bool {
         self.bytes_ahead >= WINDOW_BYTES_MIN
     }
 }
 
-/// With this many entries in flight, a request waits a sixteenth of a commit time on average.
+/// The number of entries to propose per commit time. A request then waits for its entry a sixteenth
+/// of the commit time on average.
 const ENTRIES_PER_COMMIT: u64 = 8;
-/// An entry costs three nodes most of a millisecond of processor time, however few records it has.
-/// Coarse timers may add a millisecond.
+/// Minimum time between two entries. Even a small entry costs a three-node cluster almost a
+/// millisecond of processor time. Coarse timers may lengthen the spacing by a millisecond.
 const SPACING_MIN_US: u64 = 1_000;
-/// The shortest time that the window covers. On a fast disk, it keeps the nodes busy while one of
-/// their threads waits for a processor.
+/// The window holds at least the bytes that the cluster commits in this time. With fast disks, this
+/// keeps the nodes busy while one of their threads waits for a processor.
 const WINDOW_MIN_US: u64 = 10_000;
-/// The size of one full entry.
+/// Minimum size of the window: one full entry.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// A larger window would cost memory and reserved disk space: on a disk that fills up, a trim entry
-/// must still fit after the bytes in flight.
+/// Maximum size of the window. A larger window would need more memory and more reserved disk space,
+/// because a trim entry must still fit on a full disk after the bytes in flight.
 pub(super) const WINDOW_BYTES_MAX: usize = 4 << 20;
 
 #[cfg(test)]
@@ -144,8 +151,8 @@ mod tests {
 
     const ENTRY_BYTES: usize = 64 << 10;
 
-    /// A leader that always has more to propose, before a bottleneck of `bytes_per_us`. An entry is
-    /// committed `delay_us` after it has passed the bottleneck.
+    /// Simulates a leader that always has more to propose. Its entries pass a bottleneck with the
+    /// rate `bytes_per_us`, and each is committed `delay_us` after passing it.
     #[derive(Default)]
     struct Saturated {
         pipeline: Pipeline,
@@ -156,7 +163,7 @@ mod tests {
     }
 
     impl Saturated {
-        /// Runs for 2,000 entries, and returns the window.
+        /// Commits 2,000 entries, and returns the resulting window size.
         fn run(&mut self, bytes_per_us: usize, delay_us: u64) -> usize {
             for _ in 0..2000 {
                 while self.pipeline.has_room() {

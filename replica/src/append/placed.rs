@@ -14,7 +14,7 @@ pub struct Placed {
     /// Offset of the first record: a stream offset for an append to a stream, else a log offset.
     pub first: u64,
     pub count: u32,
-    /// The entry's term; 0 in a session's result of a transaction.
+    /// The entry's term; 0 if this is the result of a transaction in a session.
     pub term: u64,
     /// The leader's timestamp of the entry, in milliseconds since the epoch.
     pub timestamp_ms: u64,
@@ -24,7 +24,8 @@ impl Placed {
     /// The `term` that marks the result of a transaction. No entry has this term.
     pub(crate) const TRANSACTION_TERM: u64 = 0;
 
-    /// Whether this is the result of a transaction, whose `first` and `count` do not locate records.
+    /// Whether this is the result of a transaction, whose `first` and `count` do not locate
+    /// records.
     pub(crate) fn is_of_transaction(&self) -> bool {
         self.term == Placed::TRANSACTION_TERM
     }

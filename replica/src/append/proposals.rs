@@ -17,12 +17,12 @@ use crate::context::Context;
 use crate::effect::{Answer, RequestId};
 use crate::features::list::OwnEntry;
 
-/// Size limit of an entry that batches several appends. It is the size of one message to a
-/// follower, which can sync one entry while the next ones arrive.
+/// Size limit of an entry that batches several appends. It equals the size of one message to a
+/// follower, so that the follower can sync one entry while the next ones arrive.
 const FRAME_BYTES: usize = 256 << 10;
-/// Limit on the uncommitted bytes before the leader proposes an append larger than
-/// [`WINDOW_BYTES_MAX`]. A disk that does not report itself full has room for one such append, but
-/// not for that append plus a full window.
+/// An append larger than [`WINDOW_BYTES_MAX`] is proposed only while fewer than this many bytes are
+/// uncommitted. A disk that does not report itself full has room for one such append, but not for
+/// that append plus a full window.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// A request that may become part of a log entry.
@@ -96,7 +96,8 @@ impl ProposalQueue {
     /// Whether the next queued request may join the current disk write. The write has `proposed`
     /// bytes so far, of which `appended` are from appends.
     pub(crate) fn is_next_due(&self, ctx: &Context, proposed: usize, appended: usize) -> bool {
-        // A write takes half of the window, so that the other half travels while the disk syncs.
+        // Limit a disk write to half of the window of bytes in flight, so that the other half can
+        // cross the network while the disk syncs.
         let write_bytes = self.pipeline.window_bytes() / 2;
         let fits = |bytes: usize| appended == 0 || proposed + bytes <= write_bytes;
 
@@ -109,7 +110,8 @@ impl ProposalQueue {
         let is_writing = proposed == 0 && ctx.disk.is_writing();
         let keeps_pace = !ctx.disk.is_backed_up() && ctx.core.free_disks_keep_up();
 
-        // Unlike the pipeline, the log's tail includes the uncommitted entries of earlier leaders.
+        // Limit the log's uncommitted tail too. Unlike the pipeline's window, the tail includes the
+        // entries of earlier leaders.
         let is_next_large = self.queue.ahead().is_some_and(|next| next.bytes > WINDOW_BYTES_MAX);
         let tail_max = if is_next_large { proposed + TAIL_BEFORE_LARGE_BYTES } else { WINDOW_BYTES_MAX };
 

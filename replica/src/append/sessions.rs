@@ -34,8 +34,8 @@ use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
-/// Maximum number of sessions at feature levels that do not yet give each caller a share of the
-/// table.
+/// Maximum number of sessions if the cluster's feature level is too low for per-client shares of
+/// the session table.
 pub const SESSIONS_MAX: usize = 4096;
 /// Maximum number of sessions. A client uses only a few, so this is enough for thousands of
 /// concurrent processes.
@@ -321,7 +321,8 @@ impl Sessions {
         self.evict_results(index);
     }
 
-    /// Evicts the oldest results beyond [`RESULTS_MAX`], as a change of the entry `index`.
+    /// Evicts the oldest append results until at most [`RESULTS_MAX`] remain. The evictions are
+    /// undone if the entry `index` is truncated.
     fn evict_results(&mut self, index: Index) {
         while self.results > RESULTS_MAX {
             let Some(id) = self.evictable.first(|id| self.table.get(&id)?.oldest_evictable()) else { return };
@@ -576,8 +577,8 @@ mod tests {
         sessions.commit(Index(*index));
     }
 
-    /// Regression test: too many results used to evict whole sessions, even recently active ones.
-    /// Their clients then could not learn the outcome of an append in flight.
+    /// Too many append results must not evict whole sessions. The client of an evicted session
+    /// could not learn the outcome of an append in flight.
     #[test]
     fn many_busy_sessions_share_the_results_and_none_is_evicted() {
         let mut sessions = Sessions::default();

@@ -37,22 +37,23 @@ const FOREVER: StreamRetention = StreamRetention { keep: Keep::Forever, keep_byt
 /// The number of rows of each kind.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rows {
-    /// Of each of three kinds: expiring, kept for ever by restricted callers, and hidden.
+    /// The number of streams of each kind: expiring streams, streams that restricted callers keep
+    /// for ever, and hidden streams of scheduled records.
     streams: u64,
     groups: u64,
-    /// All of one stream.
+    /// The number of cursors, which all belong to one stream.
     cursors: u64,
     leases: u64,
     locks: u64,
     keys: u64,
     idempotency_keys: u64,
     sessions: u64,
-    /// Of each session.
+    /// The number of append results in each session.
     results: u64,
-    /// Of each hidden stream.
+    /// The number of scheduled records in each hidden stream.
     scheduled: u64,
     archive_files: u64,
-    /// The keys that are changed at once, spread over their table.
+    /// The number of keys that are changed at once. They are spread evenly over the key table.
     scattered_keys: u64,
 }
 
@@ -108,13 +109,14 @@ pub(super) fn filled(disk: &SimDisk, rows: Rows) -> TestNode {
 
     request(&mut node, 1..=rows.idempotency_keys, |replica, _, id| {
         let spec = GroupHeaderSpec { session: Some(KEY_BIT | id), sequence: Some(1), ..GroupHeaderSpec::default() };
-        // One client may have only a share of the keys.
+        // Spread the idempotency keys over several clients, because each client has a quota.
         replica.append_of(id % CALLERS, RequestId(1), group(b"", spec));
     });
     node
 }
 
-/// Adds the rows of all other kinds, and the stream `queue`, whose only record has been read.
+/// Fills the tables that `filled` leaves empty. Also adds a stream named `queue`, whose only record
+/// has been read.
 pub(super) fn add_other_tables(node: &mut TestNode, rows: Rows) {
     let claim = |lease| {
         let lock = LockName { kind: LockKind::Lock, name: format!("l{lease:05}") };
@@ -189,7 +191,7 @@ fn add_scheduled_records(node: &mut TestNode, rows: Rows) {
     });
 }
 
-/// A packed file with the record at `offset`.
+/// The metadata of a packed archive file that holds only the record at `offset`.
 pub(super) fn archive_file(offset: LogOffset) -> ArchiveFile {
     let packed = Packed {
         lane: FileClass::Main,
@@ -243,7 +245,7 @@ fn request<T>(
     node.input(Replica::flush);
     node.settle();
     if node.replica.waiting() != (0, 0) {
-        // The last appends wait for others to share their entry.
+        // Let time pass, because the last appends are still waiting to be batched with others.
         node.pass(10);
     }
 
@@ -251,14 +253,15 @@ fn request<T>(
     node.answers.drain(..).map(|answer| answer.expect("accepted")).collect()
 }
 
-/// Changes of keys that are as far apart as possible.
+/// Requests that put keys which are spread evenly over the whole key table.
 pub(super) fn scattered_puts(rows: Rows) -> impl Iterator<Item = KeyRequest> {
     let indexes = (0..rows.scattered_keys).map(move |nth| nth * rows.keys / rows.scattered_keys);
     indexes.map(move |index| put_under(index + 1, index % rows.leases + 1))
 }
 
-/// Puts the key `id` under the lease `id`. Keys and locks sort like their leases, so that ending
-/// some leases copies the same number of chunks in a small and in a large table.
+/// A request that puts the key number `id` under the lease `id`. Keys and locks have the same order
+/// as their leases. So ending a range of leases copies equally many chunks of a table, whether the
+/// table is small or large.
 pub(super) fn put(id: u64) -> KeyRequest {
     put_under(id, id)
 }

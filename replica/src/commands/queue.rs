@@ -79,8 +79,9 @@ pub(crate) struct Leader<'a> {
     /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
     /// the clocks of a majority of the nodes have reached.
     pub(crate) time_ms: u64,
-    /// Whether streams and groups may expire. This is `false` until the leader has logged that the
-    /// outage before its election does not count towards their idle time.
+    /// Whether idle streams and consumer groups may expire. A new leader first logs the outage
+    /// before its election, so that the outage does not count as idle time. Until then this is
+    /// `false`.
     pub(crate) counts_idle_time: bool,
 }
 
@@ -89,8 +90,8 @@ pub(crate) struct Leader<'a> {
 pub(crate) struct Draft {
     /// The encoded commands, to be logged as one entry; `None` if there is nothing to log.
     pub(crate) body: Option<Vec<u8>>,
-    /// The commands that `body` implies for another table. They are logged in the next entry, and
-    /// the answers wait for that entry's commit too.
+    /// Encoded follow-up commands for another table, which the commands in `body` make necessary.
+    /// They are logged in the next entry, and the answers wait for that entry's commit too.
     pub(crate) sequel: Option<Vec<u8>>,
     /// Whether the entry may use the reserved space of a full disk.
     pub(crate) uses_reserve: bool,

@@ -52,11 +52,12 @@ const RETRY_US: u64 = 1_000_000;
 /// the log must grow by at least this factor times the total size of the key table, the stream
 /// table and the list of archive files.
 const TABLES_SPACING: u64 = 16;
-/// The log between two checkpoints takes at most 1/`CAPACITY_PARTS` of a node's capacity, unless a
-/// checkpoint is larger.
+/// Limits the log between two checkpoints to 1/`CAPACITY_PARTS` of the node's disk capacity. The
+/// limit is never less than the size of one checkpoint or one log segment.
 const CAPACITY_PARTS: u64 = 32;
-/// The recent changes of keys take at most a segment's size divided by this number in a checkpoint,
-/// so that they cannot crowd a small disk. With segments of the default size, all of them fit.
+/// Limits the key-value table's change history in a checkpoint to 1/`KEY_HISTORY_PARTS` of a log
+/// segment, so that it cannot crowd a small disk. With segments of the default size, the whole
+/// history fits.
 const KEY_HISTORY_PARTS: u64 = 8;
 
 #[derive(Debug)]
@@ -165,7 +166,8 @@ pub(crate) struct Checkpoints {
     pub(crate) grown: u64,
     /// The size of the newest checkpoint.
     last_bytes: u64,
-    /// The part of `last_bytes` that [`TableHooks::large_bytes`] does not count.
+    /// The size of the newest checkpoint without its large tables, which
+    /// [`TableHooks::large_bytes`] measures.
     other_bytes: u64,
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
@@ -188,11 +190,13 @@ pub(crate) struct Checkpoints {
     pub(crate) first_staged: Option<Index>,
     /// The leader has finished all transactions that staged an entry at or before this index.
     pub(crate) finished_up_to: Index,
-    /// The last entry of a follower that has stalled on a full disk.
+    /// The last log index of a follower that has stalled on a full disk; the highest such index if
+    /// several have.
     pub(crate) follower_stalled_at: Option<Index>,
-    /// The entries that may not be in the bucket yet.
+    /// Delays the deletion of log entries that may not be uploaded to the bucket yet.
     pub(crate) hold: Option<LogHold>,
-    /// The day of the last checkpoint's timestamp. Initially the day of the first entry seen.
+    /// The day of the last checkpoint's timestamp, in days since the epoch. After startup, it is
+    /// initially the day of the first entry seen.
     day: Option<u64>,
     /// The log's first offset, shared with reader threads. This value is raised before any log
     /// segment is deleted.
@@ -204,7 +208,7 @@ pub(crate) struct Checkpoints {
 pub(crate) struct Encoded {
     /// `None` if the membership exceeds its size limit.
     checkpoint: Option<Checkpoint>,
-    /// [`TableHooks::large_bytes`] of the encoded tables.
+    /// The size of the checkpoint's large tables, according to [`TableHooks::large_bytes`].
     table_bytes: u64,
     /// The log growth in bytes that this checkpoint covers.
     grown: u64,
@@ -213,7 +217,7 @@ pub(crate) struct Encoded {
 #[derive(Debug, Clone, Copy)]
 struct RefusedSave {
     at: Tick,
-    /// The value of [`Checkpoints::grown`] at that time.
+    /// The value of [`Checkpoints::grown`] when the save failed.
     grown: u64,
 }
 
@@ -238,9 +242,9 @@ impl Checkpoints {
         self.unneeded = self.unneeded.max(offset);
     }
 
-    /// Allows the log to be deleted up to the last checkpoint at or before the entry `index`,
-    /// because the leader has deleted that entry. A leader deletes only trimmed or archived records
-    /// and finished transactions.
+    /// Handles the news that the leader has deleted its log up to the entry `index`. This node may
+    /// then delete its own log up to its last checkpoint at or before `index`. That is safe,
+    /// because a leader deletes only trimmed or archived records and finished transactions.
     pub(crate) fn needs_no_entries_up_to(&mut self, index: Index) {
         if let Some(kept) = self.kept.iter().rfind(|kept| kept.index <= index).copied() {
             self.needs_no_log_before(kept.next_offset);
@@ -275,14 +279,16 @@ impl Checkpoints {
         self.other_bytes + tables.large_bytes()
     }
 
-    /// Notes the size of the newest checkpoint, which has about the state of `tables`.
+    /// Records the size of the newest checkpoint. `tables` must be about the same as the tables in
+    /// that checkpoint.
     pub(crate) fn note_size(&mut self, bytes: usize, tables: &Tables) {
         self.last_bytes = bytes as u64;
         self.other_bytes = self.last_bytes.saturating_sub(tables.large_bytes());
     }
 
-    /// The usual size of the log between two checkpoints. The log is freed in steps of this size,
-    /// so it must stay well below the disk's capacity, and below what retention keeps.
+    /// The usual number of log bytes between two checkpoints. The log is freed in steps of this
+    /// size, so the size must stay well below the disk's capacity, and below retention's size
+    /// limit.
     pub(crate) fn spacing(&self, ctx: &Context, tables: &Tables) -> u64 {
         let wide = TABLES_SPACING * tables.large_bytes();
         let Some(capacity) = ctx.space.capacity else { return wide.max(ctx.config.checkpoint_bytes) };
@@ -298,14 +304,16 @@ impl Checkpoints {
             return false;
         }
 
-        // A second checkpoint after an unfinished transaction would free nothing, and would take
-        // the space that is set aside for the transaction's copy.
+        // The log cannot be deleted beyond the start of an unfinished transaction. If a checkpoint
+        // after that start exists, another one would free nothing. On a tight disk it would also
+        // take the space that the transaction needs to copy its records at commit.
         let is_held = self.first_staged.is_some_and(|first| self.kept.last().is_some_and(|kept| kept.index >= first));
         if is_held && ctx.space.room_for_files() == 0 {
             return false;
         }
 
-        // Freeing must not wait for appends, which may be refused until space is freed.
+        // If a checkpoint would allow the whole log to be deleted, it may be due early. It must not
+        // wait for more appends, because appends may be refused until space is freed.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
         if frees_all && self.would_overtake_follower(ctx) {
@@ -318,15 +326,17 @@ impl Checkpoints {
         is_urgent || grown >= self.spacing(ctx, tables)
     }
 
-    /// Whether a new checkpoint would be the first one after a stalled follower's last entry.
+    /// Whether a follower is stalled on a full disk, and a new checkpoint would be the first to
+    /// cover entries that this follower lacks.
     fn would_overtake_follower(&self, ctx: &Context) -> bool {
         let newest = self.kept.last().map_or(Index::ZERO, |kept| kept.index);
         let uncovered = newest..ctx.log.readable().index;
         self.saving == 0 && self.follower_stalled_at.is_some_and(|index| uncovered.contains(&index))
     }
 
-    /// Whether it is too early to retry a refused save. A growing log ends the delay: the disk has
-    /// space again, and entries without a later checkpoint could fill it for good.
+    /// Whether it is too early to retry a save that failed on a full disk. The delay ends early if
+    /// the log has grown by a segment, which shows that the disk has space again. Without a new
+    /// checkpoint, the new entries could fill the disk and never be deleted.
     fn awaits_retry(&self, ctx: &Context, now: Tick) -> bool {
         self.refused.is_some_and(|refused| {
             now.since(refused.at) < RETRY_US && self.grown < refused.grown + ctx.config.checkpoint_bytes
@@ -345,8 +355,8 @@ impl Checkpoints {
         // cannot cover them, so they count towards the next checkpoint. Otherwise a node with a
         // slow disk could go without a checkpoint for many log segments.
         let grown = self.grown.saturating_sub(ctx.log.tail_bytes() as u64);
-        // A bucket's log objects expire only up to a checkpoint, so a quiet log gets a checkpoint
-        // every day.
+        // Make a checkpoint every day even if the log hardly grows, because the bucket's copy of
+        // the log can expire only up to a checkpoint.
         let today = (at.timestamp_ms > 0).then_some(at.timestamp_ms / DAY_MS);
         self.day = self.day.or(today);
         let is_daily = self.hold.is_some() && self.day < today;
@@ -375,7 +385,8 @@ impl Checkpoints {
         self.is_encoding = true;
     }
 
-    /// Queues the save of an encoded checkpoint, unless an install has replaced the log meanwhile.
+    /// Queues a disk job that saves an encoded checkpoint. Discards the checkpoint instead if a
+    /// peer's checkpoint has replaced the log meanwhile.
     pub(crate) fn on_encoded(&mut self, ctx: &mut Context, mut encoded: Encoded) {
         let released = self.released;
         let Some(checkpoint) = encoded.checkpoint.take_if(|checkpoint| Index(checkpoint.base.index) >= released) else {
@@ -390,12 +401,14 @@ impl Checkpoints {
         ctx.chore(Chore::Save(Arc::new(checkpoint)), After::Saved(kept, encoded.grown));
     }
 
-    /// Gives up an encoded checkpoint, which must not be saved after an install.
+    /// Discards an encoded checkpoint without saving it. A local checkpoint must not be saved after
+    /// a peer's checkpoint has replaced the log.
     pub(crate) fn discard(&mut self, ctx: &mut Context, encoded: Encoded) {
         self.is_encoding = false;
         self.saving -= 1;
 
-        // An install can fail, and the old log then still needs its checkpoint.
+        // If the old log is still in place, keep its checkpoint due, because installing the peer's
+        // checkpoint may yet fail.
         if encoded.checkpoint.as_ref().is_some_and(|checkpoint| Index(checkpoint.base.index) >= self.released) {
             self.grown += encoded.grown;
         }
@@ -426,15 +439,17 @@ impl Checkpoints {
         self.kept.retain(|kept| kept.index != index);
     }
 
-    /// The checkpoint for a follower that needs deleted entries. That is the oldest one, unless the
-    /// follower would then lack something, because a still older one was lost.
+    /// The checkpoint to send to a follower that needs deleted entries: the oldest one. Returns
+    /// `None` if the follower would then miss live records or entries of unfinished transactions.
+    /// That can happen after an even older checkpoint was lost.
     pub(crate) fn for_followers(&self, ctx: &Context, tables: &Tables) -> Option<Kept> {
         let base = ctx.core.base().index;
         let oldest = self.kept.iter().find(|kept| kept.index >= base).copied()?;
 
         let first_needed = tables.trims.visible().first_offset.max(tables.archived_before());
         let spares_records = oldest.index == base || oldest.next_offset <= first_needed.max(self.log_begins);
-        // The follower may become leader, and then needs the entries of unfinished transactions.
+        // The checkpoint must precede all entries of unfinished transactions, because the follower
+        // needs those entries if it becomes leader.
         let spares_staged = self.first_staged.is_none_or(|first| oldest.index < first);
         (spares_records && spares_staged).then_some(oldest)
     }

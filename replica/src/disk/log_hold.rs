@@ -1,4 +1,4 @@
-//! Keeps the part of the log that still awaits its upload.
+//! Keeps log entries on disk until they are uploaded to the bucket.
 
 use graven_raft::Index;
 
@@ -7,10 +7,10 @@ use super::found::Kept;
 /// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogHold {
-    /// The entries after this index are held.
+    /// The entries after this index are kept for the upload.
     pub(crate) after: Index,
-    /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
-    /// of the bucket would fill the disk.
+    /// Entries stop being kept for the upload when they span more than this many checkpoints.
+    /// Otherwise an outage of the bucket would fill the disk.
     pub(crate) checkpoints_max: usize,
 }
 

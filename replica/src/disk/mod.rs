@@ -6,8 +6,8 @@
 //! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
 //!   `wal/src/repair.rs`; at start `node/src/transfer/startup_repair.rs`, while running
 //!   `node/src/threads/scrub.rs`.
-//! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the roll call in
-//!   `node/src/threads/scrub.rs`.
+//! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the periodic check for
+//!   missing files (roll call) in `node/src/threads/scrub.rs`.
 
 pub(crate) mod checkpoint;
 pub mod found;

@@ -85,8 +85,8 @@ impl DiskQueue {
         self.sequence
     }
 
-    /// Adds a job that persists Raft state, with `bytes` of entries from index `first` on. Returns
-    /// its sequence number.
+    /// Queues a disk job that persists Raft state, and returns the job's sequence number. `first`
+    /// is the index of the job's first log entry, if any, and `bytes` is the size of its entries.
     pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<Index>, bytes: usize) -> u64 {
         self.sequence += 1;
         self.room.reserve(bytes);

@@ -1,4 +1,4 @@
-//! Moves the leadership away from a disk that is much slower than those of a majority.
+//! Transfers leadership if the leader's disk is much slower than the disks of a majority.
 //!
 //! A leader answers only after its own sync, and proposes one write at a time. So its disk sets the
 //! pace, even if the followers alone could commit much sooner. The leader compares each of its
@@ -12,7 +12,7 @@ use graven_raft::{Core, Index, NodeId, Role, Tick, quorum};
 pub(crate) struct SlowLeader {
     /// When a majority of followers acknowledged the write that this node is still syncing.
     overtaken: Option<Tick>,
-    /// The recent writes, since the first slow one.
+    /// Counts of the slow and the fast disk writes since the first of the recent slow writes.
     streak: Option<Streak>,
 }
 
@@ -36,8 +36,8 @@ impl SlowLeader {
         }
     }
 
-    /// Call this before the core learns that a write is durable. Returns the follower that should
-    /// take over, if any.
+    /// Call this when a disk write is durable, before the Raft core learns of it. Returns the
+    /// follower that should take over leadership, if any.
     pub(crate) fn on_write(&mut self, core: &Core, now: Tick) -> Option<NodeId> {
         let overtaken = self.overtaken.take();
         if core.role() != Role::Leader {
@@ -73,8 +73,10 @@ fn has_entry(core: &Core, node: NodeId, index: Index) -> bool {
     core.progress().any(|follower| follower.node == node && follower.matched >= index && !follower.full)
 }
 
-/// A busy host delays a thread by less than this.
+/// Allowance for scheduling delays when a disk write is judged as slow. Even a busy host delays a
+/// thread by less than this.
 const NOISE_US: u64 = 20_000;
-/// A hand-over interrupts the appends, so a disk must be slow for this long and this many writes.
+/// Leadership moves only after the disk has been slow for this long, and for `WRITES_MIN` writes,
+/// because a leadership transfer interrupts appends.
 const LASTING_US: u64 = 5_000_000;
 const WRITES_MIN: u32 = 5;

@@ -1,4 +1,4 @@
-//! Plain values that effects and rejections carry for a feature.
+//! Plain data types of individual features, which appear in effects and rejections.
 
 use crate::offsets::LogOffset;
 
@@ -20,7 +20,8 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// The field `offset`, which is a `u64` because the released API of backups returns this type.
+    /// The field `offset` as a `LogOffset`. The field itself is a `u64`, because this struct is
+    /// part of the released API for backups.
     #[must_use]
     pub fn log_offset(&self) -> LogOffset {
         LogOffset(self.offset)

@@ -21,14 +21,15 @@ use crate::features::transactions::{Extension, Step, Transaction};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
-/// Lifetime of a watermark. A watermark expires so that a wrong clock cannot delay records for
-/// long.
+/// How long a watermark stays in force. The watermark is the due time up to which one round
+/// delivers scheduled records. It expires so that a wrong clock cannot delay records for long.
 const WATERMARK_US: u64 = 60_000_000;
 
 /// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
 
-/// Maximum number of hidden streams without due records that one round checks for compaction.
+/// Maximum number of hidden streams that one round of deliveries checks for compaction although
+/// none of their scheduled records is due.
 const CHECKED_MAX: usize = 1024;
 
 /// A hidden stream is not compacted while its already delivered records take at most
@@ -44,17 +45,17 @@ const FLOW_ID: u64 = u64::MAX;
 pub struct DeliveryInput {
     /// The log must be readable up to this index before deliveries are planned from this input.
     pub index: Index,
-    /// The log's first offset, and the offset after entry `index`.
+    /// The log's first offset. `log_next` is the offset after the entry `index`.
     pub(crate) log_first: LogOffset,
     pub(crate) log_next: LogOffset,
-    /// A shared copy of the table. It counts up to the log's end if there are tasks, and otherwise
-    /// as far as it is committed.
+    /// A shared copy of the stream table. If `tasks` is empty, only its committed state is used;
+    /// otherwise its uncommitted changes are used too.
     streams: Arc<Streams>,
     pub(crate) tasks: Vec<Task>,
 }
 
 impl DeliveryInput {
-    /// The hidden streams with waiting records, earliest due time first.
+    /// The hidden streams that hold undelivered scheduled records, earliest due time first.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = &Arc<Stream>> {
         let waiting = self.streams.waiting();
         waiting.filter_map(|row| if self.tasks.is_empty() { self.streams.committed(row.info.id) } else { Some(row) })
@@ -66,14 +67,16 @@ impl DeliveryInput {
         self.hidden().next().is_none()
     }
 
-    /// Whether any waiting record is due at `time_ms`, or a hidden stream needs work now.
+    /// Whether any scheduled record is due at `time_ms`, or this input already has records to
+    /// deliver or a stream to compact.
     #[must_use]
     pub fn has_work_by(&self, time_ms: u64) -> bool {
         !self.tasks.is_empty() || self.hidden().next().is_some_and(|hidden| hidden.schedule().next_due_ms <= time_ms)
     }
 }
 
-/// The work to do for one hidden stream: deliver its due records, or reclaim its space.
+/// The work to do for one hidden stream, in which scheduled records wait: deliver its due records,
+/// or reclaim its space.
 #[derive(Debug, Clone)]
 pub(crate) struct Task {
     pub(crate) hidden: Arc<Stream>,
@@ -94,8 +97,8 @@ pub struct Move {
     pub(crate) from: Arc<Stream>,
     pub(crate) appends: Vec<Group>,
     pub(crate) copies: Vec<ScheduledBatch>,
-    /// The hidden stream's `Schedule` after this move. It does not count records that were
-    /// scheduled after the round began.
+    /// The hidden stream's `Schedule` (the totals of its waiting records) after this move. It does
+    /// not count records that were scheduled after this round of deliveries began.
     pub(crate) left: Schedule,
     /// The position of the oldest batch that this move neither delivers nor copies. The hidden
     /// stream is trimmed up to this position.
@@ -103,9 +106,9 @@ pub struct Move {
 }
 
 impl Replica {
-    /// Begins a round of deliveries. The answer is a [`DeliveryInput`]. If this node is the leader
-    /// and has records to move, it fixes the due time up to which records are delivered (the
-    /// watermark). It then answers once its whole log is committed.
+    /// Begins a round of deliveries of scheduled records. The answer is a [`DeliveryInput`]. A
+    /// leader with records to move first fixes the watermark: the due time up to which this round
+    /// delivers. It then answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
         let streams = Arc::new(self.tables.streams.share());
         let log_first = self.tables.trims.visible().first_offset;
@@ -132,7 +135,8 @@ impl Replica {
         let token = self.features.schedule_watermark.map_or(0, |last| last.token + 1);
         let watermark = Watermark { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
 
-        // The streams that are not due take turns at being checked for compaction.
+        // Visit every stream that has due records. Of the other streams, check only a few for
+        // compaction, continuing where the previous round stopped.
         let due = streams.waiting().take_while(|hidden| hidden.schedule().next_due_ms <= time_ms);
         let mut later = streams.waiting_from(self.features.schedule_check.max((time_ms.saturating_add(1), 0)));
 
@@ -167,8 +171,8 @@ impl Replica {
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
 
-    /// Submits a `Move` that was planned in the current round. The request is answered when the
-    /// move is committed.
+    /// Submits a `Move` that was planned in the current round of deliveries. The request is
+    /// answered when the move is committed.
     pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
         let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
         let mut transaction = Transaction::new(steps.collect(), None);

@@ -20,7 +20,8 @@ use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
 
-/// The offset before which the log has expired.
+/// The replicated table that stores the offset before which the log's retention has expired the
+/// records.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Expiry {
     pub(crate) before: LogOffset,

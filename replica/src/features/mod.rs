@@ -1,8 +1,9 @@
-//! The features on the replicated log. Each uses the log, and the features before it in the order
-//! that `.ci/floors.py` has.
+//! The features built on the replicated log. They are layered: a feature may use the log, and the
+//! features that `.ci/floors.py` lists before it.
 //!
-//! Most have a replicated table in `table.rs`, which changes only through log entries, and the
-//! leader's checks of requests in `commands.rs`. The log reaches them only through [`list`].
+//! Most features have a replicated table in `table.rs`, which changes only through log entries, and
+//! the leader's validation of requests in `commands.rs`. The log calls the features only through
+//! [`list`].
 
 pub(crate) mod archive;
 pub mod audit;

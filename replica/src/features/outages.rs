@@ -65,7 +65,8 @@ impl Replica {
     }
 
     /// The earliest expiry time that an outage would postpone: that of a stream, a consumer group,
-    /// a replay or a transactional id. `last_ms` is the log's last timestamp.
+    /// a transactional id, or records that are kept for a while after they were read. `last_ms` is
+    /// the log's last timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
@@ -113,7 +114,8 @@ impl Tables {
 }
 
 impl OutagePart {
-    /// The first part of `outage`; `None` if the outage is to be logged in one piece.
+    /// Plans the first log entry of an outage that is logged in parts; `None` if `outage` is not to
+    /// be split into parts.
     pub(crate) fn first(tables: &Tables, outage: Outage) -> Option<OutagePart> {
         if tables.outages.latest().0.len() >= UNFINISHED_MAX {
             return None;
@@ -121,7 +123,8 @@ impl OutagePart {
         Some(OutagePart::plan(tables, outage, START, outage.until_ms)).filter(|part| part.to != Position::End)
     }
 
-    /// The next part of the oldest unfinished outage; `None` while a part is not committed.
+    /// Plans the next part of the oldest partly logged outage; `None` while the previous part is
+    /// not committed.
     pub(crate) fn next(tables: &Tables, now_ms: u64) -> Option<OutagePart> {
         let (outage, from) = tables.outages.latest().0.front()?;
         tables.outages.pending().next().is_none().then(|| OutagePart::plan(tables, *outage, from.clone(), now_ms))
@@ -149,8 +152,9 @@ impl OutagePart {
     }
 }
 
-/// The number of rows in one part. A large row counts several times.
+/// Maximum number of table rows that one part of an outage covers. A large row counts as several.
 const PART_ROWS: usize = 1024;
 
-/// A row counts once more for every this many bytes, because changing it may copy it.
+/// Bytes of a large row that count as one additional row towards `PART_ROWS`. Size matters because
+/// changing a row may copy it.
 const ROW_BYTES: usize = 1024;

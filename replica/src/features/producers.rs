@@ -55,7 +55,7 @@ pub(crate) struct ProducerBatch {
     key: Key,
     epoch: u64,
     span: Span,
-    /// Whether the sequence number has [`OLDEST_BIT`].
+    /// Whether the producer has no earlier batch in flight; see [`OLDEST_BIT`].
     is_oldest: bool,
 }
 
@@ -77,7 +77,8 @@ pub(crate) struct Row {
     recent: Recent,
 }
 
-/// The last batches, oldest first. An array, so that a batch causes no allocation.
+/// A producer's last batches in one stream, oldest first. They are kept in an array, so that adding
+/// a batch allocates nothing.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(into = "Vec<Span>", try_from = "Vec<Span>")]
 struct Recent {
@@ -130,7 +131,7 @@ impl ProducerBatch {
         Some(ProducerBatch { key, epoch: producer.epoch, span, is_oldest })
     }
 
-    /// Like [`ProducerBatch::of`], for the append with this header and first record.
+    /// Like [`ProducerBatch::of`], but takes an append's group header and first record.
     pub(crate) fn of_record(header: &GroupHeader, first: &RecordRef<'_>) -> Option<ProducerBatch> {
         let meta = Some(first.borrowed_meta()).filter(|meta| StreamHead::has_producer(meta))?;
         ProducerBatch::of(&StreamAppend::decode(header, first, &meta)?)
@@ -183,20 +184,22 @@ pub(crate) struct Producers {
     oldest: Vec<(LogOffset, Key)>,
     /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
-    /// A row that was last used before this log offset may have lost its later batches in a restore
-    /// or a recovery.
+    /// A log offset above all batches that the table had at the last restore or recovery. A
+    /// producer whose last batch is below this offset may have had later batches, which were lost.
     restored_at: LogOffset,
-    /// Only for monitoring; not in checkpoints.
+    /// The part of the log whose producers this table remembers. Only for monitoring; not stored in
+    /// checkpoints.
     window: ProducerWindow,
 }
 
-/// The range of log offsets whose batches still have their producers in the table.
+/// The range of log offsets in which the producer of every batch is still in the producer table.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct ProducerWindow {
-    /// One above the log offset of the newest evicted batch; 0 if this node has seen no eviction.
+    /// The highest log offset of any evicted producer's batch, plus 1; 0 if this node has seen no
+    /// eviction.
     pub start: LogOffset,
-    /// One above the log offset of the newest batch.
+    /// The log offset of the newest batch of any producer, plus 1.
     pub end: LogOffset,
 }
 
@@ -250,7 +253,7 @@ impl Producers {
         }
     }
 
-    /// The lowest log offset above every [`Row::used_at`].
+    /// The highest [`Row::used_at`] plus 1; 0 if the table is empty.
     fn used_end(&self) -> LogOffset {
         self.rows.values().map(|row| row.used_at.saturating_add(1)).max().unwrap_or(LogOffset::ZERO)
     }
@@ -379,11 +382,12 @@ pub(crate) fn validate_sequence(
 /// A decoded log entry that changes producers.
 #[derive(Debug)]
 pub(crate) enum ProducerEntry {
-    /// Batches, each with its log offset.
+    /// Appended batches of idempotent producers, each with its log offset.
     Appended(Vec<(LogOffset, ProducerBatch)>),
     /// The ids of dropped streams.
     Dropped(Vec<u64>),
-    /// A restore or a recovery, which may have lost the end of the log.
+    /// The cluster was restored from a backup or recovered from a disaster, so the end of the log
+    /// may be lost.
     Restored,
 }
 

@@ -14,7 +14,8 @@ use crate::effect::Now;
 use crate::features::list::Tables;
 use crate::hooks::ReplicaHooks;
 
-/// The base of the numbers that stand for marks in a follower's report. Any large number would do.
+/// The constant with which a [`ColdCopy`] is combined to encode it in a follower's status report.
+/// Any large number would do.
 const REPORTED_MARK: u64 = 0xC01D_C0B1_0000_0000;
 
 /// The operator's statement that a node's files are an older copy.
@@ -27,12 +28,13 @@ pub struct ColdCopy {
 }
 
 impl ColdCopy {
-    /// The number that stands for this mark in a follower's report.
+    /// Encodes this value as one number, for a follower's status report.
     pub(crate) fn reported(self) -> u64 {
         REPORTED_MARK ^ (self.history << 1 | u64::from(self.keeps_tokens))
     }
 
-    /// Whether readers see a later history.
+    /// Whether the return to this cold copy is complete: readers see a history that began after the
+    /// copy's history.
     pub(crate) fn is_over(self, tables: &Tables) -> bool {
         tables.histories.visible().current() > self.history
     }
@@ -44,7 +46,8 @@ impl Replica {
         self.ctx.cold_copy = (!copy.is_over(&self.tables)).then_some(copy);
     }
 
-    /// Adopts the mark of a follower. `reported` are the numbers in the follower's report.
+    /// If a follower reports that it has started from a cold copy, this leader acts as if it had
+    /// done so too. `reported` are the numbers in the follower's status report.
     pub(crate) fn maybe_adopt_cold_copy(&mut self, reported: &[u64]) {
         if !self.ctx.leads() || self.ctx.cold_copy.is_some() {
             return;
@@ -55,14 +58,15 @@ impl Replica {
         self.ctx.cold_copy = marks.into_iter().find(|mark| reported.contains(&mark.reported()));
     }
 
-    /// Proposes the entries that begin a new history, if this leader is marked and can do so now.
-    /// Returns whether it has proposed all of them.
+    /// Proposes the entries that begin a new history of the log, if the cluster has gone back to a
+    /// cold copy and this leader can propose them now. Returns whether it has proposed all of them.
     pub(crate) fn maybe_begin_history(&mut self, now: Now) -> bool {
         let Some(copy) = self.ctx.cold_copy.filter(|copy| self.histories().current() <= copy.history) else {
             return false;
         };
 
-        // The entry's timestamp names the history, and fences and revisions continue from it.
+        // The timestamp of the membership entry becomes the id of the new history. Fencing tokens
+        // and revisions also continue from that timestamp.
         let time_ms = timestamp(&self.ctx, &self.reports, now);
         let knows_time = cluster_time(&self.ctx, &self.reports, now).is_some() && time_ms > copy.history;
         if !knows_time || !self.ctx.core.may_change_membership() {
@@ -72,8 +76,8 @@ impl Replica {
         let Ok(body) = members.encode_voiding_sessions() else { return false };
         let beginning = ControlEntry { kind: Kind::Membership, body, membership: Some(members.membership()) };
 
-        // The membership entry comes last. If this leader fails before it, the next one repeats
-        // what is missing.
+        // Propose the membership entry last. If this leader fails before then, the next leader
+        // proposes the entries that are still missing.
         for entry in self.dismissals(copy, time_ms) {
             if self.propose(now, entry).is_err() {
                 return false;

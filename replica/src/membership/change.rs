@@ -81,10 +81,12 @@ pub enum ChangeRefused {
     /// change.
     #[error("{name} lacks {files} files of the archive; the voters can change when it has fetched them")]
     LacksArchive { name: String, files: u64 },
-    /// Like [`ChangeRefused::LacksArchive`], for a named snapshot or the state of a machine.
+    /// Like [`ChangeRefused::LacksArchive`], but a named snapshot or the embedded state machine's
+    /// state is missing.
     #[error("{name} lacks {item}; the voters can change when it has fetched that")]
     Lacks { name: String, item: String },
-    /// No running member has these items, so no new voter can fetch them.
+    /// No running member has the snapshots, state or archive named in `items`, so no new voter can
+    /// fetch them.
     #[error(
         "no running member has {}; start a member that has, or add --allow-loss to change the voters all the same",
         .items.join(", or ")

@@ -110,12 +110,14 @@ struct Asking {
     round: u64,
     until: Tick,
     on_loss: OnLoss,
-    /// The earliest time for the next check of the inventory.
+    /// The earliest time at which to check again whether the new voters have the required snapshots
+    /// and archive files.
     recheck_at: Tick,
 }
 
 impl Asking {
-    /// Checks that the voters of `next` can take over.
+    /// Checks that enough voters of the membership `next` are alive, and have the required
+    /// snapshots and archive files.
     fn check(
         &mut self,
         ctx: &Context,
@@ -200,7 +202,8 @@ impl MembershipChange {
     }
 
     /// Returns the pending change of voters once a majority of the new voters has answered a
-    /// heartbeat, and has the inventory. Refuses the request after an election timeout.
+    /// heartbeat, and has the required snapshots and archive files. Refuses the request after an
+    /// election timeout.
     pub(crate) fn next_asked(
         &mut self,
         ctx: &mut Context,

@@ -23,14 +23,16 @@ use crate::hooks::{KeptFiles, TableHooks};
 use crate::offsets::LogOffset;
 use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 
-/// What a change of voters does about items that no running member has.
+/// What a change of voters does if no running member has a required snapshot, state machine's state
+/// or archive file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLoss {
     Refuse,
     Proceed,
 }
 
-/// The leader's view of the inventory.
+/// The leader's view of which members have the snapshots and archive files that every node must
+/// keep.
 #[derive(Clone, Copy)]
 pub(crate) struct Inventory<'a> {
     reports: &'a FollowerReports,
@@ -44,7 +46,8 @@ enum Item<'a> {
     Archive { fingerprint: u64, files: u64 },
 }
 
-/// How much of an item a member has.
+/// How much a member has of one required item: a named snapshot, the state machine's state, or the
+/// archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holding {
     /// The member lacks this many files of the item; 0 if it has the item.
@@ -61,7 +64,8 @@ impl<'a> Inventory<'a> {
         Inventory { reports, tables }
     }
 
-    /// Checks that each joining member of `next`, and a majority of its voters, has every item.
+    /// Checks that all required snapshots and archive files are held by each joining member of
+    /// `next`, and by a majority of the voters of `next`.
     pub(crate) fn check_voters(
         self,
         ctx: &Context,
@@ -131,15 +135,16 @@ impl<'a> Inventory<'a> {
         self.items(ctx).into_iter().filter(|item| !matches!(item, Item::Archive { .. })).filter_map(shortfall).collect()
     }
 
-    /// Whether `member` runs and says that it lacks `item`. A report on a state that is merely
-    /// outdated does not count.
+    /// Whether `member` is running and has reported that it lacks `item`. For the state machine's
+    /// state, a report that is merely outdated does not count as a lack.
     fn reports_lack(self, ctx: &Context, now: Tick, member: &Member, item: Item<'_>) -> bool {
         let is_current = item != Item::MachineState
             || self.reports.machine_of(ctx, NodeId(member.id)) == Some(MachineState::Missing);
         is_current && matches!(self.holding(ctx, now, member, item), Holding::Lacks(1..))
     }
 
-    /// All items, as of the end of the log.
+    /// Everything that each node must keep beside its log, according to all log entries, committed
+    /// or not.
     fn items(self, ctx: &Context) -> Vec<Item<'a>> {
         let snapshots = self.tables.kept_snapshots().map(|(name, id)| Item::Snapshot { name, id });
         let mut items: Vec<Item<'a>> = snapshots.collect();
@@ -157,8 +162,8 @@ impl<'a> Inventory<'a> {
         items
     }
 
-    /// The number of files of `item` that even its best running holder lacks. It is 0 as long as a
-    /// running member has not reported.
+    /// The smallest number of files of `item` that any running member lacks. It is 0 as long as
+    /// some running member has not reported.
     fn lost_files(self, ctx: &Context, now: Tick, item: Item<'_>) -> u64 {
         let members = ctx.members.newest().into_iter().flat_map(Members::present);
         let lacking = members.filter_map(|member| match self.holding(ctx, now, member, item) {
@@ -180,8 +185,9 @@ impl<'a> Inventory<'a> {
             Item::Snapshot { id, .. } => Holding::Lacks(u64::from(!report.held.contains(&id))),
             Item::MachineState => {
                 let Some(state) = self.reports.machine_of(ctx, node) else { return Holding::Exempt };
-                // A state that reaches the node's own log is enough. But the report is outdated if
-                // this leader may have replaced that log by a checkpoint since.
+                // The member has the state if its snapshot leaves no gap to its own log. But its
+                // report of that is outdated if this leader may since have replaced the member's
+                // log by a checkpoint.
                 let reaches_own_log =
                     matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index);
                 let covers_trims = LogOffset(report.snapshot) >= self.tables.trims.latest().first_offset;
@@ -231,9 +237,9 @@ fn is_running(ctx: &Context, now: Tick, member: &Member) -> bool {
 }
 
 impl Replica {
-    /// The named snapshots and machine states that fewer than a majority of the voters has, or that
-    /// a running member lacks, and the checkpoint for a follower if this node has lost it. `None`
-    /// unless this node leads.
+    /// Lists each named snapshot or state machine's state that a running member lacks, or that
+    /// fewer than a majority of the voters has. Also lists the checkpoint that a follower needs, if
+    /// this node has lost it. `None` unless this node leads.
     #[must_use]
     pub fn shortfalls(&self, now: Tick) -> Option<Vec<Shortfall>> {
         if !self.leads() {
@@ -255,7 +261,8 @@ impl Replica {
         Some(shortfalls)
     }
 
-    /// Whether this node leads, and a change of voters depends on any file beside the log.
+    /// Whether this node leads, and new voters would need snapshots or archive files in addition to
+    /// the log.
     #[must_use]
     pub fn has_inventory(&self) -> bool {
         self.leads() && !Inventory::new(&self.reports, &self.tables).items(&self.ctx).is_empty()

@@ -29,15 +29,16 @@ pub(crate) const HELD_MAX: usize = 256;
 /// disk space come after the marker. These two numbers have no fields of their own, because the
 /// message's format is released and cannot change.
 const ROOM_FOLLOWS: u64 = 0;
-/// The number in a report's list of ids that stands for [`MachineState::Missing`]. The numbers
-/// after it stand for [`MachineState::ReachesLog`], as of the indexes from 0 on.
+/// Encodes [`MachineState::Missing`] in a status report's list of ids. [`MachineState::ReachesLog`]
+/// is encoded as this number plus 1 plus its `as_of` index.
 const MACHINE_STATE: u64 = 0xFFFF_F000_0000_0000;
 
 /// Whether a node can rebuild the state of its embedded machine from its own files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MachineState {
     Missing,
-    /// The log begins at or before the newest snapshot. `as_of` is the node's readable index.
+    /// The node can rebuild the state, because its log begins at or before its newest snapshot.
+    /// `as_of` is the node's last readable index at the time of the report.
     ReachesLog {
         as_of: Index,
     },
@@ -67,7 +68,8 @@ pub(crate) struct Heard {
     /// The follower's limit in the [account](crate::space::account) of disk space; `None` if the
     /// follower has not reported its free space.
     pub(crate) limit: Option<i64>,
-    /// Whether the follower lags so far that `limit` does not account for its whole backlog.
+    /// Whether the follower lags so far that `limit` accounts for only a part of the entries that
+    /// the follower must still store.
     pub(crate) is_far_behind: bool,
 }
 
@@ -79,7 +81,8 @@ pub(crate) struct FollowerReports {
     own: Report,
     /// What this node reports about its archive files; see `features/archive/holders.rs`.
     archive: Vec<u64>,
-    /// Whether the newest snapshot of this node's state machine reaches the node's log.
+    /// Whether this node's log begins at or before the newest snapshot of its state machine, so
+    /// that there is no gap between them.
     state_reaches_log: bool,
     has_news: bool,
     sent: Option<Tick>,
@@ -221,8 +224,9 @@ impl FollowerReports {
     }
 }
 
-/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
-/// in its report. `None` if the node has not reported on that list.
+/// The number of archive files that a node lacks, decoded from `reported`, the numbers in its
+/// status report. `fingerprint` identifies the list of files, and `files` is its length. `None` if
+/// the node has not reported on that list.
 pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
     reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
 }

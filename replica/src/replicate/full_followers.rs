@@ -21,12 +21,14 @@ use crate::effect::{Effect, Now};
 #[derive(Debug, Default)]
 pub(crate) struct FullFollowers {
     looked: Option<Tick>,
-    /// The last entry of each follower that was full and behind at the last look.
+    /// The match index of each follower that, at the previous check, had a full disk and lacked
+    /// committed entries.
     behind: BTreeMap<NodeId, Index>,
 }
 
 impl FullFollowers {
-    /// Helps the full followers that have stored nothing since the last look.
+    /// Finds the followers with a full disk that have stored nothing since the previous check, and
+    /// tells them how much of their log they may delete.
     pub(crate) fn look(&mut self, ctx: &mut Context, checkpoints: &mut Checkpoints, now: Now) {
         if self.looked.is_some_and(|looked| now.tick.since(looked) < LOOK_EVERY_US) {
             return;
@@ -50,7 +52,8 @@ impl FullFollowers {
     }
 }
 
-/// Handles the leader's notice on a follower.
+/// Handles, on a follower, the leader's notice of how much of its log is deleted. If this
+/// follower's disk is full, it may delete as much.
 pub(crate) fn on_notice(ctx: &Context, checkpoints: &mut Checkpoints, notice: &Report) {
     if let [leaders_base] = notice.held[..]
         && ctx.disk.is_full
@@ -59,5 +62,6 @@ pub(crate) fn on_notice(ctx: &Context, checkpoints: &mut Checkpoints, notice: &R
     }
 }
 
-/// Much longer than a follower with space takes to store an entry.
+/// Interval between checks for stalled followers. It is much longer than a follower with disk space
+/// takes to store an entry.
 const LOOK_EVERY_US: u64 = 250_000;

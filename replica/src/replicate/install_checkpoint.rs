@@ -49,7 +49,8 @@ pub(crate) struct Installs {
     offers: BTreeMap<NodeId, Tick>,
     /// Since when followers have waited for a checkpoint that this leader does not have.
     lacking_since: Option<Tick>,
-    /// The number of times that this node has tried to hand over for that reason.
+    /// How often this node has tried to hand over the leadership because it had no checkpoint to
+    /// offer.
     hand_overs: usize,
     fetching: Option<Fetch>,
     /// The last checkpoint that this node started to fetch. The field is cleared once the node has
@@ -73,7 +74,8 @@ pub(crate) struct Installing {
 #[derive(Debug)]
 pub(crate) struct Decoded {
     fetch: Fetch,
-    /// `None` if the fetch failed, or has brought another checkpoint or a malformed one.
+    /// The checkpoint and its decoded state. `None` if the fetch failed, or returned a malformed
+    /// checkpoint or not the requested one.
     found: Option<(Checkpoint, State)>,
 }
 
@@ -201,7 +203,7 @@ impl Installs {
         ctx.effects.push_back(Effect::Fetch(fetch));
     }
 
-    /// Handles the checkpoint for [`Effect::Fetch`]; `None` if the fetch failed.
+    /// Handles the result of an [`Effect::Fetch`]. `checkpoint` is `None` if the fetch failed.
     pub(crate) fn fetched(&mut self, ctx: &mut Context, token: u64, checkpoint: Option<Checkpoint>) {
         let Some(fetch) = self.fetching.filter(|fetch| fetch.token == token) else { return };
         let cluster = ctx.config.cluster;

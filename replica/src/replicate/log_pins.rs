@@ -81,8 +81,8 @@ impl Pin {
         } else if held > max_held {
             Some(Over::Loudly("the log grew by more than is kept for a transfer"))
         } else if held > 0 && follower.full && follower.matched >= self.index {
-            // The follower has the checkpoint, but cannot reach the entries that would free its
-            // disk. A newer checkpoint skips them.
+            // The follower has installed the checkpoint, but its disk is too full to store the log
+            // up to the trims that would free space. A newer checkpoint lets it skip those entries.
             Some(Over::Loudly("its disk is full"))
         } else if held > 0 && now.since(self.since) > PIN_US_MAX {
             Some(Over::Loudly("it took longer than the log is kept for a transfer"))

@@ -41,7 +41,7 @@ impl EntrySender {
         ctx.effects.push_back(Effect::Load(load));
     }
 
-    /// Handles the frames read for [`Effect::Load`]; empty if the read failed.
+    /// Handles the result of an [`Effect::Load`]. `frames` is empty if the read failed.
     pub(crate) fn loaded(&mut self, ctx: &mut Context, now: Now, token: u64, frames: Vec<Frame>) {
         let Some(append) = self.0.remove(&token) else { return };
         if ctx.core.term() != append.head.term || !ctx.leads() {

@@ -1,9 +1,10 @@
-//! The account of disk space, which decides whether a request is admitted.
+//! Accounting of disk space, which decides whether a request is admitted.
 //!
-//! Each node has a *limit*: the total of [`Written`] at which only the node's own obligations would
-//! still fit on its disk. Followers report their limits. *Room* is a limit minus the bytes written,
-//! minus the pending copies of staged and scheduled records. The leader charges each entry to all
-//! nodes when it proposes the entry, so admission does not depend on timely reports.
+//! [`Written`] counts the bytes that are added to the log. A node's *limit* is the value of that
+//! count at which the node's free space would just cover its own obligations (the space that it
+//! sets aside for accepted work). Followers report their limits. *Room* is a limit minus the bytes
+//! written, minus the pending copies of staged and scheduled records. The leader charges each entry
+//! to all nodes when it proposes the entry, so admission does not depend on timely reports.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -28,16 +29,18 @@ pub enum Demand {
     /// New data that will be written a second time: staged batches and scheduled records.
     Deferred(usize),
     /// Data that a consumer must write to make progress, such as a dead letter. It may use half of
-    /// the working space.
+    /// the working space, which a node sets aside for bookkeeping and archiving.
     Output(usize),
-    /// Tombstones, which let compaction free space. They may use less of the working space than
-    /// [`Demand::Output`], so that they cannot stop consumers.
+    /// Tombstones, which let compaction free space. They may use less of the set-aside working
+    /// space than [`Demand::Output`], so that they cannot take the space that consumers need.
     Tombstones(usize),
     /// Tombstones in a staged batch, which will be written a second time.
     DeferredTombstones(usize),
-    /// The decision to commit a staged transaction. All copies that are owed must still fit.
+    /// The decision to commit a staged transaction. It is admitted only if all pending copies of
+    /// staged and scheduled records still fit on the disks.
     Commit,
-    /// A change of cursors, groups or locks. It needs no room, but is rationed by caller.
+    /// A change of cursors, groups or locks. It is admitted even if there is no room for new data,
+    /// but each caller is rate-limited when the disks are nearly full.
     Bookkeeping(usize),
     /// Work that is already owed, or that frees space. It is always admitted.
     Owed,
@@ -48,7 +51,7 @@ impl Demand {
     pub(crate) const COMMAND: Demand = Demand::Bookkeeping(256);
 }
 
-/// A node's own account, for operators.
+/// A summary of one node's disk space, for operators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Balance {
@@ -56,22 +59,24 @@ pub struct Balance {
     pub owed_bytes: u64,
     /// The part of `owed_bytes` that is the margin for bookkeeping.
     pub margin_bytes: u64,
-    /// The bytes that are left for new data; 0 on a tight node.
+    /// The bytes that are left for new data; 0 if all free space is set aside.
     pub room_bytes: u64,
     /// The free space plus the node's log, checkpoints and archive.
     pub capacity_bytes: u64,
     /// Whether this node leads, and refuses new data.
     pub is_refusing: bool,
-    /// The limit that failed allocations have shown, although the file system reports free space.
+    /// The file system's quota, as inferred from allocations that failed although the file system
+    /// reported free space.
     pub quota: Option<Quota>,
 }
 
 /// How urgently the leader should free space.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pressure {
-    /// The smallest room of any running node.
+    /// The bytes that are left for new data on the running node that has the fewest.
     pub(crate) room: u64,
-    /// Whether a majority can store another archive file, even if that frees nothing.
+    /// Whether a majority of the voters has space for another archive file, even if writing that
+    /// file frees no part of the log.
     pub(crate) affords_step: bool,
     /// See [`Account::is_short`].
     pub(crate) is_short: bool,
@@ -80,13 +85,16 @@ pub(crate) struct Pressure {
 /// The limits that the leader has derived from the last reports.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterLimits {
-    /// The highest limit that this node and a majority reach.
+    /// The highest limit on written bytes that both this node and a majority of the voters can
+    /// afford.
     pub(super) majority: i64,
-    /// The lowest limit of a running node.
+    /// The lowest limit on written bytes among the running nodes.
     pub(super) least: i64,
-    /// The limit that a majority without this node clearly exceeds.
+    /// The limit on written bytes that a majority of the voters can afford without this node. It is
+    /// reduced by a threshold, so that a small gain causes no leadership transfer.
     pub(super) elsewhere: i64,
-    /// The limit that may soon be in force: under another leader, or after the first reports.
+    /// The limit on written bytes that may soon apply: after a leadership transfer, or once a new
+    /// leader has its followers' first reports.
     pub(super) expected: i64,
 }
 
@@ -119,8 +127,8 @@ pub(crate) struct Account {
     /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
     pub(crate) capacity: Option<u64>,
     pub(super) obligations: Obligations,
-    /// An estimate of the obligations of the node whose disk limits the majority. Requests that
-    /// need no room use that node's margin, which may be much smaller than the leader's.
+    /// An estimate of the obligations of the node whose disk determines `limits.majority`.
+    /// Bookkeeping requests use that node's margin, which may be much smaller than the leader's.
     pub(super) majority_obligations: Obligations,
     pub(super) copies: i64,
     pub(super) own_limit: Option<i64>,
@@ -133,7 +141,7 @@ pub(crate) struct Account {
     pub(super) wanted: Option<RefusedRequest>,
     /// The size of the largest refused request that is not in `wanted` yet.
     pub(super) refused: Cell<i64>,
-    /// [`Account::spent`] at the last time when there was room.
+    /// The value of [`Account::spent`] when there last was room for new data.
     pub(super) spent_with_room: i64,
     /// Since when this node has had no room.
     pub(super) tight_since: Option<Tick>,
@@ -142,7 +150,8 @@ pub(crate) struct Account {
     pub(crate) is_starved: bool,
     pub(super) led_since: Option<Tick>,
     pub(super) handing_over: Option<HandOverAttempts>,
-    /// The bytes of bookkeeping that each caller has used in the second `rations_second`.
+    /// The bytes that each caller's bookkeeping requests have used during the current second, whose
+    /// number is `rations_second`.
     rations: HashMap<Arc<str>, i64>,
     rations_second: u64,
 }
@@ -163,8 +172,9 @@ impl Account {
     #[inline]
     pub(crate) fn admit(&self, demand: Demand) -> Result<(), Rejection> {
         let Obligations { margin, working, .. } = self.majority_obligations;
-        // New data may exceed the remaining room by a quarter of the margin. If it had to fit
-        // exactly, small requests would keep taking the room that a larger one is waiting for.
+        // Admit new data that exceeds the remaining room by up to a quarter of the bookkeeping
+        // margin. If it had to fit exactly, small requests would keep taking the room that a larger
+        // one is waiting for.
         let for_data = |bytes: i64| (bytes - margin / 4).max(1);
         let for_tombstones = |bytes: i64| for_data(bytes).min(bytes - working / 16 * 7);
         let with_copy = |bytes: usize| bytes as i64 + with_padding(bytes as i64, self.disk.segment);
@@ -195,16 +205,19 @@ impl Account {
         Err(if may_fit_soon { Rejection::Transferring } else { Rejection::DiskFull })
     }
 
-    /// Whether at least a seventh of the allowance for [`Demand::Tombstones`] is left.
+    /// Whether tombstones are comfortably admitted: at least a seventh of the space that
+    /// [`Demand::Tombstones`] may use is left.
     pub(crate) fn takes_tombstones(&self) -> bool {
         !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
     }
 
-    /// Charges bookkeeping to the caller's ration, if the margin runs short.
+    /// Rate-limits the bookkeeping requests of the caller `by`, if the disk space that is set aside
+    /// for bookkeeping runs short.
     pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
 
-        // Checkpoints and archive files can use up the margin too.
+        // `is_short` counts only log entries, but checkpoints and archive files can use up the
+        // bookkeeping margin too.
         let Obligations { margin, working, .. } = self.majority_obligations;
         let is_nearly_full = self.is_enforced && self.room() + working < margin / 4 * 3;
         if !self.is_short() && !is_nearly_full {
@@ -226,15 +239,16 @@ impl Account {
         Ok(())
     }
 
-    /// Whether entries have used half of the margin since the room ran out. Low room alone does not
-    /// prove that, because archiving also lowers the room temporarily.
+    /// Whether log entries have used half of the bookkeeping margin since the room for new data ran
+    /// out. Low room alone does not prove that, because archiving also lowers the room temporarily.
     pub(crate) fn is_short(&self) -> bool {
         let half = self.majority_obligations.margin / 2;
         self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
     }
 
-    /// Notes that a hold on old data was released. To give the release time to free space,
-    /// [`Account::is_short`] stays false until another eighth of the margin is used.
+    /// Notes that old data may be deleted again, because the transaction that kept it was aborted.
+    /// Freeing that data takes time, so [`Account::is_short`] stays false until another eighth of
+    /// the bookkeeping margin is used.
     pub(crate) fn note_release(&mut self) {
         self.spent_with_room = self.spent() - self.majority_obligations.margin / 8 * 3;
     }
@@ -253,25 +267,27 @@ impl Account {
         unsigned(self.own_room())
     }
 
-    /// Whether this node has less room than the size of its log, so that it should free the log
-    /// early.
+    /// Whether this node's room for new data is smaller than its log. The node should then free log
+    /// segments early.
     pub(crate) fn is_pressed(&self) -> bool {
         self.own_room() < self.disk.log
     }
 
-    /// Notes a report to the leader, and returns its number: this node's room after its last entry,
-    /// before pending copies are subtracted.
+    /// Returns the spare bytes to report to the leader, and remembers the limit as reported. The
+    /// spare bytes are this node's room after its last entry, before pending copies are subtracted.
     pub(crate) fn report_spare(&mut self) -> Option<i64> {
         self.reported_limit = self.own_limit;
         Some(self.own_limit? - self.written.total())
     }
 
-    /// The limit of a follower that had `spare` bytes after the entry `index`.
+    /// Converts a follower's report into its limit on written bytes. The follower had `spare` bytes
+    /// of room after storing the entry `index`.
     pub(crate) fn limit_of(&self, index: Index, spare: i64) -> i64 {
         self.written.at(index) + spare.clamp(-UNLIMITED, UNLIMITED)
     }
 
-    /// Whether [`Account::limit_of`] charges a follower at `index` for only a part of its backlog.
+    /// Whether a follower whose log ends at `index` lags so far that [`Account::limit_of`] counts
+    /// only a part of the entries that the follower must still store.
     pub(crate) fn is_far_behind(&self, index: Index) -> bool {
         self.written.has_forgotten(index)
     }
@@ -280,7 +296,7 @@ impl Account {
         self.written.total() + self.copies
     }
 
-    /// The room of this node and a majority.
+    /// The bytes of new data that both this node and a majority of the voters can still store.
     pub(super) fn room(&self) -> i64 {
         self.limits.majority - self.spent()
     }
@@ -299,5 +315,5 @@ pub(super) fn unsigned(bytes: i64) -> u64 {
     bytes.max(0).cast_unsigned()
 }
 
-/// When the margin runs short, a caller may use 1/`RATION_PARTS` of the margin per second.
+/// When the bookkeeping margin runs short, each caller may use 1/`RATION_PARTS` of it per second.
 const RATION_PARTS: i64 = 16;

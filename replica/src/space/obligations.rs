@@ -36,7 +36,7 @@ impl Measurement {
         }))
     }
 
-    /// Whether so little is free that freed space should be noticed soon.
+    /// Whether free space is low, so that the disk should be measured more often.
     #[must_use]
     pub fn is_low(&self) -> bool {
         self.free < 8 * self.segment + 2 * MARGIN_MAX
@@ -52,15 +52,15 @@ pub(super) struct Obligations {
     pub(super) file: i64,
     /// The size of the log between two checkpoints.
     spacing: i64,
-    /// The space for bookkeeping.
+    /// The bytes that are set aside for bookkeeping: changes of cursors, groups and locks.
     pub(super) margin: i64,
     /// The margin, plus the space that archiving needs before it frees the first segment.
     pub(super) working: i64,
 }
 
 impl Obligations {
-    /// `capacity` is the node's free space plus its data, and `spacing` the size of the log between
-    /// two checkpoints.
+    /// Computes a node's obligations from sizes in bytes. `capacity` is the node's free space plus
+    /// its data, and `spacing` is the size of the log between two checkpoints.
     pub(super) fn new(capacity: i64, segment: i64, checkpoint: i64, spacing: i64) -> Obligations {
         let file = segment.min(signed(Tables::FILE_BYTES_MAX));
         let margin = (capacity / MARGIN_PARTS).clamp(MARGIN_MIN.min(4 * segment), MARGIN_MAX);
@@ -77,7 +77,8 @@ impl Obligations {
     /// Estimates the obligations of a node that has the same data and settings as this node, but
     /// `shortfall` bytes less room. `capacity` and `segment` are this node's.
     pub(super) fn with_less_room(self, capacity: i64, segment: i64, shortfall: i64) -> Obligations {
-        // The margin and the spacing each take up to one part of a node's capacity.
+        // Estimate 1/`MARGIN_PARTS` of the other node's capacity. Its margin and its checkpoint
+        // spacing are each taken to be that large, hence the `- 2`.
         let part = (capacity - shortfall - self.margin - self.spacing) / (MARGIN_PARTS - 2);
         let margin = part.max(MARGIN_MIN.min(4 * segment)).min(self.margin);
         let spacing = part.max(self.checkpoint).max(segment).min(self.spacing);
@@ -92,8 +93,9 @@ pub(super) fn copies(tables: &Tables, segment: i64) -> i64 {
     with_padding(signed(tables.owed_bytes()), segment)
 }
 
-/// Adds the unused ends of segments to the size of a copy. An entry cannot span segments, which
-/// wastes most if the parts of the copy are about as large as a segment.
+/// Returns the disk space that a copy of `bytes` bytes takes in the log, including the unused ends
+/// of segments. An entry cannot span segments, which wastes most if the copy's entries are about as
+/// large as a segment.
 pub(super) fn with_padding(bytes: i64, segment: i64) -> i64 {
     if bytes == 0 {
         return 0;
@@ -111,6 +113,6 @@ pub(super) fn signed(bytes: u64) -> i64 {
 pub(super) const UNLIMITED: i64 = 1 << 58;
 
 const MARGIN_PARTS: i64 = 32;
-/// Enough for some thousand acknowledgements.
+/// Lower bound of the bookkeeping margin: enough for a few thousand acknowledgements.
 const MARGIN_MIN: i64 = 1 << 20;
 const MARGIN_MAX: i64 = 256 << 20;

@@ -22,7 +22,7 @@ const COMMAND_BYTES: usize = 200;
 pub(crate) enum Purpose {
     AdminDrops,
     AdminChanges,
-    /// Changes of streams by other callers, and aborts of transactions.
+    /// Changes of streams by callers other than unrestricted admins, and aborts of transactions.
     Others,
 }
 
@@ -43,7 +43,8 @@ impl ReserveBudget {
         self.large_trims = 0;
     }
 
-    /// Charges a caller's command, which has `extra_bytes` more than usual.
+    /// Charges a command of the caller `by` to the budget. `extra_bytes` is the amount by which the
+    /// command exceeds the usual size.
     ///
     /// # Errors
     /// `disk_full`, if the purpose's part of the budget or the caller's share of it is used up.

@@ -1,5 +1,5 @@
-//! Keeps the account current from measurements and reports, and moves the leadership away from a
-//! tight node.
+//! Updates the disk space account from measurements and followers' reports, and moves the
+//! leadership away from a node that has no room for new data.
 
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{NodeId, Tick, quorum};
@@ -11,8 +11,8 @@ use crate::membership::Members;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Updates the account from a measurement. The measurement must be newer than the last disk job
-    /// that was reported as done.
+    /// Updates the disk space account from a measurement of this node's disk. The measurement must
+    /// be newer than the last disk job that was reported as done.
     pub fn disk_measured(&mut self, now: Now, disk: Measurement) {
         let data = signed(self.ctx.space.archive_bytes + self.checkpoints.bytes_on_disk());
         let capacity = disk.free + disk.log + data;
@@ -30,8 +30,9 @@ impl Replica {
         let own_limit = account.written.total() + spare;
         account.own_limit = Some(own_limit);
 
-        // The leader can predict what the entries take, but not this node's checkpoints, files and
-        // unused ends of segments. These add up from one report to the next.
+        // Report to the leader early if its estimate of this node's room has drifted. The leader
+        // can predict the space that entries take, but not this node's checkpoints, files and
+        // unused ends of segments. That error grows between two reports.
         let tolerance = account.own_room().max(obligations.margin) / NEWS_PARTS;
         match account.reported_limit.map(|reported| reported - own_limit) {
             Some(overestimate) if overestimate > tolerance => self.reports.hurry(),
@@ -67,7 +68,8 @@ impl Replica {
         })
     }
 
-    /// Whether `follower` has reported too little room to keep the leadership.
+    /// Whether `follower` has reported so little disk space that, as leader, it would have to hand
+    /// the leadership over again.
     #[must_use]
     pub fn lacks_room(&self, follower: NodeId, now: Tick) -> bool {
         let account = &self.ctx.space;
@@ -120,14 +122,15 @@ impl Replica {
         self.reports.heard().get(&node).filter(|heard| now.since(heard.at.tick) < SILENT_US)?.limit
     }
 
-    /// The limit that a follower will still have when it has caught up; `None` if it is silent or
-    /// too far behind to tell.
+    /// The limit on written bytes that a follower will still have when it has caught up; `None` if
+    /// the follower is silent or too far behind to tell.
     fn reliable_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
         let follower = self.ctx.core.progress().find(|follower| follower.node == node)?;
         let is_far_behind = self.reports.heard().get(&node)?.is_far_behind;
         let limit = self.reported_limit(node, now).filter(|_| !is_far_behind)?;
 
-        // The checkpoints among the missing entries can take as much space as the entries.
+        // Subtract the size of the follower's missing entries. The checkpoints that it writes while
+        // catching up can take as much space as those entries.
         let written = &self.ctx.space.written;
         Some(limit - (written.total() - written.at(follower.matched)))
     }
@@ -145,8 +148,8 @@ impl Replica {
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
         };
 
-        // A node that is silent or far behind counts with the lowest known limit. So it cannot
-        // stand in for a tight node, but does not cause refusals by itself.
+        // Assume that a silent or far-behind node has the lowest known limit. Such a node then
+        // cannot replace a node without room in the majority, but causes no refusals by itself.
         let reported = self.reports.heard().keys().filter_map(|node| self.reported_limit(*node, now));
         let least = reported.fold(own_limit, i64::min);
         let majority = reached(own_limit, least).min(own_limit);
@@ -182,7 +185,8 @@ impl Replica {
             return;
         };
 
-        // An attempt blocks all proposals, including those that free space, so attempts pause.
+        // Pause between attempts, because a leadership transfer blocks all proposals, including
+        // those that free space.
         let pause_us = 4 * core.peer_timeout_us(successor);
         if account.handing_over.is_some_and(|attempts| now.since(attempts.last) < pause_us) {
             return;
@@ -203,10 +207,12 @@ const SILENT_US: u64 = 3_500_000;
 const FIRST_REPORTS_US: u64 = 1_000_000;
 /// How long the cluster goes on making room for a refused request.
 const WANTED_US: u64 = 10_000_000;
-/// How long callers wait for a hand-over. It is shorter than their default timeout.
+/// How long callers are told to retry while a leader without room tries to hand over. It is shorter
+/// than their default timeout.
 const HAND_OVER_US: u64 = 8_000_000;
-/// How long a node is tight before it counts as starved. This exceeds the default pause between
-/// uploads, so that a burst of appends leaves no gap in the bucket.
+/// How long a node must be without room before it stops keeping old data for followers, backups and
+/// uploads. This exceeds the default pause between uploads, so that a burst of appends leaves no
+/// gap in the bucket's backup.
 const STARVED_US: u64 = 15_000_000;
 
 #[cfg(test)]

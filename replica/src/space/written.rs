@@ -9,7 +9,7 @@ use graven_raft::Index;
 #[derive(Debug, Default)]
 pub(super) struct Written {
     last: Sample,
-    /// Recent values of `last`, in ascending order.
+    /// Samples of the running total at recent log indexes, oldest first.
     samples: VecDeque<Sample>,
 }
 
@@ -24,7 +24,8 @@ impl Written {
         self.last.total
     }
 
-    /// Counts the entry `index`, which may supersede earlier entries.
+    /// Adds the size of the entry `index` to the total. After a truncation of the log, `index` may
+    /// have been counted before.
     pub(super) fn add(&mut self, index: Index, bytes: i64) {
         if index != self.last.index.next() {
             self.samples.clear();
@@ -40,15 +41,15 @@ impl Written {
         self.last = Sample { index, total: self.last.total + bytes };
     }
 
-    /// Whether [`Written::at`] may overstate the total after the entry `index`.
+    /// Whether the entry `index` is so old that [`Written::at`] may return too high a total for it.
     pub(super) fn has_forgotten(&self, index: Index) -> bool {
         let oldest = self.samples.front().unwrap_or(&self.last);
         index < oldest.index || self.last.total - self.at(index) >= BACKLOG_BYTES_MAX
     }
 
-    /// The approximate total after the entry `index`. The result is at most [`BACKLOG_BYTES_MAX`]
-    /// below the current total, because a node that lags further may never receive all later
-    /// entries.
+    /// The approximate total of written bytes just after the entry `index`. The result is at most
+    /// [`BACKLOG_BYTES_MAX`] below the current total, because a node that lags further may never
+    /// receive all later entries.
     pub(super) fn at(&self, index: Index) -> i64 {
         if index >= self.last.index {
             return self.last.total;
@@ -60,7 +61,7 @@ impl Written {
     }
 }
 
-/// Twice the largest entry.
+/// The largest backlog of entries that is charged to a lagging follower: twice the largest entry.
 const BACKLOG_BYTES_MAX: i64 = 32 << 20;
 const SAMPLE_EVERY_BYTES: i64 = 16 << 10;
 const SAMPLES_MAX: usize = (BACKLOG_BYTES_MAX / SAMPLE_EVERY_BYTES) as usize;

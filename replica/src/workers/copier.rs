@@ -76,7 +76,7 @@ impl Copier {
         Copier { whole_bytes, part_bytes, indexes_max, at: ReadPosition::default(), next: Vec::new(), runs: Vec::new() }
     }
 
-    /// Reads the part that follows `from`. Blocks on the disk.
+    /// Reads the next part of a staged transaction, after the progress `from`. Blocks on the disk.
     ///
     /// # Errors
     /// [`CopyError`].

@@ -59,7 +59,7 @@ impl Default for Mover {
 }
 
 impl Mover {
-    /// A mover with smaller moves, for tests.
+    /// Creates a mover that limits one delivery to `move_bytes` bytes, for tests.
     #[doc(hidden)]
     #[must_use]
     pub fn with_limit(move_bytes: u64) -> Mover {

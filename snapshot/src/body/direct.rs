@@ -42,8 +42,8 @@ impl DerefMut for Aligned {
     }
 }
 
-/// Returns the part of a buffer that covers whole disk blocks, if the buffer has `len` bytes and is
-/// written at file offset `at`. The range may be empty.
+/// For a buffer of `len` bytes that is written at file offset `at`, returns the range of the buffer
+/// that covers whole disk blocks. The range may be empty.
 pub(super) fn whole_blocks(at: u64, len: usize) -> Range<usize> {
     let begin = (at.next_multiple_of(DIRECT_BYTES) - at) as usize;
     let tail_len = ((at + len as u64) % DIRECT_BYTES) as usize;

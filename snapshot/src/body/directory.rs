@@ -45,7 +45,7 @@ pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
     disk.sync_dir().map_err(failed("sync the directory of", file_name))
 }
 
-/// Removes a snapshot like [`remove`], but frees its space in steps, with a `pause` after each
+/// Removes a snapshot like [`remove`], but frees its space in steps, and calls `pause` after each
 /// step.
 ///
 /// Freeing gigabytes at once would delay all syncs on the disk. A file that a reader still has open
@@ -73,8 +73,8 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
     Ok(())
 }
 
-/// Bytes freed per step when a large file is deleted. If the disk needs 0.1 s to discard a
-/// gigabyte, one step delays a concurrent sync no more than a small write does.
+/// Bytes freed per step when a large file is deleted. A step is small enough to delay a concurrent
+/// sync no more than a small write does, assuming that the disk discards a gigabyte in 0.1 s.
 const GIVEN_BACK_BYTES: u64 = 16 << 20;
 
 /// Renames a damaged snapshot, so that it is not used but can be inspected. Returns the new name.

@@ -45,15 +45,16 @@ pub enum BodyError {
         /// The first check that the file failed.
         flaw: BodyFlaw,
     },
-    /// The snapshot's data does not have the announced length, or exceeds the maximum snapshot
-    /// size. The unfinished file was removed.
+    /// The snapshot's data does not have the length that was declared in advance, or exceeds the
+    /// maximum snapshot size. The unfinished file was removed.
     #[error("the body of {file} has {have} bytes, {expected} were announced")]
     Length {
         /// The temporary name under which the snapshot was being written or received.
         file: String,
         /// Bytes passed to the writer, including the bytes of the refused write.
         have: u64,
-        /// The announced length, or [`super::BODY_BYTES_MAX`] if that limit was exceeded.
+        /// The length in bytes that was declared in advance, or [`super::BODY_BYTES_MAX`] if that
+        /// limit was exceeded.
         expected: u64,
     },
     /// A received chunk is out of order or has a wrong checksum. The chunk was not stored, and the
@@ -66,7 +67,7 @@ pub enum BodyError {
         /// expected.
         number: u64,
     },
-    /// A transfer was finished before all chunks of the snapshot had arrived.
+    /// The receiver tried to finish a transfer before all chunks of the snapshot had arrived.
     #[error("{file} is incomplete: chunk {wanted} is missing")]
     Incomplete {
         /// The name of the partly received file, which is kept so that the transfer can resume.
@@ -83,8 +84,8 @@ pub enum BodyError {
 }
 
 impl BodyError {
-    /// Whether the disk is full. If so, the unfinished file was removed, and the disk can still be
-    /// trusted.
+    /// Whether the disk is full. If so, the unfinished file was removed. Unlike other I/O errors,
+    /// this error does not mean that the disk is faulty.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -140,13 +141,13 @@ pub enum BodyFlaw {
     /// The CRC of the header or footer does not match.
     #[error("the checksum of its {part} is wrong")]
     Sum {
-        /// Either "header" or "footer".
+        /// The part whose CRC is wrong: "header" or "footer".
         part: &'static str,
     },
     /// The disk reports a read error for the header or footer, which counts as damage.
     #[error("the disk cannot read its {part}")]
     Unreadable {
-        /// Either "header" or "footer".
+        /// The part that cannot be read: "header" or "footer".
         part: &'static str,
     },
     /// A chunk of data is unreadable or fails its checksum. The checksum also fails for a chunk
@@ -167,13 +168,13 @@ pub enum BodyFlaw {
     /// A length stored in the file is out of bounds, or contradicts the file's size.
     #[error("its {part} has an invalid length")]
     Length {
-        /// One of "name", "footer" and "file".
+        /// The part whose length is invalid: "name", "footer" or "file".
         part: &'static str,
     },
     /// The header has a valid checksum, but an invalid snapshot name or an id of 0.
     #[error("its {part} is invalid")]
     Field {
-        /// Either "name" or "id".
+        /// The invalid field of the header: "name" or "id".
         part: &'static str,
     },
     /// The file's name does not match the snapshot id or offset in its header.

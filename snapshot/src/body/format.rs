@@ -100,7 +100,7 @@ pub fn file_of(id: u64) -> String {
     format!("{SNAPSHOT_PREFIX}{id:016x}")
 }
 
-/// The id in the file name of a named snapshot; `None` for other files.
+/// Parses the snapshot id from the file name of an application's snapshot; `None` for other files.
 #[must_use]
 pub fn id_of(file_name: &str) -> Option<u64> {
     let id = u64::from_str_radix(file_name.strip_prefix(SNAPSHOT_PREFIX)?, 16).ok()?;
@@ -332,8 +332,9 @@ pub(super) fn chunk_holds(info: &Info, number: u64, chunk: &[u8]) -> bool {
 
 /// Incremental XXH3-64 of a snapshot's data, as in [`Info::digest`].
 ///
-/// The digest detects accidental damage, not tampering; only nodes with a certificate can send
-/// snapshots. Computing the digest costs about as much as reading the bytes from memory once.
+/// The digest detects accidental damage, but not tampering. That suffices, because only nodes with
+/// a certificate can send snapshots. Computing the digest costs about as much as reading the bytes
+/// from memory once.
 #[derive(Clone, Default)]
 pub struct Digest(Xxh3Default);
 

@@ -17,7 +17,7 @@ use super::write::{Options, Paced};
 ///
 /// The file is created at its full length, with header and footer; chunks are added in order.
 /// Progress is not stored: [`Partial::open`] rereads the file and resumes at the first invalid
-/// chunk. Computing the digest needs that read anyway.
+/// chunk. The file must be reread anyway, to compute the digest of the chunks received so far.
 ///
 /// Dropping this value keeps the file. A disk error removes the file, because after a failed sync
 /// nobody can tell which bytes are durable.
@@ -29,7 +29,7 @@ pub struct Partial<D: Disk> {
     next: u64,
 }
 
-/// The file opened for direct I/O, if the file system supports it.
+/// A handle of the partly received file that is opened for direct I/O, with its write buffer.
 struct Direct<F> {
     file: F,
     /// An aligned buffer that holds the whole disk blocks of one chunk for direct I/O.
@@ -193,9 +193,9 @@ impl<D: Disk> Partial<D> {
     }
 }
 
-/// With direct I/O, the interval between syncs is [`Options::sync_bytes`] times this factor. Direct
-/// writes do not delay the log's syncs, but extra syncs would. After a power failure, the data of
-/// up to one interval must be received again.
+/// The factor by which direct I/O lengthens the sync interval, [`Options::sync_bytes`]. Direct
+/// writes do not delay the log's syncs, but syncs of this file do. After a power failure, the data
+/// since the last sync must be received again.
 const DIRECT_STEPS: u64 = 16;
 
 impl<D: Disk> fmt::Debug for Partial<D> {

@@ -18,7 +18,7 @@ use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_B
 /// return any single chunk, verified by its own checksum. The reader holds one chunk in memory.
 pub struct BodyReader<D: Disk> {
     file: D::File,
-    /// The same file opened for direct I/O, if the file system supports it.
+    /// A second handle of the snapshot file, opened for direct I/O if the file system supports it.
     direct: Option<D::File>,
     name: String,
     info: Info,
@@ -26,8 +26,8 @@ pub struct BodyReader<D: Disk> {
     /// the digest in the footer.
     digest: Digest,
     next: u64,
-    /// The chunk that is being read sequentially, with its length and checksum. The first `taken`
-    /// bytes have been consumed already.
+    /// The chunk that is being read sequentially, with its length and checksum. The field `taken`
+    /// counts the bytes at its start that have been consumed.
     buffer: Vec<u8>,
     taken: usize,
 }
@@ -88,8 +88,9 @@ impl<D: Disk> BodyReader<D> {
     /// Reads chunk `number` by direct I/O, so that a snapshot does not displace pages of the log
     /// from the page cache.
     ///
-    /// Returns `None` for a damaged chunk, and for the last chunk, which is not block-aligned. The
-    /// caller then falls back to [`BodyReader::load`], which reports any error.
+    /// Returns `None` for a damaged chunk, and if the chunk's last disk block extends beyond the
+    /// end of the file. The caller then falls back to [`BodyReader::load`], which reports any
+    /// error.
     fn load_past_cache(&self, number: u64) -> Option<Bytes> {
         let at = chunk_at(number);
         let len = CHUNK_HEAD_BYTES + self.info.chunk_bytes(number);

@@ -13,8 +13,8 @@ use super::format::{BODY_BYTES_MAX, CHUNK_BYTES, Digest, Header, Info, chunk_hea
 /// Limits on writing a snapshot, which protect the log on the same disk.
 pub struct Options {
     /// Number of bytes written through the page cache between two syncs; 0 means a single sync at
-    /// the end. The log's next sync waits for all unsynced bytes, so this bounds the delay of an
-    /// append.
+    /// the end. A sync of the log on the same disk waits for the snapshot's unsynced bytes too, so
+    /// this setting bounds how long a snapshot delays an append.
     pub sync_bytes: u64,
     /// Disk space to leave free for the log. A write that would use this space fails
     /// ([`BodyError::is_full`]), and the unfinished snapshot is removed.
@@ -33,9 +33,9 @@ pub struct Options {
 /// Any `FnMut(usize)` is a `Pace`: it is called with the size of each write, and the write proceeds
 /// when it returns.
 pub trait Pace: Send {
-    /// Blocks until some of `bytes` may be written, and returns how many. The writer calls this
-    /// method again for the remaining bytes. The result is rounded up to whole disk blocks
-    /// ([`graven_wal::DIRECT_BYTES`]).
+    /// Blocks until the writer may write at least part of the requested `bytes`, and returns the
+    /// number of bytes allowed. The writer rounds that number up to whole disk blocks
+    /// ([`graven_wal::DIRECT_BYTES`]), and calls this method again for the remaining bytes.
     fn admit(&mut self, bytes: usize) -> usize;
 
     /// Called after the bytes that [`Pace::admit`] allowed have been written.
@@ -74,7 +74,8 @@ impl fmt::Debug for Options {
 /// Writer of one snapshot. [`BodyWriter::finish`] makes the snapshot durable under its final name.
 /// If the writer fails, or is dropped before finishing, the file is removed.
 ///
-/// Holds one chunk and one block in memory. Its methods block on the disk.
+/// The writer holds one chunk of data and one write buffer in memory. Its methods block on the
+/// disk.
 pub struct BodyWriter<D: Disk> {
     out: Stream<D>,
     header: Header,
@@ -262,7 +263,8 @@ impl<D: Disk> Stream<D> {
     }
 
     /// Writes the final partial block. Direct I/O needs whole blocks, so this write goes through
-    /// the page cache. The block shares no page with the direct writes.
+    /// the page cache. Mixing the two modes is safe, because no page of this block was written by
+    /// direct I/O.
     fn end(&mut self) -> Result<(), BodyError> {
         let rest = &self.block[..self.filled];
         self.file.write(self.at, &mut [IoSlice::new(rest)])
@@ -296,7 +298,7 @@ enum State {
 }
 
 impl<D: Disk> Paced<D> {
-    /// Creates the file, and preallocates `space` bytes if that is given.
+    /// Creates the file. If `space` is given, preallocates that many bytes.
     pub(super) fn create(disk: &D, name: String, options: Options, space: Option<u64>) -> Result<Paced<D>, BodyError> {
         let file = disk.create(&name, WriteMode::Buffered).map_err(failed("create", &name))?;
         let mut made = Paced::of(disk, file, name, options, 0);
@@ -360,8 +362,8 @@ impl<D: Disk> Paced<D> {
         Ok(())
     }
 
-    /// Opens the same file for [`Paced::write_direct`]; `None` if the file system does not support
-    /// direct I/O.
+    /// Opens a second handle of the file, for [`Paced::write_direct`]; `None` if the file system
+    /// does not support direct I/O.
     pub(super) fn open_direct(&self) -> Result<Option<D::File>, BodyError> {
         match self.disk.open(&self.name, Some(WriteMode::Direct)) {
             Err(cause) if cause.kind() == io::ErrorKind::Unsupported => Ok(None),
@@ -421,7 +423,7 @@ impl<D: Disk> Paced<D> {
         self.disk.sync_dir().map_err(failed("sync the directory of", name))
     }
 
-    /// Abandons the write: removes the file, and returns the error that `error` builds from the
+    /// Abandons the write and removes the file. Returns the result of calling `error` with the
     /// file's name.
     pub(super) fn give_up(&mut self, error: impl FnOnce(String) -> BodyError) -> BodyError {
         self.state = State::Closed;
@@ -430,8 +432,8 @@ impl<D: Disk> Paced<D> {
         error(self.name.clone())
     }
 
-    /// Checks that the disk space reserved for the log stays free if `bytes` more bytes are
-    /// written. If not, removes the file and fails.
+    /// Checks that a write of `bytes` bytes would leave free the disk space that is reserved for
+    /// the log. If not, removes the file and fails.
     fn grant(&mut self, bytes: u64) -> Result<(), BodyError> {
         let keep = self.options.keep_free_bytes;
         if keep > 0 {

@@ -85,8 +85,8 @@ impl Body {
         self.slice_at(Place::default(), range)
     }
 
-    /// Like [`Body::slice`], but starts searching at the chunk `place`. The range must not begin
-    /// before that chunk.
+    /// Like [`Body::slice`], but starts searching at the chunk that `place` points to. The range
+    /// must not begin before that chunk.
     #[inline]
     pub(crate) fn slice_at(&self, place: Place, range: Range<usize>) -> Bytes {
         match self.chunks().get(place.chunk) {
@@ -97,7 +97,8 @@ impl Body {
         }
     }
 
-    /// Like [`Body::slice_at`], but borrows the bytes if they lie in the chunk `place`.
+    /// Like [`Body::slice_at`], but borrows the bytes if they lie in the chunk that `place` points
+    /// to.
     #[inline]
     pub(crate) fn borrow_at(&self, place: Place, range: Range<usize>) -> Cow<'_, [u8]> {
         let within = range.start - place.start..range.end - place.start;
@@ -132,8 +133,8 @@ impl Body {
         self.share_at(Place::default(), range)
     }
 
-    /// Like [`Body::share`], but starts searching at the chunk `place`. The range must not begin
-    /// before that chunk.
+    /// Like [`Body::share`], but starts searching at the chunk that `place` points to. The range
+    /// must not begin before that chunk.
     pub(crate) fn share_at(&self, place: Place, range: Range<usize>) -> Body {
         self.assert_within(&range);
         match self.chunks().get(place.chunk) {
@@ -152,7 +153,7 @@ impl Body {
     }
 
     /// Reads `N` bytes at offset `at`; `None` if the body is too short. The search starts at the
-    /// chunk `place`, which is advanced to the chunk that contains `at`.
+    /// chunk that the cursor `place` points to, and moves `place` to the chunk that contains `at`.
     #[inline]
     pub(crate) fn read<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
         let chunk = self.chunks().get(place.chunk)?;
@@ -162,7 +163,8 @@ impl Body {
         }
     }
 
-    /// Slow path of [`Body::read`], for bytes that do not lie entirely in the chunk `place`.
+    /// Slow path of [`Body::read`], for bytes that do not lie entirely in the chunk that `place`
+    /// points to.
     #[cold]
     fn read_across_chunks<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
         if at.checked_add(N).is_none_or(|end| end > self.len) {

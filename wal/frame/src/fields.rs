@@ -9,7 +9,8 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// The longest varint. Ten bytes hold 70 bits: enough for a 64-bit number and three flag bits.
+    /// Maximum length of a varint in bytes. Ten bytes hold 70 bits: enough for a 64-bit number and
+    /// three flag bits.
     pub const VARINT_BYTES_MAX: usize = 10;
 
     /// Starts decoding at the first of `bytes`.
@@ -50,8 +51,8 @@ impl<'a> Fields<'a> {
         self.array().map(u128::from_le_bytes)
     }
 
-    /// Decodes a variable-length integer with seven bits per byte, lowest bits first; `None` also
-    /// if the encoding is not the shortest one.
+    /// Decodes a variable-length integer with seven bits per byte, lowest bits first. Returns
+    /// `None` if the input is too short, or the encoding is not the shortest possible.
     #[inline]
     pub fn varint(&mut self) -> Option<u128> {
         let mut number = 0;
@@ -65,7 +66,7 @@ impl<'a> Fields<'a> {
         None
     }
 
-    /// Like [`Fields::varint`]; `None` also if the number exceeds 64 bits.
+    /// Like [`Fields::varint`], but also returns `None` if the number exceeds 64 bits.
     #[inline]
     pub fn varint_u64(&mut self) -> Option<u64> {
         self.varint()?.try_into().ok()

@@ -21,8 +21,8 @@ pub struct Frame {
 impl Frame {
     /// Builds a log entry. `prev` is the running hash of the log up to the previous entry.
     ///
-    /// `body_crc` is trusted. A leader computes that CRC by combining the already verified CRCs of
-    /// the clients' appends, so that no byte is read twice.
+    /// `body_crc` is not checked against `body`. A leader computes that CRC by combining the
+    /// already verified CRCs of the clients' appends, so that no byte is read twice.
     ///
     /// # Panics
     /// If the frame would be invalid: the frame would otherwise be written and replicated, and then
@@ -286,14 +286,15 @@ pub struct Records<'a> {
     /// The position within the records of the current append call; `None` between two append calls.
     cursor: Option<RecordCursor>,
     offset: u64,
-    /// The fencing token of the append call whose records are being read.
+    /// The `fence` field in the header of the append call whose records are being read.
     fence: Option<u64>,
     in_group: u32,
 }
 
 impl<'a> Records<'a> {
-    /// Returns the fencing token of the append call that wrote the most recently returned record,
-    /// and whether that record was the first record of its append call.
+    /// Describes the append call that wrote the most recently returned record. Returns the call's
+    /// `fence` field (a fencing token or a stream's id), and whether the record is the call's
+    /// first.
     #[inline]
     #[must_use]
     pub fn fence(&self) -> (Option<u64>, bool) {

@@ -14,8 +14,8 @@ use crate::{
     RECORD_HEADER_BYTES,
 };
 
-/// Records up to this size are copied, because copying costs less than keeping them in a separate
-/// buffer.
+/// When an append call gets new metadata, its records are copied if they have at most this many
+/// bytes. Copying so few bytes costs less than sharing them in a separate buffer.
 const COPIED_BYTES_MAX: usize = 512;
 
 /// The encoded records of one append call, with all lengths verified. Clones share the bytes.
@@ -39,13 +39,14 @@ pub struct GroupHeader {
     /// The id of the client session that deduplicates this append, or an idempotency key.
     /// `graven_protocol::group_header::Dedup` decodes it.
     pub session: Option<u64>,
-    /// The append's sequence number within its client session, starting at 1; with an idempotency
-    /// key, a hash of the records. Present if and only if `session` is present.
+    /// The append's sequence number within its client session, starting at 1. If `session` is an
+    /// idempotency key, this is a hash of the records instead. Present if and only if `session` is
+    /// present.
     pub sequence: Option<u64>,
     /// The append is refused unless its first record gets this offset.
     pub expected_offset: Option<u64>,
-    /// A fencing token, a lock's token or a stream's id; at least 1.
-    /// `graven_protocol::group_header::Fence` decodes it.
+    /// A client's fencing token, a lock's fencing token, or the id of the append's stream; never 0.
+    /// `graven_protocol::group_header::Fence` tells which.
     pub fence: Option<u64>,
 }
 
@@ -179,8 +180,8 @@ impl Group {
         self.has_large_meta
     }
 
-    /// Returns a copy of these records with a new fencing token and with new metadata for the first
-    /// record. The payloads are shared, unless they are so small that copying is cheaper.
+    /// Returns a copy of these records, with a new `fence` field in the header and new metadata for
+    /// the first record. The payloads are shared, unless they are so small that copying is cheaper.
     ///
     /// The result must not exceed [`MAX_GROUP_BYTES`]: every reader would refuse it.
     #[must_use]

@@ -67,20 +67,22 @@ pub enum Kind {
     Noop = 2,
     /// A Raft configuration: the new members of the cluster.
     Membership = 3,
-    /// A command that may use the reserve of a full disk. The body says which command: a trim or
-    /// expiry of the records before an offset, or a change to the archive or the bucket.
+    /// A command that is accepted even on a full disk, because it may use reserved disk space. The
+    /// body says which command: a trim or expiry of the records before an offset, or a change to
+    /// the archive or the bucket.
     ///
-    /// While a disk is full, stream commands that free space and aborts of Kafka transactions have
-    /// this kind too, instead of [`Kind::Cursor`].
+    /// Two more commands have this kind while a disk is full, instead of [`Kind::Cursor`]: a stream
+    /// command that frees space, and the abort of a Kafka transaction.
     Trim = 4,
-    /// Opens a client session, which deduplicates retried appends. Also used for fencing and access
-    /// tokens.
+    /// Opens a client session, which deduplicates retried appends. Entries that set the fencing
+    /// token or change access tokens have this kind too.
     Session = 5,
     /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot = 6,
-    /// A command that may not use the reserve of a full disk. The body says what it changes:
-    /// cursors (consumers' stored positions), work queues, keys, locks, streams, topics, consumer
-    /// groups, audit events, the state of Kafka transactions, or expiry times after an outage.
+    /// A command that must not use the disk space reserved for a full disk. The body says what the
+    /// command changes: cursors (consumers' stored positions), work queues, keys, locks, streams,
+    /// topics, consumer groups, audit events, the state of Kafka transactions, or expiry times
+    /// after an outage.
     ///
     /// A transaction without records has this kind too; see [`crate::Frame::commands`].
     Cursor = 7,
@@ -90,11 +92,11 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// A command that may not use the reserve of a full disk. [`Kind::Cursor`] is named after the
-    /// first such command.
+    /// The kind of any command that must not use the disk space reserved for a full disk. An alias
+    /// of [`Kind::Cursor`], which is named after the first such command.
     pub const COMMAND: Kind = Kind::Cursor;
-    /// A command that may use the reserve of a full disk. [`Kind::Trim`] is named after the first
-    /// such command.
+    /// The kind of any command that may use the disk space reserved for a full disk. An alias of
+    /// [`Kind::Trim`], which is named after the first such command.
     pub const RESERVE_COMMAND: Kind = Kind::Trim;
 
     /// All kinds of entries, in the order of their encoded numbers.

@@ -1,4 +1,5 @@
-//! The command section: table commands that follow the append groups of a transaction's entry.
+//! The command section: the last part of a transaction's log entry, after its records. It holds the
+//! transaction's commands, which change replicated tables such as keys or cursors.
 //!
 //! A frame with [`FEATURE_COMMANDS`] ends with this section. The section consists of the bytes
 //! `GRVT`, the commands, each prefixed with its length (`u32`), and the length of the whole section
@@ -100,7 +101,7 @@ impl Frame {
     }
 
     /// A copy of this entry without its command section, for readers that need only the records.
-    /// The copy keeps the original's chain value. If the original body is damaged, the copy fails
+    /// The copy keeps the original's running hash. If the original body is damaged, the copy fails
     /// its CRC too.
     #[must_use]
     pub fn without_commands(&self) -> Frame {

@@ -1,10 +1,10 @@
-//! Requests a repair of the closed log at the next start: an empty file `mend-at-start` in the data
-//! directory.
+//! The flag file `mend-at-start` in the data directory. The file is empty, and requests a repair at
+//! the node's next start, while the log is still closed.
 //!
 //! While the log is open, a repair can replace only a single segment. That is not enough if the
-//! segment's last entries were overwritten: no other node has them, yet the next segment's header
-//! names one of them. Then several segments must be replaced, which needs a closed log. Losing the
-//! request file is harmless, because the damage is found again.
+//! damaged segment's last entries were overwritten later. No other node has those entries, yet the
+//! next segment's header names one of them. So the next segment must be replaced too, which needs a
+//! closed log. Losing the flag file is harmless, because the damage is found again.
 
 use std::io;
 

@@ -27,8 +27,8 @@ pub(crate) struct Filling {
     /// the missing range.
     pub(crate) tail: LogBase,
     pub(crate) filled: bool,
-    /// On-disk sizes of the fetched entries that must have been in the damaged bytes. The sizes
-    /// show whether the damaged bytes also had room for a hard state.
+    /// On-disk sizes of those fetched entries that were certainly stored in the damaged bytes. The
+    /// sizes show whether the damaged bytes also had room for a hard state.
     pub(crate) extents: Vec<u64>,
 }
 
@@ -103,7 +103,8 @@ pub(crate) struct Builder<D: Disk> {
     item: usize,
     current: Option<Replacement<D::File>>,
     tail: LogBase,
-    /// A range of missing entries that continues from the previous segment.
+    /// The range of missing entries whose remainder goes into the current segment, because the
+    /// previous segment was full.
     carried: Option<GapRef>,
     pub(crate) whole: Vec<Replacement<D::File>>,
 }
@@ -186,8 +187,8 @@ impl<D: Disk> Builder<D> {
         Ok(gaps[gap].progress())
     }
 
-    /// Durably copies the damaged segment files to the directory `quarantine`, or to a new
-    /// directory if that is `None`. Returns the directory's name.
+    /// Durably copies the damaged segment files to a quarantine directory, and returns its name.
+    /// Uses the directory named by `quarantine`, or creates a new one if the argument is `None`.
     pub(crate) fn keep_damaged(&self, quarantine: Option<String>) -> Result<String, RepairError> {
         let quarantine = quarantine.map_or_else(|| quarantine_name(&self.disk), Ok)?;
         self.disk.create_dir(&quarantine).map_err(io_of("make a directory in", 0))?;

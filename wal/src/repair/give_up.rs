@@ -15,13 +15,13 @@ impl<D: Disk> LogRepair<D> {
         self.state.highest.index = self.state.highest.index.max(index);
     }
 
-    /// Gives up on the missing entries of [`LogRepair::wanted`]: they and all later entries now
-    /// count as a damaged end, for [`LogRepair::cut_tail`] to truncate. Changes no files.
-    /// Afterwards [`LogRepair::holes`] is renumbered, and entries supplied earlier may be needed
-    /// again.
+    /// Gives up on fetching the entries that [`LogRepair::wanted`] returns. Those entries and all
+    /// later ones then count as the damaged end of the log, which [`LogRepair::cut_tail`]
+    /// truncates. Changes no files. Afterwards the positions in [`LogRepair::holes`] change, and
+    /// entries supplied earlier may be needed again.
     ///
     /// Call this method only if every other node has reported that it lacks the entries, so that
-    /// the entries cannot have been committed. A wrong answer does no harm: after the truncation, a
+    /// the entries cannot have been committed. A wrong report does no harm: after the truncation, a
     /// marker file keeps this node from voting until a leader has brought the node up to date.
     ///
     /// # Errors

@@ -13,8 +13,9 @@ const COPY_BYTES: u64 = SMALL_RECORD;
 /// A damaged range that may have contained the latest hard state.
 pub(crate) struct Hidden {
     pub(crate) broken: Broken,
-    /// Index of the gap (range of missing entries) that lay entirely in this damaged range, if any.
-    /// The sizes of its entries may later prove that there was no room for a hard state.
+    /// The gap (range of missing entries) that lay entirely in this damaged range, if any, as a
+    /// position in the list of gaps. Once the gap's entries are fetched, their sizes may prove that
+    /// there was no room for a hard state.
     pub(crate) gap: Option<usize>,
     pub(crate) ruled_out: bool,
 }
@@ -31,8 +32,9 @@ pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
     Hidden { broken: *broken, gap: alone, ruled_out }
 }
 
-/// Whether the `room` damaged bytes at position `from` can have held both copies of a hard state,
-/// in addition to entries of the sizes `extents`.
+/// Whether a damaged range can have held both copies of a hard state, in addition to its lost
+/// entries. The range starts at position `from`, and `room` is its length in bytes. `extents` lists
+/// the on-disk sizes of the lost entries.
 pub(crate) fn hides_pair(from: u64, room: u64, extents: &[u64]) -> bool {
     let taken = extents.iter().fold(0_u64, |sum, extent| sum.saturating_add(*extent));
     // If the fetched entries are larger than the damaged range, some of them were stored elsewhere.

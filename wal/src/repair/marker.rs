@@ -15,8 +15,8 @@ pub(crate) const MARKER: &str = "recovering";
 pub(crate) const UNFINISHED_MARKER: &str = "recovering.new";
 const MAGIC: [u8; 8] = *b"GRVNMRK\0";
 const VERSION: u32 = 1;
-/// Size of the marker file. Its fields, in bytes: magic 8, version 4, flags 4, four numbers of
-/// [`Marker`] 8 each, reserved 12, CRC 4.
+/// Size of the marker file. Layout: magic (8 bytes), version (4), flags (4), the four `u64` fields
+/// of [`Marker`] (32), reserved (12), CRC (4).
 const MARKER_BYTES: usize = 64;
 /// The bit in the file's flags field that stores [`Marker::hard_state_certain`].
 const CERTAIN: u32 = 1;

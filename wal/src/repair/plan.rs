@@ -1,9 +1,10 @@
 //! Plans which segments to replace, and with which content.
 //!
-//! A segment is replaced if it is damaged, or if its header block names an overwritten entry that
-//! no node has any more. Neighbouring segments that depend on each other form a group, which is
-//! replaced from the last segment to the first. After a power failure during the replacement, the
-//! earlier segments are still damaged, and another repair finds the same entries missing.
+//! A segment is replaced if it is damaged. It is also replaced if its header block names an
+//! overwritten entry as the segment's predecessor, and no node has that entry any more.
+//! Neighbouring segments that depend on each other form a group, which is replaced from the last
+//! segment to the first. So a power failure in between leaves the earlier segments damaged, and
+//! another repair finds the same entries missing.
 
 use crate::error::SegmentId;
 use crate::format::Opening;
@@ -46,7 +47,7 @@ pub(crate) enum Item {
 pub(crate) struct GapRef {
     /// The range's position in [`Plan::gaps`].
     pub(crate) number: usize,
-    /// The id of the last segment that the entries may be written to.
+    /// The id of the last segment into which the fetched entries of this range may be written.
     pub(crate) last_segment: u64,
 }
 
@@ -64,8 +65,8 @@ impl Group {
         self.targets.iter().any(|target| target.id == segment)
     }
 
-    /// The positions, in the list of gaps, of the ranges of missing entries that begin in this
-    /// group's segments.
+    /// The gaps (ranges of missing entries) that begin in this group's segments, as positions in
+    /// `Plan::gaps`.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = usize> + '_ {
         let items = self.targets.iter().flat_map(|target| &target.items);
         items.filter_map(|item| if let Item::Gap(gap) = item { Some(gap.number) } else { None })
@@ -134,8 +135,8 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
             opening: segment.opening,
             salt: segment.salt,
             capacity: segment.opening.map_or(segment.len.max(segment_bytes), |opening| opening.capacity),
-            // Keep a sealed segment sealed: recovery accepts a torn first write in a file only if
-            // the preceding segment is sealed.
+            // If the original segment was sealed, seal its replacement too. The next file may hold
+            // a torn first write, which recovery accepts only after a sealed segment.
             closed: segment.closed || segment.footer.is_some(),
             items,
             at_start: RaftState {
@@ -252,9 +253,9 @@ pub(crate) fn hole_without_loss(place: Place, what: &'static str) -> Hole {
     }
 }
 
-/// Determines the entry just before the first segment, normally from its header block. If that
-/// block is lost, picks the best of the log bases stored in the footers. In the worst case the log
-/// is assumed to start at entry 1.
+/// Determines the entry just before the first segment, normally from that segment's header block.
+/// If the block is lost, uses the start of the log as recorded in the footers, picking the value
+/// that best fits the surviving entries. As a last resort, assumes that the log starts at entry 1.
 pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     let Some(first) = segments.first() else { return LogBase::default() };
     if let Some(opening) = &first.opening {

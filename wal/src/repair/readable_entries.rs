@@ -35,8 +35,8 @@ pub struct ReadableEntries<D: Disk> {
     cursors: Arc<Mutex<Vec<Cursor>>>,
 }
 
-/// A cached read position: entry `index` is at byte `at` of `segment`. `from` is the file position
-/// at which the enclosing run of intact entries begins.
+/// A cached read position: entry `index` starts at file position `at` in `segment`. The field
+/// `from` identifies the run of intact entries that holds the entry, by the run's file position.
 #[derive(Debug, Clone, Copy)]
 struct Cursor {
     segment: u64,

@@ -12,8 +12,8 @@ use crate::repair::survey::{Part, Segment};
 use crate::repair::tolerant_disk::{TolerantDisk, UnreadableRange};
 use crate::view::UNREADABLE;
 
-/// Records every unreadable block as damage of its segment, even if it held no records. Returns the
-/// unreadable ranges of spare files, which are not in `segments`.
+/// Adds every unreadable block to the damage of its segment, even if the block held no records.
+/// Returns the remaining unreadable ranges, which lie in spare files.
 pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [Segment]) -> Vec<Place> {
     let mut prepared = Vec::new();
     for UnreadableRange { name, from, to } in tolerant.refused() {

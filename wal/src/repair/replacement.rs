@@ -149,8 +149,8 @@ impl<F: DiskFile> Replacement<F> {
             tail: self.tail,
             hard_state,
             known_commit: self.known_commit,
-            // The repair does not know whether the next segment file was preallocated. Recovery
-            // does not need this flag when the next segment has entries.
+            // The repair does not know whether the next segment file was preallocated, so leave the
+            // flag unset. Recovery does not need it when the next segment has entries.
             successor_ready: false,
             runs: self.runs.clone(),
             memberships: self.memberships.clone(),

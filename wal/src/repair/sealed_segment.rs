@@ -132,13 +132,13 @@ impl<D: Disk> Wal<D> {
             return Err(RepairError::Gone { segment });
         };
 
-        // Map the old file before the rename, because readers that already did their index lookup
-        // hold positions in the old file. If mapping fails, those readers could not have read the
-        // file anyway.
+        // Map the old file before the rename: a reader that has already looked up an entry holds a
+        // position that is valid only in the old file. Ignore a failure, because that reader could
+        // not have mapped the file either.
         let _ = old_view.map();
         if let Err(cause) = put_in_place(&self.disk, repair.id) {
-            // It is unknown whether the rename is durable. After a failed sync of the directory,
-            // later syncs prove nothing, so close the log.
+            // Close the log, because it is unknown whether the rename is durable. A retry would not
+            // help: after a failed sync of the directory, a later sync proves nothing.
             let kind = cause.kind();
             self.close_for(Failure::at("put in place", repair.id, 0)(cause));
             return Err(io_of("put in place", repair.id)(kind.into()));

@@ -2,13 +2,14 @@
 //!
 //! The segments are read in order. A position in the log is *confirmed* by an entry whose chain
 //! hash continues from its predecessor, or by a segment header or footer that names the last entry.
-//! Damage between two confirmed positions may leave a gap. The data after the gap identifies the
-//! last missing entry, and the fetched entries must lead to it by their chain hashes.
+//! Damage between two confirmed positions may leave a gap. The intact data after the gap identifies
+//! the last missing entry. Entries fetched for the gap must form a hash chain that ends in that
+//! entry.
 //!
-//! The damaged bytes may have had entries that superseded earlier ones. So if the log continues in
-//! another term after the damage, the gap begins after the last entry known to be committed. In the
-//! same term that is not necessary: a leader never replaces its own entries, so the entries before
-//! the damage still count (Raft paper 5.3, Log Matching).
+//! The damaged bytes may have held entries that overwrote earlier ones. So if the log continues in
+//! another term after the damage, all entries after the known commit index count as missing. If the
+//! log continues in the same term, the entries before the damage stay valid, because a leader never
+//! replaces its own entries (Raft paper 5.3, Log Matching).
 
 use crate::error::{OpenError, SegmentId};
 use crate::log::follows;
@@ -31,8 +32,8 @@ pub(crate) struct Sequence {
     pub(crate) hard_state: HardState,
     /// Damaged ranges that may have held a hard state newer than all readable hard states.
     pub(crate) hidden: Vec<Broken>,
-    /// `Some` from the moment damage is found until later intact data shows which entries were
-    /// lost. Holds the highest log index that no entry in the damaged bytes can have overwritten.
+    /// The highest log index that no entry in the damaged bytes can have overwritten. `Some` only
+    /// from the moment damage is found until later intact data shows which entries were lost.
     doubt: Option<u64>,
     /// The damaged ranges that the scan has passed, and that may or may not have destroyed log
     /// entries.
@@ -55,9 +56,9 @@ pub(crate) struct Gap {
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
-    /// Missing entries above this index were certainly in the damaged bytes. Entries up to this
-    /// index may be intact on disk, but are fetched again in case a lost entry had overwritten
-    /// them.
+    /// The boundary between entries that may be lost and entries that are certainly lost. Entries
+    /// above this index were in the damaged bytes. Entries up to this index may be intact on disk,
+    /// but are fetched again in case a lost entry had overwritten them.
     pub(crate) only_above: u64,
 }
 
@@ -122,8 +123,8 @@ impl Sequence {
             self.known_commit = self.known_commit.max(opening.known_commit);
             self.add_hard_state(opening.hard_state);
         } else if first {
-            // The first segment's header block is lost, and that block held the only copy of the
-            // hard state at the start of the log.
+            // The first segment's header block is lost, and with it the only copy of the log's
+            // initial hard state. Record that a hard state may be lost.
 
             self.hidden.push(Broken {
                 segment: id,
@@ -197,8 +198,8 @@ impl Sequence {
     }
 
     /// Discards everything after the range of missing entries that starts at index `from`, so that
-    /// the log ends in that damage. Returns `false`, changing nothing, if no such range exists or
-    /// `from` is committed.
+    /// this range becomes the damaged end of the log. Returns `false`, changing nothing, if no such
+    /// range exists or entry `from` is committed.
     ///
     /// # Errors
     /// As [`Sequence::segment`].
@@ -209,9 +210,8 @@ impl Sequence {
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
         self.cut(from, read_again)?;
-        // `cut` moved the damaged byte ranges of this gap (range of missing entries) to `spare`,
-        // the list of harmless damage. Remove those ranges from `spare`, because the gap is added
-        // back below.
+        // `cut` moved this gap's damaged byte ranges to `spare`, the list of harmless damage. Take
+        // them out again, because the gap is added back below.
         self.spare.retain(|broken| !gap.places.contains(broken));
         self.pieces.push(Piece::Gap(Gap { last: None, after: None, ..gap }));
         Ok(true)
@@ -343,8 +343,8 @@ impl Sequence {
 
         let mut places = Vec::new();
         let mut above = only_above;
-        // Merge this range of missing entries with directly preceding missing ranges, unless a
-        // segment header or footer names the preceding range's last entry.
+        // Merge the new gap with the gaps directly before it. Stop at a gap whose last entry is
+        // known from a segment header or footer.
         while let Some(Piece::Gap(gap)) = self.pieces.last() {
             if matches!(gap.after, Some(After::Base(_))) {
                 break;
@@ -401,8 +401,8 @@ impl Sequence {
                 gap.last = Some(from - 1);
                 gap.after = None;
             }
-            // The entry after this range of missing entries was just removed, so that entry can no
-            // longer be used to verify the range's last entry.
+            // The entry after this gap was just removed, so it cannot be used to verify the gap's
+            // last entry.
             Some(Piece::Gap(gap)) if matches!(gap.after, Some(After::Entry(_))) => gap.after = None,
             _ => {}
         }

@@ -28,7 +28,7 @@ pub(crate) struct Broken {
     pub(crate) segment: u64,
     pub(crate) from: u64,
     pub(crate) to: u64,
-    /// Upper bound on the bytes of records that were lost in this damaged range.
+    /// Upper bound on the total size, in bytes, of the records lost in this damaged range.
     pub(crate) room: u64,
     /// Whether the damaged range is known to have held only log entries, and so no hard state. True
     /// only if all record prefixes in the range are intact.
@@ -60,7 +60,7 @@ pub(crate) struct Segment {
     /// Whether a later segment was begun, which proves that this whole segment was synced.
     pub(crate) closed: bool,
     /// The segment's intact and damaged parts in file order. Each part is paired with the highest
-    /// commit index seen so far.
+    /// commit index that the segment stores up to that part.
     pub(crate) parts: Vec<(Part, u64)>,
     pub(crate) footer: Option<Footer>,
     /// File position after the last intact record.
@@ -132,8 +132,8 @@ fn empty(id: u64, opening: Option<Opening>, len: u64, closed: bool) -> Segment {
 }
 
 /// Splits one segment file into intact and damaged parts. `closed` means that a later segment was
-/// begun, so this whole segment had been synced. `refused` tells whether the file has unreadable
-/// blocks at or after a position.
+/// begun, so this whole segment had been synced. The callback `refused(at)` tells whether the file
+/// has unreadable blocks at or after position `at`.
 ///
 /// # Errors
 /// Disk errors other than unreadable blocks, and [`OpenError::NewerVersion`].
@@ -280,9 +280,9 @@ impl<F: DiskFile> Walk<'_, F> {
             if short {
                 self.pass_short_end(at, probe, next.is_some());
             } else if *probe != Probe::Zero && (self.refused)(at) {
-                // Treat this as damage, not as a torn write: a crash leaves no unreadable blocks,
-                // and the unreadable blocks may hold a record that proves that these bytes were
-                // synced.
+                // Treat this as damage, not as a torn write, because a crash leaves no unreadable
+                // blocks. Also, an unreadable block may hide the record that proves that the bytes
+                // at `at` were synced.
                 self.hide(at, self.capacity.max(at), REFUSED_END);
             }
             return Ok(false);
@@ -412,7 +412,7 @@ fn record_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(Header, Record
 }
 
 /// Shortens `run`, a range of intact log entries, so that it starts just after the entry `origin`.
-/// Returns `None` if the run's entry at that index differs from `origin`.
+/// Returns `None` if `run` has a different entry at `origin.index`.
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.

@@ -68,7 +68,7 @@ impl Image {
         available
     }
 
-    /// Sectors that were changed since the last sync.
+    /// The numbers of the sectors whose content has changed since the last sync.
     pub(super) fn changed(&self) -> impl Iterator<Item = u64> {
         let sector = |bytes: &[u8], sector: u64| {
             let start = (sector as usize * SECTOR_BYTES).min(bytes.len());

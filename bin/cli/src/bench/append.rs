@@ -106,7 +106,8 @@ impl Append {
 
         let mut outcome = running.finish(global).await?;
         if let Some(offered) = self.load.offered_records(seconds) {
-            // Records beyond those offered in the measured time are a backlog of the warm-up.
+            // Cap the count at the records that `--rate` scheduled in the measured interval. Any
+            // excess consists of delayed records from the warm-up.
             outcome.records = outcome.records.min(offered);
         }
 

@@ -1,20 +1,21 @@
-//! The planned times of calls at a steady rate.
+//! Generates random send times for a benchmark's calls, at a given average rate.
 //!
-//! Real callers do not coordinate, so their calls arrive at random times, and some meet. Evenly
-//! spaced calls would hide the waiting that this causes.
+//! Real callers do not coordinate, so their calls arrive at random times, and some overlap. Evenly
+//! spaced calls would hide the queueing that this causes.
 
 use std::time::Duration;
 
 use rand::RngExt;
 
-/// An endless, ascending series of times from 0 on. Each whole second has exactly `rate` of them,
-/// uniformly distributed: Poisson arrivals, given their number.
+/// An endless, ascending series of arrival times, starting from 0. Each whole second contains
+/// exactly `rate` arrivals, uniformly distributed. This is a Poisson process with a fixed count per
+/// second.
 pub(super) struct Arrivals<R> {
     rate: u64,
     rng: R,
-    /// The number of times returned so far.
+    /// The number of arrivals generated so far.
     count: u64,
-    /// The last time's position in its second, from 0 to 1.
+    /// The fractional part of the previous arrival time in seconds, from 0 to 1.
     position: f64,
 }
 
@@ -35,7 +36,8 @@ impl<R: RngExt> Iterator for Arrivals<R> {
             self.position = 0.0;
         }
 
-        // Draws the earliest of the remaining times, so that a second needs no list to sort.
+        // Draw the earliest of this second's remaining arrivals directly, as the minimum of
+        // `remaining` uniform values. This avoids generating and sorting a list for each second.
         let share = 1.0 - self.rng.random::<f64>().powf(1.0 / remaining as f64);
         self.position += (1.0 - self.position) * share;
 
@@ -72,7 +74,8 @@ mod tests {
         let times = times(1000, 10);
         let shorter_than = |limit| times.windows(2).filter(|pair| pair[1] - pair[0] < limit).count();
 
-        // The expected shares are 1 - exp(-0.1) and 1 - exp(-1).
+        // The mean gap between arrivals is 1 ms. So the expected fraction of gaps is 1 - exp(-0.1)
+        // below 100 µs, and 1 - exp(-1) below 1 ms.
         assert!((800..1100).contains(&shorter_than(Duration::from_micros(100))));
         assert!((6100..6500).contains(&shorter_than(Duration::from_millis(1))));
     }

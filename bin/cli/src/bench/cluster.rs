@@ -13,7 +13,7 @@ use crate::error::CliResult;
 use crate::scratch::Scratch;
 use crate::{Global, context};
 
-/// Selects the cluster.
+/// The option that selects which cluster a benchmark measures.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Target {
     /// Measure a temporary cluster instead of the one that clients find

@@ -25,7 +25,8 @@ pub(super) struct Failover {
     /// Leaders to kill
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
-    /// Kill and restart all nodes instead, under this many clients with a connection each
+    /// Kill and restart all nodes instead, while this many clients append, each on its own
+    /// connection
     #[arg(long, value_name = "CLIENTS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     restart: Option<u32>,
 }

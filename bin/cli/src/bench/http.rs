@@ -28,7 +28,7 @@ use super::{Calls, WARM_UP, join_all, number};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, context, out};
 
-/// Measure appends and followers over HTTP
+/// Measure appends and live subscribers over HTTP
 #[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Example: graven bench http --dev --connections 64 --batch 1\n\nThe leader's port must be plain, as that of `graven dev`. The records stay in the log."
@@ -105,7 +105,8 @@ impl Http {
             requests += answered.requests;
         }
         if let Some(rate) = self.rate {
-            // Requests beyond those offered in the measured time are a backlog of the warm-up.
+            // Cap the count at the requests that `--rate` scheduled in the measured interval. Any
+            // excess consists of delayed requests from the warm-up.
             requests = u64::min(requests, u64::from(rate) * self.seconds);
         }
 
@@ -136,7 +137,8 @@ impl Http {
                 span.epoch + Duration::from_secs_f64(nth as f64 / f64::from(rate))
             });
             let at = due.unwrap_or_else(Instant::now);
-            // A connection that is behind its schedule also ends on time.
+            // Stop at the end of the measured interval, even if scheduled requests are still
+            // unsent.
             if at.max(Instant::now()) >= span.end {
                 break;
             }
@@ -154,7 +156,8 @@ impl Http {
             let now = Instant::now();
             let is_measured = (span.begin..span.end).contains(&now);
             answered.requests += u64::from(is_measured);
-            // With a rate, late answers count too, so that a stall at the end shows in the latency.
+            // With `--rate`, also record the latency of responses that arrive after the measured
+            // interval. Otherwise a stall at its end would go unnoticed.
             if is_measured || (due.is_some() && now >= span.end) {
                 answered.latencies.record(now - at);
             }

@@ -18,7 +18,7 @@ use crate::Global;
 use crate::error::{CliResult, Failure};
 use crate::out::note;
 
-/// What the clients do.
+/// The options that describe the load: the number of appending clients, and their calls.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Load {
     /// Appending clients, each with its own session
@@ -32,7 +32,7 @@ pub(super) struct Load {
     in_flight: u32,
     #[command(flatten)]
     pub(super) calls: Calls,
-    /// Calls per second of all clients, at random times; latency counts from the planned time
+    /// Total calls per second, at random times; latency counts from each call's scheduled time
     /// [default: as many as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
@@ -58,9 +58,11 @@ pub(super) struct Outcome {
     /// For each append, the time from its scheduled send time until its acknowledgement.
     pub(super) latencies: Latencies,
     pub(super) records: u64,
-    /// Number of calls that were planned for the measured time, and sent.
+    /// Number of append calls that were scheduled within the measured interval and were actually
+    /// sent.
     sent_calls: u64,
-    /// The time until the last client had its first acknowledgement, or ended without one.
+    /// The time from the start of the measurement until every client had received its first
+    /// acknowledgement or had ended.
     pub(super) connecting: Duration,
     /// Number of clients that stopped early because of an error.
     pub(super) errors: u64,
@@ -207,7 +209,7 @@ const WAITING_CALLS: usize = 4096;
 /// appends/s).
 const SLEEP_MIN: Duration = Duration::from_micros(100);
 
-/// The plan of a run with `--rate`.
+/// Schedules the appends of a benchmark run with `--rate`.
 struct Schedule {
     rate: u64,
     begin: Instant,
@@ -219,7 +221,8 @@ impl Schedule {
     /// Passes the planned time of each append to one of `clients`, round robin, when that time has
     /// come. Blocks the thread, because Tokio's timers have a resolution of only a millisecond.
     fn run(self, clients: &[mpsc::Sender<Instant>]) {
-        // The seconds of the plan are those of the measurement, which thus has exactly the rate.
+        // Align the schedule's whole seconds with the start of the measurement. Each such second
+        // has exactly `rate` appends, so the measured interval gets exactly the requested rate.
         let started = Instant::now();
         let origin = if started < self.begin { self.begin - WARM_UP } else { self.begin };
         let planned = Arrivals::new(self.rate, rand::rng()).map(|time| origin + time);
@@ -232,8 +235,8 @@ impl Schedule {
                 return;
             }
 
-            // The appends of a client that has failed are dropped. Once the time is over, so is the
-            // backlog of a rate that was not reached.
+            // Sending fails if the client has ended, and the append is then dropped. After the end
+            // of the benchmark, also drop all appends that are still overdue.
             if client.blocking_send(at).is_err() && Instant::now() >= self.end {
                 return;
             }
@@ -276,7 +279,8 @@ impl Appending {
             outcome.records += records;
         }
 
-        // With a rate, the late answers count too, so that a stall at the end shows in the latency.
+        // With `--rate`, also record the latency of acknowledgements that arrive after the measured
+        // interval. Otherwise a stall at its end would go unnoticed.
         if is_measured || (self.due.is_some() && now >= self.end) {
             outcome.latencies.record(now - sent);
         }

@@ -26,7 +26,7 @@ pub(super) struct Lock {
     /// Idle sessions
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(0..=50_000))]
     sessions: u32,
-    /// Seconds for each of the two parts
+    /// Seconds for each of the two measurements: latencies, and idle sessions
     #[arg(long, value_name = "T", default_value = "10", value_parser = parse_seconds)]
     seconds: f64,
 }

@@ -59,7 +59,8 @@ subcommands! {
 
 impl Bench {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
-        // The benchmark that starts a worker process has warned already.
+        // Worker processes skip the warning about an unoptimised build, because their parent
+        // process has already printed it.
         if !matches!(self.benchmark, Benchmark::QuicListener(_) | Benchmark::FloorNode(_)) {
             crate::out::note_slow_build(global);
         }
@@ -79,7 +80,8 @@ struct Calls {
 }
 
 /// Unmeasured time at the start of a benchmark, in which connections, caches and the leader's
-/// batching settle. It has whole seconds, so that `--rate` holds exactly in the measured time.
+/// batching settle. Must be a whole number of seconds, because `--rate` is exact only over whole
+/// seconds of the schedule.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 fn parse_record_size(text: &str) -> Result<usize, String> {

@@ -26,7 +26,7 @@ pub(super) struct Stream {
     /// Streams
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     streams: u32,
-    /// Seconds for each part
+    /// Seconds for each measurement: appends to one stream, appends to all streams, and opening
     #[arg(long, value_name = "T", default_value = "5", value_parser = parse_seconds)]
     seconds: f64,
 }

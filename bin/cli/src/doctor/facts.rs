@@ -34,13 +34,16 @@ pub(super) struct ClusterFacts {
     /// The number of topics whose `cleanup.policy=compact` has no effect, and the names of some of
     /// those topics.
     pub(super) uncompacted: (u64, Vec<String>),
-    /// The usage of the shared tables; empty if the node did not report it.
+    /// How full the replicated tables (keys, locks and so on) are; empty if the node did not report
+    /// it.
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
-    /// The snapshots and states with too few copies, or why the leader was not available for that.
+    /// The snapshots, of applications or of the embedded state machine, that too few members have.
+    /// Holds the error message if no leader was available to list them.
     pub(super) shortfalls: Result<Vec<graven_protocol::inventory::Shortfall>, String>,
-    /// What takes the leader's disk space; empty if the leader did not report it.
+    /// A breakdown of the leader's disk usage; empty if the leader did not report it.
     pub(super) space: SpaceUse,
-    /// Whether a node has refused its health report because of this client's rights.
+    /// Whether a node has refused to send its health report, because this client lacks the
+    /// permission.
     pub(super) lacks_rights: bool,
     /// The stream cursors with the largest lag.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
@@ -53,12 +56,13 @@ pub(super) struct ClusterFacts {
     pub(super) refused: Option<String>,
     /// The certificate errors of connections to individual nodes, by node name.
     pub(super) refusals: BTreeMap<String, String>,
-    /// The nodes that take no further connection of this client, and their reasons.
+    /// The nodes that refused this client's connection as busy, each with the reason that it gave.
     pub(super) busy: BTreeMap<String, String>,
 }
 
 impl ClusterFacts {
-    /// The facts before anything but the cluster's status has been queried.
+    /// Creates the facts from two status reports and the client's credentials. All other fields
+    /// start empty.
     pub(super) fn new(earlier: ClusterStatus, status: ClusterStatus, client: Credentials) -> ClusterFacts {
         ClusterFacts {
             earlier,
@@ -103,7 +107,7 @@ impl NodeFacts {
 /// The difference between a node's clock and this host's clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClockOffset {
-    /// Negative if the node's clock is behind.
+    /// How far the node's clock is ahead of this host's; negative if it is behind.
     pub(super) ahead_ms: i64,
     pub(super) uncertainty_ms: i64,
 }
@@ -111,9 +115,11 @@ pub(super) struct ClockOffset {
 /// The expiry dates and key permissions of a client's or a node's TLS files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Credentials {
-    /// When the client's or node's own chain expires, in RFC 3339 format, if that is soon.
+    /// When the client's or node's own certificate chain expires, in RFC 3339 format. `None` unless
+    /// it expires soon.
     pub(super) certificate_expires: Option<String>,
-    /// When the certificate authority's certificate expires, likewise.
+    /// When the certificate authority's certificate expires, in RFC 3339 format. `None` unless it
+    /// expires soon.
     pub(super) ca_expires: Option<String>,
     /// The private key files that are readable by every user of the host.
     pub(super) readable_keys: Vec<String>,
@@ -150,7 +156,7 @@ pub(super) enum CertificateIs {
     Unusable(String),
 }
 
-/// Why an earlier run has marked the node as unfit to start.
+/// Why the node must not start again, as recorded in its data directory when it last ran.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Barred {
     /// The node's log was found to differ from another node's.

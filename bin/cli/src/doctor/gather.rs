@@ -81,7 +81,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
         facts.shortfalls = match client.run(&ListShortfalls).await {
             Err(error) if error.code() == ErrorCode::Unavailable => Err(error.to_string()),
-            // Older leaders do not know the request, and restricted clients may not make it.
+            // Treat any other error as an empty list: older leaders do not know the request, and
+            // restricted clients are not allowed to send it.
             listed => Ok(listed.unwrap_or_default()),
         };
         facts.cursors = crate::status::lagging_cursors(&client).await;
@@ -103,7 +104,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     Ok(facts)
 }
 
-/// Dials each unreachable node, and records the reason if that node runs but refuses.
+/// Connects to each unreachable node. If the node is running but refuses the connection, records
+/// the reason.
 async fn probe_unreachable(client: &Client, facts: &mut ClusterFacts) {
     let mut probes = JoinSet::new();
     for node in facts.status.nodes.iter().filter(|node| !node.reachable) {
@@ -170,7 +172,7 @@ fn certificate_of(config: &NodeConfig) -> CertificateIs {
             let problem = certificate::problem(config, &tls).or_else(|| certificate::warning(config, of_ports));
             problem.map_or(CertificateIs::Usable, CertificateIs::Incomplete)
         }
-        // An expired certificate is reported separately, from its expiry date.
+        // A separate check of the expiry date reports an expired certificate.
         Err(TlsError::Expired { .. }) => CertificateIs::Usable,
         Err(cause) => CertificateIs::Unusable(cause.to_string()),
     }

@@ -297,7 +297,8 @@ const SPACE_PART: u64 = 20;
 /// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
 /// Slow syncs cause elections.
 const SLOW_SYNC_US: u64 = 50_000;
-/// Minimum sample sizes. With fewer syncs, one slow sync would decide the median or the p99.
+/// Minimum numbers of timed syncs for judging the median and the p99 of the sync latency. With
+/// fewer, one slow sync would decide the result.
 const SYNCS_FOR_MEDIAN: u64 = 3;
 const SYNCS_FOR_P99: u64 = 200;
 /// An open-file limit below this causes a warning. This value is the default of most shells, and is

@@ -56,8 +56,8 @@ impl Members {
         self.found.insert(process);
     }
 
-    /// Tracks the children of the calling process that have started at `since` or later; see
-    /// [`adopt_orphans`].
+    /// Tracks the calling process's children whose start time is `since` or later as part of the
+    /// guarded command. They are orphans that this process has adopted; see [`adopt_orphans`].
     pub(super) fn add_adopted(&mut self, since: u64) {
         let own = getpid().as_raw_nonzero().get();
         let children = processes().unwrap_or_default().into_iter().filter(|process| process.parent == own);

@@ -24,14 +24,14 @@ use super::members::{Members, Process, Scope, identity};
 use super::relay::{Relay, WITNESS_WITHIN};
 use super::signals::{CaughtSignals, name_of};
 
-/// Run a command and end it in time (started by `graven lock` and `graven elect`)
+/// Run a command and end it before its lock expires (started by `graven lock` and `graven elect`)
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct Guard {
     /// How long the session lasts after its last renewal
     #[arg(long, value_name = "MILLISECONDS")]
     ttl_ms: u64,
-    /// The session that the command needs
+    /// The id of the session that holds the command's lock
     #[arg(long, value_name = "ID")]
     session: u64,
     /// The command
@@ -227,7 +227,7 @@ pub(super) struct LockWarning {
 #[derive(Debug, Clone, Copy)]
 struct PrintedWarning {
     at: Duration,
-    /// Whether the warning said that the session is over.
+    /// Whether the printed warning said that the lock's session has ended.
     is_over: bool,
 }
 

@@ -38,7 +38,7 @@ const GRACE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct WorkGuard {
-    /// The lease of the worker's records
+    /// How long the worker's lease on its records lasts
     #[arg(long, value_name = "MILLISECONDS")]
     lease_ms: u64,
 }
@@ -105,7 +105,8 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
 pub(crate) struct GuardedCommands {
     pipe: RefCell<PipeWriter>,
     lease: Duration,
-    /// The process groups of the running commands, for a guard that replaces a killed one.
+    /// The process groups of the running commands. If the guard process is killed, they are sent to
+    /// its replacement.
     groups: RefCell<HashSet<i32>>,
 }
 
@@ -151,7 +152,8 @@ impl GuardedCommands {
         Ok(())
     }
 
-    /// Returns `false` if the guard was killed.
+    /// Writes `number` to the pipe of the guard process. Returns `false` if that process was
+    /// killed.
     fn send(&self, number: i32) -> bool {
         self.pipe.borrow_mut().write_all(&number.to_le_bytes()).is_ok()
     }

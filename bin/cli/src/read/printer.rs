@@ -28,9 +28,9 @@ pub(super) struct Printer {
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
     /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
-    /// Whether a trim that overtakes the read is an error.
+    /// Whether the read fails if records are trimmed before it reaches them.
     fails_on_trim: bool,
-    /// Whether the read begins at the first record, wherever that is.
+    /// Whether the read begins at the oldest existing record (`--from start`).
     is_from_start: bool,
     /// Records are skipped until the first record whose timestamp is at least this value.
     pub(super) from_time: u64,
@@ -101,7 +101,7 @@ impl Printer {
         Ok(())
     }
 
-    /// Fails unless the read may continue after the trimmed records `from..to`.
+    /// Fails if the read is not allowed to skip the trimmed offsets `from..to`.
     pub(super) fn check_may_skip(&self, from: u64, to: u64) -> CliResult {
         if !self.fails_on_trim || (self.is_from_start && self.printed == 0) {
             return Ok(());

@@ -102,12 +102,14 @@ impl<'a> Source<'a> {
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
-    /// Whether the read names streams, whose compaction the nodes can report.
+    /// Whether streams are read rather than the whole log. Nodes report compaction only for
+    /// streams.
     pub(super) fn can_check_compaction(&self) -> bool {
         self.stream.is_some() || self.args.is_set()
     }
 
-    /// Warns if records before `end` may have been replaced by later ones. Best effort.
+    /// Warns if compaction has advanced past the offset `end`, where the read stopped. Records that
+    /// the read should have returned may then have been removed. Best effort.
     pub(super) async fn note_replaced_beyond(&self, end: u64, global: &Global) {
         let Read { stream, topic, prefix, .. } = self.args;
         let question = match (stream, topic, prefix) {
@@ -147,7 +149,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Asks a node whether the record `id` belongs to this source, even if it is trimmed by now.
+    /// Asks a node to confirm that `id` identifies a record of the log or streams being read. Works
+    /// even if that record has been trimmed.
     pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
         let source = match (&self.stream, &self.args.prefix) {
             (Some((topic, id)), _) if self.args.is_set() => {
@@ -169,7 +172,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Compares `id` with the source's records, for a node that does not know [`CheckPosition`].
+    /// Fallback for a node too old to support [`CheckPosition`]: reads the record at the offset of
+    /// `id`, and compares its timestamp with that of `id`.
     async fn check_id_at_older_node(&self, id: RecordId, global: &Global) -> CliResult {
         if id.offset >= self.offsets.end {
             return Ok(id.check(None)?);
@@ -192,8 +196,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Checks an id whose record is trimmed, compacted or in another stream. After a restore,
-    /// records that are newer than the id may have lower offsets, and the read would skip them.
+    /// Checks a record id whose record cannot be read, because it is trimmed, compacted or in
+    /// another stream. Fails if a newer record exists at or before the id's offset. That can happen
+    /// after a restore, and the read would skip that record.
     async fn check_skipped(&self, id: RecordId, global: &Global) -> CliResult {
         let mut options = SubscribeOptions::new(Start::Time(id.timestamp().saturating_add(1)));
         options.until = Some(id.offset + 1);
@@ -211,8 +216,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The log offsets at which the source may have records, if readers of the whole log find `bounds`.
-/// Streams may keep records where the log has expired.
+/// The range of log offsets to read, given the log's `bounds`. For a set of streams the range
+/// starts at 0, because streams may retain records that have expired from the log.
 fn log_offsets(args: &Read, bounds: Range<u64>) -> Range<u64> {
     if args.is_set() { 0..bounds.end } else { bounds }
 }
@@ -228,8 +233,9 @@ pub(super) async fn partition(client: &Client, topic: &str, number: u32, global:
     }
 }
 
-/// Resolves after [`LEADER_PATIENCE`], unless a leader confirms a read in that time. The limit is
-/// for one request, because finding a source takes several, which add up on a long path.
+/// Resolves after [`LEADER_PATIENCE`] if no leader confirms a read in that time. If one does,
+/// resolves `--timeout` later. The short limit applies to this single probe and not to the whole
+/// lookup of the source, whose several round trips add up on a high-latency link.
 async fn no_leader_answers(client: &Client, node: Option<&str>, global: &Global) {
     let deadline = tokio::time::Instant::now() + LEADER_PATIENCE.min(global.timeout);
     if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, client.bounds(Consistency::Linearizable, node)).await {

@@ -19,8 +19,8 @@ use crate::error::CliResult;
 /// Number of partition cursors that are updated concurrently, so that the leader can batch the
 /// updates into few log entries.
 const COMMITS_AT_ONCE: usize = 32;
-/// Delivered records are pruned from the tracking list after this many printed records, even if no
-/// commit is due.
+/// Each time this many more records have been printed, those that the reader of stdout has consumed
+/// are removed from `State::printed`, even if no cursor commit is due.
 const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct TopicCursors {
 
 #[derive(Debug)]
 struct State {
-    /// The printed records that may not be delivered yet.
+    /// The printed records that the reader of stdout may not have consumed yet.
     printed: VecDeque<Printed>,
     partitions: BTreeMap<u32, Partition>,
 }
@@ -82,9 +82,9 @@ impl TopicCursors {
         self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
     }
 
-    /// Notes that the cursor of the partition `stream` may advance to `offset` once the reader of
-    /// stdout has consumed all output up to the log offset `log_offset`. Notes take effect in the
-    /// order in which they were made.
+    /// Queues a cursor advance for the partition whose stream is named `stream`. The cursor may
+    /// move to the partition offset `offset` once the reader of stdout has consumed all output up
+    /// to `log_offset`. Advances take effect in the order of the calls.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
         state.printed.push_back(Printed { log_offset, partition: partition_of(&self.topic, stream), offset });
@@ -138,7 +138,7 @@ impl State {
         }
     }
 
-    /// The partitions whose cursors lag behind the delivered records.
+    /// The partitions whose cursors lag behind what the reader of stdout has consumed.
     fn due_partitions(&self) -> Vec<u32> {
         self.partitions
             .iter()

@@ -22,17 +22,19 @@ const OUTAGE_MAX: Duration = Duration::from_secs(90);
 pub(super) struct BucketSource {
     section: BucketSection,
     history: History,
-    /// Whether the new nodes have `archive.local_bytes`.
+    /// Whether `archive.local_bytes` is set for the restored cluster's nodes.
     has_limit: bool,
-    /// Whether the new nodes take their credentials from the environment.
+    /// Whether the restored cluster's nodes read their bucket credentials from the environment.
     uses_env: bool,
-    /// Whether the new nodes get another bucket, but this bucket's endpoint.
+    /// Whether the restored cluster is configured with a different bucket but no endpoint, and so
+    /// inherits the source bucket's endpoint.
     inherits_endpoint: bool,
 }
 
 impl BucketSource {
-    /// Reads the server from the environment. Gives `cluster` the same bucket, unless its settings
-    /// name another.
+    /// Describes the source bucket at `url`. Its endpoint and region come from the environment, or
+    /// else from the settings of the new `cluster`. Configures `cluster` to use the same bucket,
+    /// unless its settings name another bucket.
     pub(super) fn new(url: &str, cluster: &mut NewCluster) -> CliResult<BucketSource> {
         let mut section = BucketSection::of_url(url).map_err(|why| Failure::usage(format!("the bucket {why}")))?;
         let env = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -69,7 +71,9 @@ impl BucketSource {
         Ok(BucketSource { section, history, has_limit, uses_env, inherits_endpoint })
     }
 
-    /// Fetches into `dir`. With `until`, later revocations are carried over and returned.
+    /// Downloads the backup from the bucket into `dir`. If the restore ends early (`--until`) or
+    /// has losses, later token revocations and a raised fencing token are carried over, and
+    /// returned in `Undone`.
     pub(super) fn fetch(&self, dir: &Path, restore: &Restore, global: &Global) -> CliResult<(Fetched, Undone)> {
         let Restore { cluster, until, allow_loss, .. } = *restore;
         let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;
@@ -103,7 +107,8 @@ impl BucketSource {
         })
     }
 
-    /// Says how far the restore reaches, and what the new nodes need.
+    /// Tells the user the time of the last restored entry, which snapshots are missing, and what
+    /// the new nodes need in order to use their bucket.
     pub(super) fn note_fetched(&self, Fetched { backup, prefix, .. }: &Fetched, global: &Global) {
         let time = |ms: u64| UnixTime((ms / 1000) as i64);
         out::note(

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::{Global, out};
 
-/// Maximum number of losses, and of streams in each, that an error's message names.
+/// An error message lists at most this many losses, and at most this many streams per loss.
 const NAMED_MAX: usize = 4;
 
-/// The error of a restore without `--allow-loss`.
+/// The error for a restore that would lose data, if `--allow-loss` was not given.
 pub(super) fn refusal(losses: &[Loss]) -> Failure {
     let describe = |loss: &Loss| match &loss.streams[..] {
         [] => summary(loss),

@@ -1,4 +1,4 @@
-//! The stream of a snapshot transfer, and the blocks that a node sends on it.
+//! Opens the QUIC stream of a snapshot transfer, and reads the blocks that a node sends on it.
 
 use std::fmt;
 use std::sync::Arc;

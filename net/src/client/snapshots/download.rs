@@ -231,10 +231,12 @@ fn may_succeed_elsewhere(failure: &Failure) -> bool {
     )
 }
 
-/// Requests the newest state of the machine in `node`, and waits as long as the node is writing it.
+/// Requests the newest saved state of the state machine embedded in `node`. Keeps polling while the
+/// node is still writing that state.
 async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Result<(SnapshotInfo, Incoming), Failure> {
     let request = GetRequest { name: String::new(), id: None, chunk: 0 };
-    // A machine with its own store may first offer a state that it wrote for somebody else.
+    // A state machine with its own store may first offer an older state, which it wrote for another
+    // request. So a state before `min_offset` is requested once more.
     let mut may_be_outdated = true;
     loop {
         let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
@@ -246,7 +248,7 @@ async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Resu
     }
 }
 
-/// How often a client asks a node that is writing the state of its machine.
+/// How often a client polls a node that is still writing the saved state of its state machine.
 const STATE_POLL: Duration = Duration::from_millis(250);
 
 /// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the

@@ -89,11 +89,12 @@ impl Client {
 
     /// Downloads the newest saved state of the state machine embedded in `node`, or in any node.
     /// Returns the state's metadata, in which the name is empty, and a reader of the state's bytes.
-    /// `None` if there is no state, or if that of `node` is before `least`. Needs the role admin.
+    /// `None` if there is no state, or if `node` is given and its state is older than the log
+    /// offset `least`. Needs the role admin.
     ///
     /// A backup of a cluster with embedded state machines must include such a state, because the
-    /// nodes trim the records that a saved state covers. A machine with its own store writes its
-    /// state on this request, and the call waits for that.
+    /// nodes trim the records that a saved state covers. A state machine with its own store writes
+    /// its state on this request, and the call waits for that.
     ///
     /// # Errors
     /// `unavailable`: a node that may have a state was not reached, or all states are before

@@ -194,5 +194,6 @@ async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
 
 /// How long an upload waits for the node's error message, after a write has failed or timed out.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
-/// The slowest rate at which the nodes are expected to copy a snapshot from their leader.
+/// The slowest rate at which followers are expected to copy a snapshot from the leader. It
+/// determines how long an upload waits for the commit.
 const SPREAD_BYTES_PER_SECOND: u64 = 1 << 20;

@@ -1,4 +1,5 @@
-//! A restore's reads of the bucket. They are retried, and kept on disk for the next run.
+//! Downloads from the bucket for a restore. Failed requests are retried. Downloaded objects are
+//! cached on disk, so that a repeated restore can reuse them.
 
 use std::cell::Cell;
 use std::fs;
@@ -20,14 +21,16 @@ use crate::bucket::store::failure;
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// A read-only view of a bucket. A file from an earlier run is verified before it is used.
+/// A read-only view of a bucket, with a cache on disk. A file that an earlier restore has cached is
+/// verified before it is used.
 pub struct Downloads<'a> {
     pub(super) bucket: Bucket,
     pub(super) dir: PathBuf,
     timeout: Cell<Duration>,
     /// How long failed requests are retried after the cluster's folder has been listed.
     outage_max: Duration,
-    /// Whether an object that the server refuses, while it answers listings, counts as missing.
+    /// Whether an object counts as missing if the server denies access to it. This applies only
+    /// while listing the bucket still succeeds.
     pub gives_up_refused: bool,
     /// The time of the first failure since the last successful request.
     failing_since: Cell<Option<Instant>>,
@@ -42,8 +45,9 @@ impl std::fmt::Debug for Downloads<'_> {
 }
 
 impl<'a> Downloads<'a> {
-    /// Keeps its files in `dir`, and gives up when requests have failed for `timeout`. `progress`
-    /// gets the number of bytes fetched so far.
+    /// Creates a downloader that caches objects in `dir`. It gives up when requests have kept
+    /// failing for the duration `timeout`. `progress` is called with the number of bytes fetched so
+    /// far.
     pub fn new(bucket: Bucket, dir: &Path, timeout: Duration, progress: &'a dyn Fn(u64)) -> Downloads<'a> {
         Downloads {
             bucket,
@@ -58,13 +62,14 @@ impl<'a> Downloads<'a> {
     }
 
     /// Sets how long failed requests are retried after the cluster's folder has been listed. Until
-    /// then the first timeout applies, so that a wrong endpoint is reported early.
+    /// then the timeout passed to `new` applies, so that a wrong endpoint is reported early.
     #[must_use]
     pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
         Downloads { outage_max, ..self }
     }
 
-    /// Repeats a request about `key` while its failure may be temporary.
+    /// Runs a request for the object or folder `key`, and retries transient failures until the
+    /// timeout.
     pub(super) async fn retry<T>(&self, key: &str, request: impl Fn() -> Request<T>) -> Result<T, BucketError> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
@@ -89,8 +94,8 @@ impl<'a> Downloads<'a> {
         self.failing_since.get().is_some_and(|since| since.elapsed() >= self.timeout.get())
     }
 
-    /// Fetches and verifies the archive file in the object `key`, or only its index. Returns the
-    /// path of the copy.
+    /// Downloads and verifies the archive file in the object `key`. With `History::InPlace`,
+    /// downloads only the file's index. Returns the path of the local copy.
     pub(super) async fn file(&self, key: &str, file: &ArchiveFile, history: History) -> Result<PathBuf, FetchError> {
         let path = self.dir.join(history.name_of(file));
         let is_intact = |bytes: &[u8]| match history {
@@ -124,9 +129,11 @@ impl<'a> Downloads<'a> {
         Ok(bytes)
     }
 
-    /// The error for an object that is refused for the reason `why`.
+    /// The error to report when the server denies access to the object `key`. `why` is the message
+    /// of the denial.
     async fn refusal(&self, key: &str, why: String) -> BucketError {
-        // Expired credentials must not look like a loss.
+        // If listing fails too, the credentials may have expired, so the object must not be
+        // reported as lost.
         if self.bucket.directories().await.is_err() {
             BucketError::Unavailable(why)
         } else if self.gives_up_refused {
@@ -137,7 +144,8 @@ impl<'a> Downloads<'a> {
     }
 
     fn keep(&self, path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
-        // Only this directory is private, not the cluster's directory above it.
+        // Create the parent (the cluster's directory) separately, with default permissions. Only
+        // the download directory is restricted to its owner.
         if let Some(parent) = self.dir.parent() {
             fs::create_dir_all(parent).map_err(BackupError::io("make", parent))?;
         }
@@ -149,7 +157,7 @@ impl<'a> Downloads<'a> {
 impl Store for Downloads<'_> {
     fn get(&self, key: String) -> Pending<'_, Bytes> {
         Box::pin(async move {
-            // A part of a snapshot cannot be verified alone, so it is not kept.
+            // Parts of snapshots are not cached on disk, because a single part cannot be verified.
             let name = Name::of_key(&key).map(|(_, name)| name).filter(|name| !matches!(name, Name::Snapshot { .. }));
             let path = self.dir.join(key.replace('/', "-"));
             if let (Some(name), Ok(bytes)) = (name, fs::read(&path))
@@ -160,7 +168,7 @@ impl Store for Downloads<'_> {
 
             let bytes = self.download(&key, || self.bucket.get(&key)).await?;
             if name.is_some() {
-                // Best effort: only a later run needs the copy.
+                // Caching is best effort: only a repeated restore would read the cached file.
                 let _ = self.keep(&path, &bytes);
             }
             Ok(bytes)

@@ -1,4 +1,4 @@
-//! Fetches a base's archive files, and describes those that are lost.
+//! Downloads the archive files that a backup manifest (base) lists, and describes the lost ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,8 +19,8 @@ const FILES_AHEAD: usize = 4;
 pub(super) type LostFiles = BTreeMap<FileId, BucketError>;
 
 impl Source<'_> {
-    /// Puts the files of `list`, or their indexes, into the directory of `writer`. A lost file gets
-    /// an empty index.
+    /// Downloads the archive files in `list` into the directory of `writer`. With
+    /// `History::InPlace`, downloads only their indexes. Writes an empty index for each lost file.
     pub(super) async fn fetch_files(
         &self,
         writer: &mut Writer,
@@ -37,7 +37,8 @@ impl Source<'_> {
                 let linked = fs::hard_link(path, &target).or_else(|_| fs::copy(path, &target).map(drop));
                 linked.map_err(BackupError::io("write", &target))?;
 
-                // An index does not show the damage that the cluster has found.
+                // If the cluster has recorded a problem with this file, download and verify the
+                // whole file. Its index alone would not reveal the damage.
                 if findings.names(self.cluster, Name::Archive(file.id)) {
                     fetched = self.fetch_file(list, file, History::Fetched).await;
                 }
@@ -56,7 +57,8 @@ impl Source<'_> {
 
     async fn fetch_file(&self, list: &FileList, file: &ArchiveFile, history: History) -> Result<PathBuf, FetchError> {
         let key = list.object_of(file).ok_or_else(|| BucketError::Missing(file.id.name()))?;
-        // An index from an earlier run does not prove that its object still exists.
+        // Check the bucket's listing, because an index that an earlier restore has cached does not
+        // prove that the object still exists.
         if list.home_of(file) == Some(self.cluster) && !self.listing.0.contains_key(&Name::Archive(file.id)) {
             return Err(BucketError::Missing(key).into());
         }
@@ -89,7 +91,8 @@ impl Source<'_> {
         Ok(list.files.iter().filter_map(describe).collect())
     }
 
-    /// The list for the new cluster. A lost file keeps its home, where it may be put back.
+    /// The list of archive files for the restored cluster. A lost file still refers to the old
+    /// cluster's folder in the bucket, so that the object can be put back there.
     pub(super) fn restored_list(&self, list: &FileList, lost: &LostFiles) -> FileList {
         if self.history == History::InPlace {
             return list.clone();

@@ -13,8 +13,8 @@ use crate::embedded::batches::tests::limits;
 use crate::refused::client_error;
 use crate::service::Confirmation;
 
-/// A leader with the real session table, and this node's machine. The response to a record is its
-/// own payload.
+/// A model of a cluster: a leader with the real session table, and this node's state machine. The
+/// machine responds to each record with that record's payload.
 struct Cluster {
     rng: StdRng,
     sessions: Sessions,
@@ -31,7 +31,7 @@ struct Cluster {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Faults {
-    /// Only what a session survives.
+    /// Only faults that do not end a session, such as leader changes and lost connections.
     Temporary,
     All,
     /// No append is ever answered.

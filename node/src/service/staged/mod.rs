@@ -119,7 +119,8 @@ impl Admitted {
     }
 }
 
-/// How many of the first `groups` fit into one log entry. The first group always counts.
+/// How many batches from the start of `groups` fit into one log entry. The first batch always
+/// counts, even if it is too large.
 fn fitting_count(groups: &[Group]) -> usize {
     let mut bytes = 0;
     for (count, group) in groups.iter().enumerate() {
@@ -183,8 +184,8 @@ impl NodeHandle {
 /// Pairs of a stream id and the index of the entry that opened a transaction on it.
 type Awaited = BTreeSet<(u64, Index)>;
 
-/// Returns the transactions of `before` that are still open, and the end offset of each existing
-/// stream. A stream's offset is `None` if one of the open transactions affects that stream.
+/// Returns the open transactions on `streams`, limited to those in `before` if that is set. Also
+/// returns each existing stream's end offset, or `None` if one of those transactions affects it.
 fn unsettled(
     replica: &Replica,
     streams: &BTreeMap<u64, bool>,

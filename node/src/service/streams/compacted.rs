@@ -25,7 +25,7 @@ impl Execute for DescribeCompacted {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<Compacted>, Refused> {
-        // The caller may have read at a node that is ahead of this one.
+        // Catch up first, because the caller may have read its records at a node that is ahead.
         read_index(&context.log).await?;
         Ok(describe(&context.log, caller, self).await?.map(|progress| progress.compacted))
     }
@@ -55,7 +55,7 @@ impl Admitted {
         })
     }
 
-    /// The tombstones of `source` that are missing from the files that this node reads.
+    /// The tombstones of `source` that compaction has removed from this node's archive files.
     pub fn removed_tombstones(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<RemovedTombstones, Failure>> {
         Box::pin(async move {
             let context = &self.node.context;
@@ -64,10 +64,10 @@ impl Admitted {
         })
     }
 
-    /// Waits while this node still reads archive files with tombstones of `source`, at or after the
-    /// offset `from`, that the cluster has removed. A read of these files would fail as soon as the
-    /// node has fetched their replacements. `from` is a stream offset if `source` is one stream,
-    /// and otherwise a log offset.
+    /// Waits for this node to fetch newer archive files, if the cluster has removed tombstones of
+    /// `source` at or after the offset `from` that this node's files still contain. A read of the
+    /// old files would fail as soon as they are replaced. `from` is a stream offset if `source` is
+    /// one stream, and otherwise a log offset.
     ///
     /// # Errors
     /// `unavailable` if that takes long, so that the client asks another node.
@@ -123,10 +123,12 @@ impl Progress {
         }
     }
 
-    /// The removed tombstones, for a reader of the archive files of the version `files_as_of`.
+    /// Summarizes the removed tombstones for a reader whose archive files have the version
+    /// `files_as_of`.
     ///
-    /// Older files still have the values that those tombstones delete. So the version must grow
-    /// when the node changes to the newer files, or a reader that reconnects would keep the values.
+    /// The result's `version` is capped at `files_as_of`, so that it grows when the node switches
+    /// to newer files. Older files still have the values that the tombstones delete, and a reader
+    /// that reconnects would otherwise keep those values.
     fn tombstones(self, files_as_of: Index) -> RemovedTombstones {
         RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of.min(files_as_of).0 }
     }
@@ -174,8 +176,8 @@ impl ArchiveWatch {
         ArchiveWatch { as_of: files_as_of(context) }
     }
 
-    /// The archive's previous `as_of`, if it has changed since the last call. Tombstones with a
-    /// higher `tombstones_as_of` were removed meanwhile.
+    /// Returns the previous version of this node's archive files, if the version has changed since
+    /// the last call. A stream with a higher `tombstones_as_of` has lost tombstones meanwhile.
     pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<Index> {
         let before = std::mem::replace(&mut self.as_of, files_as_of(context));
         (before != self.as_of).then_some(before)

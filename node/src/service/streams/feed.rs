@@ -33,7 +33,7 @@ pub struct StreamFeed {
     view: watch::Receiver<View>,
     followed: Following,
     cursor: StreamCursor,
-    /// The first offset at or after the subscription's start that was not trimmed when it began.
+    /// The first untrimmed offset at or after the requested start, as of when the feed was opened.
     pub(crate) begins: StreamOffset,
     until: Option<StreamOffset>,
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
@@ -55,7 +55,7 @@ struct FinishedRead {
     step: Result<StreamStep, RecordReadError>,
 }
 
-/// Opens a subscription to the stream `id`, whatever its reader has lost.
+/// Opens a subscription to the stream `id`, even if requested records were trimmed.
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
     caller: &Caller,

@@ -19,8 +19,9 @@ use crate::service::execute::Execute;
 use crate::service::rights::{check_quota, may_append};
 
 impl Admitted {
-    /// Creates `stream` unless it exists, or the leader would refuse `append`, the append that is
-    /// to follow. Returns the stream's id, and whether this call created the stream.
+    /// Creates `stream` for the `append` that will follow. Creates nothing if the stream exists, or
+    /// if the leader would refuse that append. Returns the stream's id, and whether this call
+    /// created the stream.
     pub fn create_stream(
         &self,
         stream: CreateStream,
@@ -53,7 +54,7 @@ impl Execute for CreateForAppend {
             Ok(opened) => return Ok(Ok(opened)),
             Err(Refused::Failed(failure)) => failure,
             Err(Refused::Rejected(Rejection::Failed(failure))) => *failure,
-            // The records were not sent yet.
+            // Report the outcome as refused, because the append's records have not been sent yet.
             Err(Refused::Rejected(Rejection::SessionExpired)) => {
                 Failure::refused(ErrorCode::SessionExpired, "the session has expired; open a new one")
             }
@@ -73,7 +74,8 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
         caller.check_session(session)?;
     }
 
-    // An existing stream may still accept the append: a retry, or tombstones beyond the quota.
+    // If the caller may not append, create nothing, but still return an existing stream. That
+    // stream may accept a retried append, or tombstones beyond the caller's quota.
     if let Err(failure) = check_caller(context, caller, append.form).await {
         let existing = info(&context.log, stream.name).await?.filter(|info| !info.is_dropped);
         return Ok((existing.ok_or(failure)?.id, false));

@@ -11,9 +11,9 @@ use super::feed::{follow, gone, unread};
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 
-/// Computes the position at which a new fork branches off stream `id`. The position is `further`
-/// records after `offset` if `counts_records` is true, and otherwise `further` bytes after
-/// `offset`. Fails if the position lies beyond the append that contains `offset`.
+/// Computes the position at which a new fork branches off stream `id`. If `counts_records` is true,
+/// `further` is a number of records after `offset`, and must stay within that record's append.
+/// Otherwise `further` is a number of bytes, and must stay within the record at `offset`.
 pub(crate) async fn fork_point(
     context: &NodeContext,
     id: u64,

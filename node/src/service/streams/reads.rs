@@ -71,7 +71,7 @@ impl StreamReads {
         Waiter::Port.run(read)
     }
 
-    /// Runs `read`, which waits for the bucket only for a moment.
+    /// Runs the closure `read` with a short timeout for its requests to the bucket.
     pub fn hurried<T>(&self, read: impl FnOnce() -> T) -> T {
         Waiter::Hurried.run(read)
     }

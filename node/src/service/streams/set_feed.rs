@@ -43,7 +43,8 @@ const FREE_STREAMS: usize = 16;
 pub struct SetFeed {
     context: Arc<NodeContext>,
     members: Arc<Members>,
-    /// The trimmed records that count as lost when the subscription begins.
+    /// Selects which of the records that were trimmed before the subscription began are reported as
+    /// lost.
     misses: Misses,
     reads: StreamReads,
     changes: ChangeReader,
@@ -59,7 +60,7 @@ pub struct SetFeed {
     /// The log offset before which the subscriber has all records.
     delivered: LogOffset,
     until: LogOffset,
-    /// The longest time without an item.
+    /// The longest time without an item for the subscriber, after which a progress item is sent.
     progress_every: Duration,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     has_sent_caught_up: bool,
@@ -157,8 +158,8 @@ fn topic_gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
 }
 
-/// Opens a subscription to the streams in `set`, whatever its reader has lost. An offset in `start`
-/// is a log offset.
+/// Opens a subscription to the streams in `set`, even if requested records were trimmed. An offset
+/// in `start` is a log offset.
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -241,8 +242,8 @@ impl SetFeed {
         self.progress_every = interval;
     }
 
-    /// The first stream that has already trimmed records that the subscriber asked for. The feed
-    /// still reports that loss.
+    /// Returns the first stream from which records that the subscriber asked for were already
+    /// trimmed. The loss is not consumed: the feed also reports it as an item.
     pub(crate) async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
         if self.misses == Misses::Nothing {
             return Ok(None);
@@ -252,8 +253,8 @@ impl SetFeed {
         Ok(self.cursor.first_loss().cloned())
     }
 
-    /// Whether the set may have had a record at `log_offset` that is gone by now. That is always so
-    /// for a prefix, which does not remember its dropped streams.
+    /// Whether one of the subscribed streams may have had a record at `log_offset` that has since
+    /// been removed. Always true for a prefix subscription, because dropped streams leave no trace.
     pub(crate) async fn may_have_had(&self, log_offset: LogOffset) -> Result<bool, Failure> {
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             return Ok(true);
@@ -412,7 +413,8 @@ impl SetFeed {
         Some(if is_new { FeedItem::Progress { next_offset: next_offset.0 } } else { FeedItem::Done })
     }
 
-    /// Fails if a tombstone that the subscriber has not got was removed since the last call.
+    /// Fails if, since the last call, compaction has removed a tombstone that the subscriber has
+    /// not received yet.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
         let change = self.archive.take_change(&self.context);
         let Some(as_of) = change.filter(|_| self.delivered < self.context.storage.records.list().front.min(self.until))
@@ -462,7 +464,8 @@ impl SetFeed {
                 self.has_sent_caught_up = true;
                 return Ok(FeedItem::CaughtUp { next_offset: from.0 });
             } else if self.until == LogOffset::MAX {
-                // The next progress item moves the subscriber past the records of other streams.
+                // Wake only for changes of the subscribed streams. Appends to other streams can
+                // wait: the next progress item moves the subscriber's offset past them.
                 let _ = timeout_at(deadline, self.changes.changed()).await;
             } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
                 changed.map_err(|_| stopping())?;

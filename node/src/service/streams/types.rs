@@ -95,7 +95,7 @@ pub fn check_json(group: &Group) -> Result<(), Failure> {
     for (number, record) in group.records().enumerate() {
         let payload = record.payload();
         let meta = record.meta();
-        // The first record's metadata begins with the stream's head.
+        // The first record's metadata begins with the append's `StreamHead`, which must be skipped.
         let head = if number == 0 { StreamHead::decode(&meta) } else { None };
 
         if !fits_json_stream(&meta[head.map_or(0, |(_, len)| len)..], &payload) {

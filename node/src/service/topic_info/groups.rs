@@ -74,7 +74,7 @@ pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> R
     Ok(groups)
 }
 
-/// The members of Kafka's groups that a caller may see, by the name of the group.
+/// The Kafka consumer group members that a caller may see, by group name.
 struct Members {
     groups: BTreeMap<String, Vec<Consumers>>,
     /// Whether `groups` lists only the Kafka consumers that use the caller's own credentials. True

@@ -239,8 +239,8 @@ async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Fai
     }
 }
 
-/// Appends the dead letter `number` of the cursor `key`. Succeeds without a duplicate if an earlier
-/// attempt already stored it.
+/// Appends `letter`, the dead letter with the serial number `number` from the cursor `key`.
+/// Succeeds without a duplicate if an earlier attempt already stored it.
 async fn append_once(
     log: &ReplicatedLog,
     target: &Target,

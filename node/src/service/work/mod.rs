@@ -161,7 +161,7 @@ impl Execute for ManageCursor {
     }
 }
 
-/// Converts the offsets of a request. The result reuses their allocation.
+/// Converts a request's plain integers to stream offsets, reusing the vector's allocation.
 fn stream_offsets(offsets: Vec<u64>) -> Vec<StreamOffset> {
     offsets.into_iter().map(StreamOffset).collect()
 }

@@ -191,7 +191,8 @@ impl Execute for ManageTopicCursor {
     }
 }
 
-/// Converts a cursor's offset in each partition for a reply. The result reuses their allocation.
+/// Converts a cursor's per-partition offsets to plain integers for a reply, reusing the vector's
+/// allocation.
 fn for_reply(by_partition: Vec<Option<StreamOffset>>) -> Vec<Option<u64>> {
     by_partition.into_iter().map(|offset| offset.map(|offset| offset.0)).collect()
 }
@@ -207,9 +208,9 @@ impl Admitted {
         Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
     }
 
-    /// Finds the partition that a worker's report refers to. The report names `offsets` and the
-    /// lease id `hold`. If that lease has no records left, returns a partition that has redelivered
-    /// one of these offsets after a failure, if any. The read is linearizable.
+    /// Finds the partition for which a worker reports on `offsets` under the lease id `hold`. If
+    /// that lease has no records left, returns a partition that has redelivered one of these
+    /// offsets after a failure, if any. The read is linearizable.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,

@@ -32,7 +32,8 @@ pub(super) fn resolve<'a>(
             }
             StreamStart::End | StreamStart::Last(0) => Ok(ends(partitions)),
             StreamStart::Last(count) if partitions.iter().any(|stream| stream.may_have_gaps()) => {
-                // Differences of offsets would count the gaps that compaction has left.
+                // Count the actual records. Subtracting offsets would also count the gaps that
+                // compaction has left.
                 let join =
                     |stream| Joined { stream: Arc::clone(stream), floor: StreamOffset::ZERO, misses: Misses::Nothing };
                 let search = LastRecords::new(partitions.iter().map(join).collect(), count, log_end);

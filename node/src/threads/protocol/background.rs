@@ -1,5 +1,6 @@
-//! The tables thread: does the work that grows with the tables, so that the protocol thread keeps
-//! sending heartbeats. It runs the replica's [jobs](graven_replica::background), and reports.
+//! The tables thread: runs the work whose cost grows with the size of the tables, so that the
+//! protocol thread keeps sending heartbeats. That work is the replica's
+//! [jobs](graven_replica::background), and read-only scans of the tables, called reports.
 
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
@@ -46,7 +47,8 @@ impl Protocol {
         }
     }
 
-    /// Queues `work` for the tables thread, or does it here if that thread takes no more.
+    /// Queues `work` for the tables thread. If that queue is full or closed, runs `work` on this
+    /// thread.
     fn hand_over(&mut self, now: Now, work: Work) {
         let Err(TrySendError::Full(work) | TrySendError::Disconnected(work)) = self.background.try_send(work) else {
             return;
@@ -58,6 +60,6 @@ impl Protocol {
     }
 }
 
-/// Capacity of the tables thread's queue. It holds at most two reports and one job of each kind,
-/// and what a few truncations have replaced.
+/// Capacity of the tables thread's queue. The queue holds at most two reports, one job of each
+/// kind, and a few jobs that free the tables which log truncations have replaced.
 const WORK_MAX: usize = 64;

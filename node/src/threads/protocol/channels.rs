@@ -30,7 +30,7 @@ pub(crate) struct Channels {
     pub(super) reached: mpsc::Sender<Reached>,
 }
 
-/// The other ends of the [`Channels`].
+/// The ends of the [`Channels`] that the node's other threads and tasks hold.
 pub(crate) struct OtherEnds {
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) peers: mpsc::Sender<PeerEvent>,

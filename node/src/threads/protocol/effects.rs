@@ -28,7 +28,8 @@ impl Protocol {
             while let Some(effect) = self.replica.poll() {
                 self.carry_out(effect, &mut undone);
             }
-            // A download that could not start is reported through a job.
+            // Start background jobs again: if a checkpoint download could not start, the replica
+            // has just queued a job that handles the failure.
             self.start_jobs(now);
 
             if undone.lost.is_empty() && undone.loads.is_empty() {

@@ -1,4 +1,4 @@
-//! The thread that serves the clients that other nodes forward to this node.
+//! The thread that serves clients whose connections other nodes forward to this node.
 
 use graven_net::task::boxed;
 use tokio::runtime::{Builder, Runtime};

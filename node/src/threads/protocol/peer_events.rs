@@ -50,7 +50,8 @@ impl Protocol {
                 warn!("{name} cannot be reached: {reason}");
                 self.peer_status.update(|seen| drop(seen.unreachable.insert(node.0, format!("{name} at {reason}"))));
             }
-            // Best effort: if the queue is full, a later connection reports the address again.
+            // Reports the address at which a peer was reached. Best effort: if the queue is full, a
+            // later connection reports the address again.
             PeerEvent::ReachedAt { node, address } => {
                 drop(self.channels.reached.try_send(Reached { id: node.0, peer_address: address }))
             }
@@ -76,7 +77,8 @@ impl Protocol {
             self.replica.announced(now, node, level);
         }
         self.replica.reachable(now, node);
-        // Pass the new connection's round trip to the replica at the end of this turn.
+        // Make `look_at_peers` run at the end of this loop iteration, so that the replica learns
+        // the new connection's round-trip time at once.
         self.looked = None;
     }
 }

@@ -17,7 +17,7 @@ use crate::errors::Fatal;
 use crate::metrics::Counter;
 use crate::peers_file::roster_of;
 
-/// The sending ends of the published state.
+/// The senders through which the protocol thread publishes the replica's state to other threads.
 pub(super) struct Publisher {
     view: watch::Sender<View>,
     leader: watch::Sender<LeaderView>,
@@ -29,13 +29,13 @@ pub(super) struct Publisher {
     stream_followers: Arc<StreamFollowers>,
     stream_changes: Arc<StreamChanges>,
 
-    // The versions of the state that were published last.
+    // The versions that were last published, kept to detect changes.
     members_version: u64,
     names_version: u64,
     leadership: Option<Leadership>,
 }
 
-/// The receiving ends of the published state.
+/// The receivers through which other threads watch the replica's state.
 pub(crate) struct Published {
     pub(crate) view: watch::Receiver<View>,
     pub(crate) leader: watch::Receiver<LeaderView>,
@@ -107,8 +107,8 @@ impl Publisher {
         }
     }
 
-    /// Always stores the new view, but wakes subscribers only if a field that matters to reading
-    /// the log has changed.
+    /// Publishes the replica's current `View`. Wakes the receivers only if a field has changed that
+    /// affects readers of the log.
     fn publish_view(&self, view: View) {
         self.view.send_if_modified(|published| {
             let readers = |view: &View| (view.readable_index, view.first_offset, view.diverged);

@@ -1,4 +1,4 @@
-//! Starts the protocol thread, and on it the transport between nodes.
+//! Starts the protocol thread, and the transport between nodes, which runs on that thread.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -54,15 +54,16 @@ pub(crate) async fn start(
             // ever closing.
             drop(context);
 
-            // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
-            // for I/O each time the future of `block_on` is woken.
+            // `Protocol` runs in a spawned task, not directly in `block_on`. Otherwise each of its
+            // wakeups would make tokio poll for I/O.
             let mut running = task::spawn(supervisor.watch(Box::pin(protocol.run())));
             tokio::select! {
                 _ = &mut running => {}
                 () = tcp_appends => drop(running.await),
             }
         });
-        // Does not wait for name resolution on helper threads, which may take long.
+        // Shut down without waiting for the runtime's helper threads, which may be busy with a slow
+        // DNS lookup.
         runtime.shutdown_background();
         // If the thread panicked, its message has been printed already.
         let _ = tables_thread.join();

@@ -1,7 +1,8 @@
-//! Measures the turns of the protocol thread, and ends a turn that takes long.
+//! Times each iteration ("turn") of the protocol thread's loop, and ends a turn that takes too
+//! long.
 //!
-//! A turn counts with its processor time, so that a busy or paused host is not blamed on an input.
-//! Reading that time is a system call, so it is read only around long turns.
+//! A long turn is reported with its CPU time, so that a busy or paused host is not mistaken for an
+//! expensive input. Reading the CPU time needs a system call, so it is read only around long turns.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +14,11 @@ use crate::context::longest_turn::{LongestTurn, Recorder};
 
 pub(super) struct TurnTimer {
     began: Instant,
-    /// When the last step of this turn ended.
+    /// When the latest step of the current loop iteration ended.
     stepped: Instant,
     slowest: Step,
-    /// The thread's processor time at most [`PRECISION`] before this turn began.
+    /// The thread's CPU time, sampled at most [`PRECISION`] before the current loop iteration
+    /// began.
     processor_before: Duration,
     processor_read_at: Instant,
     longest: Recorder,
@@ -56,7 +58,8 @@ impl TurnTimer {
         }
     }
 
-    /// Notes that the step `name` has ended. Returns whether the turn may take another input.
+    /// Records the end of one step of the current loop iteration; `name` describes the step in
+    /// warnings. Returns whether the iteration has time left for another input.
     pub(super) fn step(&mut self, name: &'static str) -> bool {
         let now = Instant::now();
         let took = now - std::mem::replace(&mut self.stepped, now);
@@ -89,8 +92,9 @@ fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// A turn leaves its remaining inputs to the next turn after this time.
+/// Time budget for handling inputs in one loop iteration. Any remaining inputs wait for the next
+/// iteration.
 const INPUT_TIME: Duration = Duration::from_millis(4);
-/// A turn's processor time is overestimated by at most this much.
+/// The most by which the CPU time of a loop iteration is overestimated.
 const PRECISION: Duration = Duration::from_millis(2);
 const WARN_EVERY: Duration = Duration::from_secs(10);

@@ -19,7 +19,8 @@ impl Placed {
     /// result of a session.
     fn before_first(session: u64, last_sequence: u64, results: u64) -> Placed {
         let sequence = last_sequence.wrapping_sub(results);
-        // The id serves as an index here, because ids without a tag or a nonce are indexes.
+        // Use the session id as the baseline for the log index. An id without a tag or a random
+        // part is the index of the entry that opened the session.
         Placed { sequence, index: Index(session), first: 0, count: 0, term: 0, timestamp_ms: 0 }
     }
 

@@ -20,7 +20,7 @@ pub(crate) enum Eviction {
 }
 
 impl Eviction {
-    /// The number of sessions beyond which one is evicted.
+    /// The maximum number of sessions under this rule. Opening one more evicts a session.
     pub(crate) fn limit(self) -> usize {
         match self {
             Eviction::Global => SESSIONS_MAX,

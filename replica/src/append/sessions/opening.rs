@@ -1,9 +1,10 @@
 //! The log entry that opens a session, and the id that the session gets.
 //!
-//! An id has the caller's tag in its upper part. Its lower part used to be the entry's index. But
-//! indexes repeat when all nodes go back to older copies of their disks. A client that kept running
-//! would then append in the session of another client, and get that client's results. So from
-//! [`RANDOM_IDS_LEVEL`] on, the entry carries a random lower part.
+//! The upper part of a session id is a tag that identifies a restricted client, or 0. The lower
+//! part is random from the feature level [`RANDOM_IDS_LEVEL`] on, and the entry's index below that
+//! level. Random ids are safer, because indexes repeat when all nodes go back to older copies of
+//! their disks. A client that kept running would then append in the session of another client, and
+//! get that client's results.
 
 use graven_protocol::SESSION_TAG_SHIFT;
 use graven_protocol::levels::RANDOM_IDS_LEVEL;
@@ -17,7 +18,7 @@ const TAG_VERSION: u32 = 3;
 const SHARED_VERSION: u32 = 4;
 const RANDOM_VERSION: u32 = 5;
 
-/// The highest value of an id's lower part.
+/// The highest value of a session id's lower part, which is the part below the client's tag.
 const NONCE_MAX: u64 = (1 << SESSION_TAG_SHIFT) - 1;
 
 /// The content of an entry that opens a session; see `snapshot/FORMAT.md`.
@@ -25,13 +26,14 @@ const NONCE_MAX: u64 = (1 << SESSION_TAG_SHIFT) - 1;
 pub(crate) struct Opening {
     tag: u32,
     pub(crate) rule: Eviction,
-    /// The lower part of the id; `None` if that is the entry's index.
+    /// The random lower part of the session id; `None` if the entry's index is used instead.
     nonce: Option<u64>,
 }
 
 impl Opening {
-    /// Chooses the entry at `index` for the client with `tag`. `seed` must differ between histories
-    /// of the log. A random id is not among the open `sessions`.
+    /// Builds the content of the entry at `index`, which opens a session for the client with `tag`.
+    /// A random session id is derived from `seed`, and differs from the ids of all open `sessions`.
+    /// `seed` must not repeat if the log goes back to an older copy.
     pub(crate) fn new(sessions: &Sessions, feature_level: u32, tag: u32, index: Index, seed: u64) -> Opening {
         let rule = if feature_level >= SHARED_SESSIONS_LEVEL { rule_of(tag) } else { Eviction::Global };
         if feature_level < RANDOM_IDS_LEVEL {
@@ -92,7 +94,8 @@ pub(super) fn session_id(lower: u64, tag: u32) -> u64 {
     lower | u64::from(tag) << SESSION_TAG_SHIFT
 }
 
-/// Only callers with a tag have a share of the table.
+/// The eviction rule for a session of the client with `tag`. Only restricted clients have a
+/// non-zero tag, and only they are limited to a share of the session table.
 fn rule_of(tag: u32) -> Eviction {
     if tag > 0 { Eviction::ByCaller } else { Eviction::Global }
 }

@@ -15,12 +15,13 @@ use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileL
 use super::uploads::{BucketCommand, Claims};
 use crate::offsets::LogOffset;
 
-/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
+/// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed
+/// its encoded size.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
 /// Marker byte after an encoded `Offer`: all records in the offered file belong to streams.
 pub(super) const ONLY_STREAMS: u8 = 1;
-/// Marks a checkpoint section that lists packed files. It is unambiguous, because the older
-/// encoding begins with a non-zero serial number.
+/// The first byte of a checkpoint section in the newer encoding, which supports packed files. The
+/// older encoding cannot begin with this byte, because it begins with a non-zero serial number.
 const PACKED_SECTION: u8 = 0;
 
 // The stored forms of the table's types. Their field order is part of the format. `Old` types are

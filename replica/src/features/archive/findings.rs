@@ -1,9 +1,8 @@
-//! Findings: needed objects that are missing, damaged or refused.
+//! Findings: each says that a needed object in the bucket is missing, damaged or unreadable.
 //!
-//! The leader relies on no object that a finding names. It replicates its findings, so that they
-//! outlast elections and restarts, and so that every node can
-//! repair them. A finding ends when its object is read back
-//! intact, or when nothing needs the object any more.
+//! The leader does not rely on an object that has a finding. It replicates its findings, so that
+//! they outlast elections and restarts, and so that every node can repair the objects. A finding is
+//! removed when its object is read back intact, or when nothing needs the object any more.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ const FINDINGS_MAX: usize = 256;
 pub enum Problem {
     /// The bucket has no such object.
     Missing,
-    /// The content does not match the name.
+    /// The object's content is not the content that its name identifies.
     Damaged,
     /// Reads of the object fail, while the bucket answers other requests.
     Refused,
@@ -38,11 +37,12 @@ impl Problem {
     }
 }
 
-/// The findings about one cluster's folder. Part of the log format.
+/// The missing, damaged or unreadable objects in one cluster's folder of the bucket. Part of the
+/// log format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// The owner of the folder. A restored cluster inherits the findings, but they do not apply to
-    /// its own folder.
+    /// The id of the cluster that owns the folder. A cluster restored from a backup inherits these
+    /// findings, but has another folder, to which they do not apply.
     cluster: u128,
     objects: BTreeMap<Name, Problem>,
 }
@@ -53,13 +53,13 @@ impl Findings {
         if objects.is_empty() { Findings::default() } else { Findings { cluster, objects } }
     }
 
-    /// Whether no object is named.
+    /// Whether there are no findings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
-    /// Whether a finding names this object in the folder of `cluster`.
+    /// Whether there is a finding about the object `name` in the folder of `cluster`.
     #[must_use]
     pub fn names(&self, cluster: u128, name: Name) -> bool {
         self.cluster == cluster && self.objects.contains_key(&name)
@@ -70,7 +70,8 @@ impl Findings {
         self.objects.iter().filter(move |_| self.cluster == cluster).map(|(name, problem)| (*name, *problem))
     }
 
-    /// Each object's key and problem. The key of a gap in the log ends with `*`.
+    /// Each object's key in the bucket, and its problem. For missing log objects whose names are
+    /// unknown, the key is a pattern that ends with `*`.
     pub fn keys(&self) -> impl Iterator<Item = (String, Problem)> + '_ {
         self.objects.iter().map(|(name, problem)| (name.pattern(self.cluster), *problem))
     }

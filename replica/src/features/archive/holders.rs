@@ -1,9 +1,10 @@
 //! The replica's side of the archive: which nodes have which files, and when an archive step can be
 //! completed.
 //!
-//! Each node reports a number to the leader: the fingerprint of its file list plus the count of its
-//! missing files. A node that also has all files of the pending step reports that step's
-//! fingerprint too. The numbers are sent along with the snapshot ids.
+//! Each node reports a number to the leader: the sum of its file list's fingerprint (a hash) and
+//! the count of the files that it lacks. A node that has all files of the pending step also reports
+//! the fingerprint that the list will have after that step. The numbers travel in the follower's
+//! report, together with the ids of its snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,13 +33,15 @@ use crate::space::account::Pressure;
 pub struct ArchiveTask {
     /// The committed archive table.
     pub archive: Archive,
-    /// Whether a backup is reading from this node. If so, files are deleted only on a full disk.
+    /// Whether a backup is reading from this node. If so, archive files that were replaced are
+    /// kept, unless the disk is full.
     pub is_backed_up: bool,
     /// The schedule for archiving and compaction.
     pub timing: Timing,
     pub(crate) leads: bool,
     pub(crate) is_full: bool,
-    /// The disk space that this node can spare for optional files.
+    /// The bytes of disk space that this node can spare for optional files, such as local copies of
+    /// files in the bucket.
     pub(crate) room: u64,
     pub(crate) has_streams: bool,
     /// The inputs for planning an archive step; `None` if this node may not plan one.
@@ -82,7 +85,7 @@ pub struct ArchiveReport {
     pub(crate) front: LogOffset,
     /// The size of the archive's files on this node's disk.
     pub(crate) local_bytes: u64,
-    /// What `step` removes from each compacted stream, by its id.
+    /// For each stream that `step` compacts, how far the stream is then compacted, by stream id.
     pub(crate) removals: BTreeMap<u64, Removals>,
     /// A new archive step for the leader to propose. The step's file is already durable on this
     /// node.
@@ -93,7 +96,8 @@ pub struct ArchiveReport {
 
 impl ArchiveTask {
     /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
-    /// step that archives the log up to that offset. The returned closure lists the streams.
+    /// step that archives the log up to that offset. The returned closure adds the list of streams
+    /// to the task, which is the slow part.
     pub(crate) fn deferred(ctx: &Context, tables: &Tables, until: Option<LogOffset>) -> Deferred<ArchiveTask> {
         let mut task = ArchiveTask::without_streams(ctx, tables, until);
         let tables = task.plan_input.is_some().then(|| tables.share());
@@ -155,8 +159,8 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
-/// The offset up to which archiving can free space. The log is kept from the first staged entry of
-/// any unfinished transaction.
+/// The highest offset up to which archiving can free space. The log must be kept starting at the
+/// first staged entry of the oldest unfinished transaction.
 pub(crate) fn front_max(tables: &Tables) -> LogOffset {
     tables.transactional_ids.latest().held_offset().unwrap_or(LogOffset::MAX)
 }
@@ -172,7 +176,8 @@ fn slowest_cursors(tables: &Tables) -> IdMap<StreamOffset> {
     compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
 }
 
-/// The log entry that must precede the announcement of the step in `report`, if that step compacts.
+/// The log entry that records how far the archive step in `report` compacts each stream; `None` if
+/// no such entry is needed. It must be logged before the step is announced.
 pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
     let is_news = |(id, removals): &(&u64, &Removals)| {
         let known = tables.streams.latest(**id).and_then(|row| row.removals()).unwrap_or_default();

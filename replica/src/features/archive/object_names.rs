@@ -1,4 +1,4 @@
-//! The names of objects. A name determines its object's content.
+//! The names of the objects in the bucket. Objects with the same name have the same content.
 
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};
@@ -16,18 +16,19 @@ pub enum Name {
     Snapshot { id: u64, timestamp_ms: u64, part: u64 },
 }
 
-/// The name of an object with consecutive committed entries.
+/// The name of a log object, which holds a range of committed log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LogName {
     pub first: Index,
     pub last: Index,
-    /// The chain value of the entry `last`.
+    /// The running hash of the log, up to and including the entry `last`.
     pub chain: u64,
 }
 
 impl LogName {
-    /// Stands for missing objects with these entries, whose names are unknown.
+    /// A placeholder name for the missing log objects that should hold the entries `first` to
+    /// `last`. Their real names are unknown.
     pub(crate) fn gap(first: Index, last: Index) -> LogName {
         LogName { first, last, chain: 0 }
     }
@@ -41,14 +42,16 @@ impl LogName {
     }
 }
 
-/// The name of a base, a backup manifest for restoring to any point from one log entry on.
+/// The name of a *base*: a backup manifest from which the cluster can be restored to the entry
+/// `index`, or to any later entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BaseName {
     /// The index of the earliest entry to which the base can restore.
     pub index: Index,
     /// The timestamp of the entry `index`.
     pub timestamp_ms: u64,
-    /// The index of the base's checkpoint, after which it needs the log; 0 if it has none.
+    /// The index of the checkpoint at which a restore from this backup manifest begins; 0 if there
+    /// is none. The restore needs the log after this index.
     pub checkpoint: Index,
     /// XXH3-64 of the object.
     pub digest: u64,
@@ -60,7 +63,7 @@ pub fn folder(cluster: u128) -> String {
     format!("{cluster:032x}")
 }
 
-/// A pattern for the keys of the log objects that begin with the entry `first`, for messages.
+/// For messages: a wildcard pattern for the keys of all log objects whose first entry is `first`.
 pub(crate) fn log_keys(cluster: u128, first: Index) -> String {
     format!("{}/log/{:016x}-*", folder(cluster), first.0)
 }
@@ -83,7 +86,8 @@ impl Name {
         format!("{}/{name}", folder(cluster))
     }
 
-    /// The key for messages, which is a pattern for a gap in the log.
+    /// The object's key as shown in messages. For missing log objects whose names are unknown, it
+    /// is a wildcard pattern.
     pub(super) fn pattern(&self, cluster: u128) -> String {
         match self {
             Name::Log(log) if log.is_gap() => log_keys(cluster, log.first),

@@ -23,7 +23,8 @@ use crate::tables::table::Table;
 use crate::trims::table::Trims;
 pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
-/// Maximum number of files of format 1: between one and two TiB with segments of the default size.
+/// Maximum number of archive files, if all have the older format 1. With log segments of the
+/// default size, they hold between one and two TiB.
 pub const FILES_MAX: usize = 32_768;
 /// This many packed files count as one format 1 file towards [`FILES_MAX`]. A packed file takes
 /// less room in the file list, because its chunk checksums are stored in the file instead.
@@ -31,8 +32,8 @@ const PACKED_PER_FILE: usize = 5;
 /// Maximum size of a new archive file, which is held in memory while it is built or fetched. A file
 /// of this size has chunks of 1 MiB.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum size of a packed file. The limit has headroom, because a rewrite cannot split a file and
-/// may compress worse than before.
+/// Maximum size of a packed file. It exceeds the limit for new files, because a rewritten file may
+/// compress worse than the original and cannot be split.
 pub(crate) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
 /// Maximum size of a checksummed chunk of an archive file, and of a packed file's footer (its
 /// root).
@@ -86,13 +87,13 @@ pub struct Packed {
     pub index_bytes: u64,
     pub root_bytes: u64,
     pub root_crc: u32,
-    /// 0 if the file is not in the bucket, else one more than the position of its folder's cluster
-    /// in [`FileList::homes`].
+    /// Which folder of the bucket holds the file, as a 1-based index into [`FileList::homes`]; 0 if
+    /// the file is not in the bucket.
     pub prefix: u16,
 }
 
-/// The class of an archive file. The files of each class form a sequence, and both sequences cover
-/// the same log offsets.
+/// The class of an archive file. Each class has its own sequence of files, ordered by offset. The
+/// two sequences cover the same range of the log, but hold different records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileClass {
@@ -143,7 +144,7 @@ impl ArchiveFile {
         self.packed.map_or(self.bytes, |packed| packed.raw_bytes)
     }
 
-    /// How many packed files this file counts as towards the limit of the list.
+    /// This file's weight towards the limit on the number of files. A packed file has the weight 1.
     fn weight(&self) -> usize {
         if self.packed.is_some() { 1 } else { PACKED_PER_FILE }
     }
@@ -175,14 +176,14 @@ pub struct FileList {
     /// The index of the log entry whose state decided which records are live. Records that were
     /// trimmed or dropped up to that entry may be missing from the files.
     pub as_of: Index,
-    /// The number of offsets just before `front` for which the archive has every record, including
-    /// trimmed and dropped ones.
+    /// The length, in offsets, of the range that ends at `front` and in which the archive has every
+    /// record, including trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub whole_offsets: u64,
     /// The files, sorted by class and then by offset.
     pub files: Vec<ArchiveFile>,
-    /// The ids of the clusters whose folders in the [bucket](crate::bucket) hold listed files.
-    /// Empty in a backup to a directory.
+    /// The ids of the clusters whose folders in the [bucket](crate::bucket) hold files of this
+    /// list. Empty if the list is part of a backup to a directory.
     #[serde(skip)]
     pub homes: Vec<u128>,
 }
@@ -285,7 +286,7 @@ impl FileList {
         FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
     }
 
-    /// The files of [`FileList::after`], without a copy of the list.
+    /// Iterates over the files that the list would have after `step`, without copying the list.
     fn files_after<'a>(&'a self, step: &'a Step) -> impl Iterator<Item = &'a ArchiveFile> {
         let spliced = |class, replaces: &Range<LogOffset>, new: Option<&'a ArchiveFile>| {
             let files = self.files_of(class);
@@ -300,7 +301,8 @@ impl FileList {
         })
     }
 
-    /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
+    /// Whether the range that `step` replaces ends in the middle of a file that the step removes.
+    /// The rest of that file would be lost.
     pub(crate) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<LogOffset>| {
             self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
@@ -358,7 +360,8 @@ impl Step {
         self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
     }
 
-    /// A log offset from which this step's files have every record, live or dead.
+    /// A log offset that is above every record that this step omits from its files. From this
+    /// offset on, the step keeps even trimmed and dropped records.
     pub(super) fn omits_before(&self) -> LogOffset {
         self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
     }
@@ -374,7 +377,7 @@ pub enum ArchiveCommand {
     Complete(u64),
     /// Replaces the whole file list. Written when a backup is restored.
     Set(FileList),
-    /// Records an upload to the bucket.
+    /// Changes the replicated state of the bucket, for example to record an upload.
     Bucket(BucketCommand),
 }
 
@@ -465,7 +468,7 @@ impl Archive {
         self.offered.as_ref().map(|pending| &*pending.step)
     }
 
-    /// The files that are listed or offered.
+    /// The files in the file list, followed by the new files of the pending archive step.
     pub(crate) fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
         self.list.files.iter().chain(self.offered().into_iter().flat_map(Step::files))
     }
@@ -504,7 +507,8 @@ impl Archive {
             if step.files().next().is_none() {
                 self.complete();
             }
-            // This comes last, because it copies the list unless `complete` has just done that.
+            // Set the serial number last, to avoid copying the list twice. `make_mut` copies a
+            // shared list, but not the new list that `complete` has just built.
             Arc::make_mut(&mut self.list).serial = step.serial;
         }
     }

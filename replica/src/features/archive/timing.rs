@@ -15,10 +15,11 @@ pub struct Timing {
     pub demand: Option<Demand>,
     /// Maximum number of keys in one pass of compaction.
     pub keys_max: usize,
-    /// Whether files of format 1 are converted even without regular steps.
+    /// Whether files of format 1 are converted to the packed format even if scheduled archiving is
+    /// disabled.
     pub converts: bool,
-    /// Whether nodes drop old files after their upload, so that every step frees space in the end.
-    /// The archiver sets this.
+    /// Whether nodes delete their local copies of old archive files after the upload to the bucket.
+    /// If so, all archiving eventually frees disk space. The archiver sets this field.
     pub drops_files: bool,
     /// For upgrade tests: keep writing format 1 until a feature requires packed files.
     pub keeps_format_1: bool,
@@ -48,6 +49,6 @@ pub struct Demand {
     pub since_ms: u64,
 }
 
-/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. The limit
-/// leaves enough headroom that one more append does not make the hash tables double in size.
+/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. The limit is
+/// below the size at which the hash tables double, with room for the keys of one more append.
 pub(crate) const KEYS_MAX: usize = 6_400_000;

@@ -1,5 +1,6 @@
-//! The bucket's replicated state: which archive files are in the bucket, which bases are this
-//! cluster's, and the findings. All are stored in the [archive's table](crate::archive::table).
+//! The bucket's replicated state: which archive files are in the bucket, which backup manifests
+//! (bases) this cluster has announced, and which objects are missing or damaged (the findings). All
+//! are stored in the [archive's table](crate::archive::table).
 
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};
@@ -8,26 +9,30 @@ use super::findings::Findings;
 use super::object_names::{BaseName, Name};
 use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 
-/// Number of bases that the table remembers. The newest suffice to detect a copy of the cluster.
+/// Number of backup manifests (bases) whose announcement the table remembers. An unannounced base
+/// in the bucket reveals that a copy of the cluster writes there too, and the newest bases suffice
+/// to detect that.
 const CLAIMS_MAX: usize = 16;
 
-/// A change that needs [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
+/// A command that changes the replicated state of the bucket. It needs the feature level
+/// [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketCommand {
-    /// The files were read back from the folder of the cluster with this id. Files that are not
-    /// listed are ignored.
+    /// Records that these archive files were uploaded and read back. The number is the id of the
+    /// cluster whose folder holds them. Files that are not in the archive's file list are ignored.
     Uploaded(u128, Vec<FileId>),
-    /// The leader is about to write this base.
+    /// Announces that the leader is about to write this backup manifest (base) to the bucket.
     Claim(BaseName),
     /// Replaces all findings. Needs the feature level 13.
     Findings(Findings),
 }
 
-/// The newest bases that the cluster's leaders have announced.
+/// The newest backup manifests (bases) that this cluster's leaders announced in the log before
+/// writing them to the bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claims {
     newest: Vec<BaseName>,
-    /// The highest index of a base that was removed from `newest`.
+    /// The highest log index among the backup manifests (bases) that were evicted from `newest`.
     forgotten: Index,
 }
 
@@ -49,8 +54,8 @@ impl Claims {
         self.newest.contains(base)
     }
 
-    /// Whether `base` is known to be unannounced. Always false for a base that is so old that its
-    /// claim may have been forgotten.
+    /// Whether it is certain that no leader of this cluster announced the backup manifest `base`.
+    /// Returns `false` if `base` is so old that its announcement may have been evicted.
     pub(crate) fn excludes(&self, base: &BaseName) -> bool {
         base.index > self.forgotten && !self.contains(base)
     }
@@ -80,7 +85,8 @@ impl FileList {
         }
     }
 
-    /// The same list with no file uploaded, for a copy that has all files itself.
+    /// Marks all files as not uploaded to the bucket. This is for a backup or a restored cluster
+    /// that has its own copies of the files.
     #[must_use]
     pub fn without_homes(mut self) -> FileList {
         self.homes.clear();

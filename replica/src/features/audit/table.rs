@@ -26,9 +26,10 @@ const AUTHORITIES_MAX: usize = 64;
 /// stream name.
 pub(crate) const EVENT_BYTES_MAX: usize = 900;
 pub(crate) const AUTHORITY_BYTES_MAX: usize = 4096;
-/// Maximum number of chains. Adding one more evicts the oldest.
+/// Maximum number of certificate chains in the audit table. Adding one more evicts the oldest.
 const CHAINS_MAX: usize = 64;
-/// Maximum encoded size of a chain: four intermediates with RSA keys of 4,096 bits.
+/// Maximum encoded size of a certificate chain. It is enough for four intermediate certificates
+/// with 4,096-bit RSA keys.
 pub(crate) const CHAIN_BYTES_MAX: usize = 8192;
 /// Upper bound on the audit table's size in a checkpoint, which stores each event together with its
 /// log index.
@@ -50,7 +51,7 @@ pub enum AuditCommand {
     /// client that has the most events. From feature level 9 on, the leader logs every `Event` in
     /// this form.
     FairEvent(AuditEvent),
-    /// Adds a chain to an outside authority. From feature level 14 on.
+    /// Adds a certificate chain that links this cluster to an external CA. Needs feature level 14.
     Chain(Chain),
 }
 
@@ -85,7 +86,7 @@ impl Audit {
         self.authorities.iter()
     }
 
-    /// The current and past chains to outside authorities.
+    /// The current and past certificate chains that link this cluster to an external CA.
     pub fn chains(&self) -> impl Iterator<Item = &Chain> {
         self.chains.iter()
     }

@@ -27,9 +27,10 @@ use crate::offsets::LogOffset;
 #[derive(Debug)]
 pub struct BucketTask {
     pub(crate) cluster: u128,
-    /// The last entry that is committed and durable here. Its term is the leader's.
+    /// The last entry that is committed and durable on this node. It is from this leader's term.
     pub(crate) at: Mark,
-    /// The last committed entry. A follower that stops may upload it before it is durable here.
+    /// The commit index, which may be ahead of `at`. The bucket may already have entries up to this
+    /// index, because a follower uploads its committed entries when it shuts down.
     pub(crate) commit: Index,
     pub(crate) archive: Archive,
     /// The first log offset that is not trimmed.
@@ -38,7 +39,7 @@ pub struct BucketTask {
     pub(crate) checkpoint: Option<Index>,
     /// The log offset after `checkpoint`; 0 if there is no checkpoint.
     pub(crate) checkpoint_offset: LogOffset,
-    /// The named snapshots that are current or offered.
+    /// The named snapshots, including those that are still being replicated.
     pub(crate) snapshots: Vec<SnapshotMeta>,
     /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
     pub(crate) replicates_findings: bool,
@@ -73,7 +74,8 @@ impl BucketTask {
     }
 }
 
-/// The newest of `checkpoints` from which a restore could replay the log up to `committed`.
+/// The newest of `checkpoints` at which a restore can begin. The restore then replays the log up to
+/// the index `committed`.
 fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: Index) -> Option<&'a Kept> {
     // A restore has no log before its checkpoint. So all earlier records must be trimmed or
     // archived, and no unfinished transaction may need an earlier entry.
@@ -95,12 +97,13 @@ pub struct RepairTask {
     /// The last entry that is committed and durable here.
     pub(crate) committed: Index,
     pub(crate) archive: Archive,
-    /// `None` unless this node leads.
+    /// The leader's input for uploads; `None` unless this node leads.
     pub(crate) leading: Option<BucketTask>,
 }
 
 impl RepairTask {
-    /// The committed findings about this cluster's folder.
+    /// The missing, damaged or unreadable objects in this cluster's folder of the bucket, according
+    /// to the committed state.
     #[must_use]
     pub fn findings(&self) -> Findings {
         Findings::new(self.cluster, self.archive.findings.of(self.cluster))

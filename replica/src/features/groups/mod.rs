@@ -4,7 +4,8 @@
 //!
 //! - **Groups**: `table.rs`; their commands are checked in `work/group_commands.rs`.
 //! - **Topics and groups as a whole, for operators**: `members.rs` (members by topic), `stored.rs`
-//!   (their bytes). Elsewhere: `node/src/service/topic_info/`; over HTTP `node/http/src/topics.rs`.
+//!   (the members' encoding). Elsewhere: `node/src/service/topic_info/`; over HTTP
+//!   `node/http/src/topics.rs`.
 
 pub mod members;
 pub mod stored;

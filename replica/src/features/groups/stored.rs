@@ -13,28 +13,31 @@ use super::table::MEMBERS_BYTES_MAX;
 
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 pub const CONSUMER: &str = "consumer";
-/// The first byte of a stored last generation. No integer in bincode begins with it.
+/// The first byte of the encoding of a group without members, which stores only its last generation
+/// id. It is unambiguous, because no integer in bincode begins with this byte.
 const NO_MEMBERS: u8 = 0xFF;
-/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
+/// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed
+/// its encoded size.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
-/// One team's generation and members.
+/// The generation and the members of a consumer group, for one team. Each restricted client is a
+/// team, and all other clients form one team.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredGroup {
-    /// The caller of the first member.
+    /// The authenticated client whose member joined the group first.
     pub owner: GroupOwner,
     /// Kafka's generation id, which each rebalance increments.
     pub generation: i32,
     /// The protocol type that all members share, such as [`CONSUMER`].
     pub protocol_type: String,
-    /// The protocol of this generation; for consumers, the name of an assignor. An empty value
-    /// tells a new Raft leader to continue a rebalance.
+    /// The protocol chosen for this generation; for consumers, the name of an assignor. It is empty
+    /// during a rebalance, which tells a new Raft leader to continue that rebalance.
     pub protocol: String,
     /// The members; the first is the group's leader.
     pub members: Vec<StoredMember>,
 }
 
-/// The caller that owns a team's group.
+/// The authenticated client (caller) that owns a [`StoredGroup`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupOwner {
     /// The caller's name.
@@ -62,7 +65,8 @@ pub struct StoredMember {
     pub protocols: Vec<Protocol>,
     /// The assignment, as the group's leader encoded it.
     pub assignment: Vec<u8>,
-    /// The time since the member's last request, summed over all Raft leaders and rounded down.
+    /// The time since the member's last request, rounded down. It accumulates across changes of the
+    /// Raft leader, so that frequent elections cannot keep a dead member from timing out.
     pub silent_ms: u64,
 }
 
@@ -86,7 +90,8 @@ pub fn encode(groups: &[StoredGroup]) -> Option<Vec<u8>> {
     }
 }
 
-/// Encodes the last generation of a group without members. Needs [`LAST_GENERATION_LEVEL`].
+/// Encodes a group without members, of which only the last generation id is stored. Needs the
+/// feature level [`LAST_GENERATION_LEVEL`].
 #[must_use]
 pub fn encode_last_generation(generation: i32) -> Vec<u8> {
     [&[NO_MEMBERS][..], &generation.to_le_bytes()].concat()

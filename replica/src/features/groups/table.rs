@@ -127,9 +127,10 @@ impl ConsumerGroup {
 }
 
 impl Committed {
-    /// The position to which this commit moves a cursor from `current`, in a stream that ends at
-    /// `end`. An offset beyond the end stems from an earlier topic or from before a restore. It
-    /// does not show that any record was read, so it must not let `until-read` trim records.
+    /// The offset to which this commit moves the group's cursor, which is at `current` in a stream
+    /// that ends at `end`. A committed offset beyond `end` comes from an earlier topic or from
+    /// before a restore. Such an offset does not show that any record was read, so it must not let
+    /// the retention `until-read` trim records.
     pub(crate) fn next_cursor(&self, current: Option<StreamOffset>, end: StreamOffset, level: u32) -> StreamOffset {
         let offset = StreamOffset(u64::try_from(self.offset).unwrap_or(0));
         let is_stale = offset > end && level >= STALE_COMMITS_LEVEL;
@@ -149,7 +150,7 @@ pub struct ConsumerGroups {
     rows: SharedMap<String, Arc<ConsumerGroup>>,
     /// The groups without members, as (time of last use, name).
     idle: SharedSet<(u64, String)>,
-    /// The names of the other groups.
+    /// The names of the groups that have members.
     active: SharedSet<String>,
 }
 
@@ -189,7 +190,8 @@ impl ConsumerGroups {
         }
     }
 
-    /// The groups that `part` covers; none if all groups have members, and so cannot expire.
+    /// The consumer groups in the range of the outage part `part`. Empty if all groups have
+    /// members, because then no group can expire.
     pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a String, &'a ConsumerGroup)> {
         let later = self.rows.range_from(Bound::Included(part.first_group())).map(|(name, group)| (name, &**group));
         later.take_while(|(name, _)| !self.idle.is_empty() && part.ends_after(&Position::Group((*name).clone())))

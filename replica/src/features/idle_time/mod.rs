@@ -27,9 +27,9 @@ use graven_frame::Frame;
 use self::parts::Outage;
 use crate::features::list::Tables;
 
-/// An idle leader writes a log entry with only a timestamp when 1/`TIME_PARTS` of the time until
-/// the next stream expiry has passed. For a stream with a time to live of a week, that makes about
-/// forty such entries.
+/// An idle leader writes a timestamp-only log entry after a fraction of the time until the next
+/// stream expiry; this is the fraction's denominator. A time to live of a week causes about forty
+/// such entries.
 const TIME_PARTS: u64 = 4;
 /// Minimum interval between the timestamp-only log entries that an idle leader writes.
 const TIME_EVERY_MS: u64 = 1_000;
@@ -41,8 +41,9 @@ pub(crate) struct IdleTime {
     /// Start of the outage before this leader's election, which is the log's last timestamp at that
     /// election. `None` once expiry times have been postponed by the outage.
     uncounted_since: Option<u64>,
-    /// Like `uncounted_since`, but for the expiry of consumer groups, replays and workers' leases;
-    /// see [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
+    /// Start of the last outage, until a log entry has postponed the expiry of consumer groups, of
+    /// workers' leases, and of records that are kept for a while after they were read. See
+    /// [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
     pub(crate) outage_since: Option<u64>,
 }
 
@@ -67,13 +68,14 @@ impl IdleTime {
         self.uncounted_since = None;
     }
 
-    /// Whether all outages are excluded from the expiry times in `tables`. Nothing may expire until
-    /// they are.
+    /// Whether the expiry times in `tables` have been postponed by all past outages. Until then,
+    /// nothing may expire.
     pub(crate) fn is_counted(&self, tables: &Tables) -> bool {
         self.uncounted_since.is_none() && tables.outages.latest().unfinished_since().is_none()
     }
 
-    /// The outage that ends at `time_ms`, if neither of its two entries is logged yet.
+    /// The outage that ends at `time_ms`, if it is not in the log at all. `None` once either of the
+    /// two log entries that record an outage has been written.
     pub(crate) fn unlogged(&self, time_ms: u64) -> Option<Outage> {
         let since = self.uncounted_since.filter(|since| self.outage_since == Some(*since) && *since < time_ms)?;
         Some(Outage { ms: time_ms - since, until_ms: time_ms })
@@ -96,9 +98,10 @@ impl IdleTime {
     }
 }
 
-/// Recognises the second entry of an outage, which has the format of the cursors' commands.
+/// Recognises the log entry that postpones the expiry of consumer groups and workers' leases after
+/// an outage. That entry is encoded as a command of the cursor table.
 pub(crate) trait CursorOutages {
-    /// The length of the outage in `frame`; `None` for any other entry.
+    /// The length in milliseconds of the outage that `frame` records; `None` for any other entry.
     fn cursor_outage_ms(frame: &Frame) -> Option<u64>;
 }
 

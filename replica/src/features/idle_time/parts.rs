@@ -20,9 +20,11 @@ use crate::features::names::CursorKey;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 12;
-/// Maximum number of unfinished outages. A further outage is logged in one piece.
+/// Maximum number of outages that are only partly logged. At this limit, a new outage is logged at
+/// once instead of in parts.
 pub(crate) const UNFINISHED_MAX: usize = 8;
-/// Upper bound of the table's size in a checkpoint. A position has a name of at most 255 bytes.
+/// Upper bound of the size of the `Outages` table in a checkpoint. Each outage has one `Position`,
+/// which contains a name of at most 255 bytes.
 pub(crate) const OUTAGES_BYTES_MAX: usize = UNFINISHED_MAX * 512;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 4 * OUTAGES_BYTES_MAX;
@@ -40,8 +42,8 @@ impl Outage {
     }
 }
 
-/// A row, in the order in which the parts of an outage reach the rows. Cursors come first, because
-/// workers wait for them.
+/// Identifies a cursor, stream or consumer group. The sort order is the order in which an outage is
+/// applied to these rows. Cursors come first, because workers must wait until the cursors are done.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Position {
     Cursor(CursorKey),
@@ -50,15 +52,18 @@ pub(crate) enum Position {
     End,
 }
 
-/// No cursor has this key, so only the first part of an outage begins here.
+/// The position at which the first part of an outage begins. No cursor has this key, so no later
+/// part begins here.
 pub(crate) const START: Position = Position::Cursor((0, String::new()));
 
-/// The log entry that excludes `outage` from the idle time of the rows in `from..to`.
+/// One part of an outage: a log entry that subtracts `outage` from the idle time of the cursors,
+/// streams and consumer groups in the range `from..to`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutagePart {
     pub(crate) outage: Outage,
-    /// No row's last use is moved beyond this time. The outage's end would not do, because a later
-    /// outage may have reached the row first.
+    /// Upper limit for a row's time of last use, which this part moves forward. The end of this
+    /// outage would be too low a limit, because a later outage may already have been applied to the
+    /// row.
     pub(crate) now_ms: u64,
     pub(crate) from: Position,
     pub(crate) to: Position,
@@ -78,18 +83,18 @@ impl OutagePart {
         [&ENTRY_VERSION.to_le_bytes()[..], &part].concat()
     }
 
-    /// The length of the outage, if this is its first part. Idempotency keys and transactional ids
-    /// are postponed by that part alone.
+    /// The length of the outage in milliseconds, if this is its first part. Only the first part
+    /// postpones the expiry of idempotency keys and transactional ids.
     pub(crate) fn first_ms(&self) -> Option<u64> {
         (self.from == START).then_some(self.outage.ms)
     }
 
-    /// The key from which this part covers cursors; `None` if it begins after all cursors.
+    /// The lowest cursor key in this part's range; `None` if the range begins after all cursors.
     pub(crate) fn first_cursor(&self) -> Option<&CursorKey> {
         if let Position::Cursor(key) = &self.from { Some(key) } else { None }
     }
 
-    /// The id from which this part covers streams; `None` if it begins after all streams.
+    /// The lowest stream id in this part's range; `None` if the range begins after all streams.
     pub(crate) fn first_stream(&self) -> Option<u64> {
         match self.from {
             Position::Cursor(_) => Some(0),
@@ -98,7 +103,8 @@ impl OutagePart {
         }
     }
 
-    /// The name from which this part covers groups.
+    /// The lowest consumer group name in this part's range; empty if the range begins before all
+    /// groups.
     pub(crate) fn first_group(&self) -> &str {
         if let Position::Group(name) = &self.from { name } else { "" }
     }
@@ -107,7 +113,8 @@ impl OutagePart {
         *position < self.to
     }
 
-    /// A part that covers all rows, which is what an outage in one piece does.
+    /// A part whose range includes all rows. It has the same effect as an outage that is not split
+    /// into parts.
     pub(crate) fn whole(outage: Outage) -> OutagePart {
         OutagePart { outage, now_ms: outage.until_ms, from: START, to: Position::End }
     }
@@ -117,17 +124,19 @@ pub(crate) fn is_outage_part(body: &[u8]) -> bool {
     body.starts_with(&ENTRY_VERSION.to_le_bytes())
 }
 
-/// The unfinished outages, oldest first, each with the position at which its next part begins.
+/// The outages that are only partly logged, oldest first. Each has the position at which its next
+/// part begins.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outages(pub(crate) VecDeque<(Outage, Position)>);
 
 impl Outages {
-    /// The start of the oldest outage that some rows still count as idle time.
+    /// The start time of the oldest outage that is not applied to all rows yet.
     pub(crate) fn unfinished_since(&self) -> Option<u64> {
         self.0.front().map(|(outage, _)| outage.since_ms())
     }
 
-    /// Whether an outage may still count against a worker's lease.
+    /// Whether some outage is not applied to all cursors yet, so that it may still count towards
+    /// the expiry of a worker's lease.
     pub(crate) fn concerns_cursors(&self) -> bool {
         self.0.iter().any(|(_, next)| matches!(next, Position::Cursor(_)))
     }

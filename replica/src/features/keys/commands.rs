@@ -19,8 +19,9 @@ use crate::space::account::{Account, Demand};
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
-/// No more requests are added to a log entry once it has this many key changes. After a checkpoint,
-/// each change may have to copy a chunk of the table.
+/// No more requests are added to a log entry once it has this many key changes. This bounds the
+/// time to apply the entry: after a checkpoint, each change may copy a chunk of the copy-on-write
+/// table.
 const ENTRY_CHANGES: usize = 256;
 /// Maximum number of key changes in one request. This is a sixteenth of the number of recent
 /// changes that nodes keep for clients that watch keys.
@@ -102,7 +103,8 @@ impl KeyBatch {
         if puts().next().is_none() {
             Demand::Owed
         } else if puts().all(|change| change.lease.is_some()) {
-            // Programs register themselves with leased keys before they begin to work.
+            // Admit leased keys even if disk space is short, because programs register themselves
+            // with such keys before they can begin to work.
             Demand::Output(entry_bytes + self.len_bytes())
         } else {
             Demand::Data(entry_bytes + self.len_bytes())
@@ -331,8 +333,8 @@ mod tests {
     use crate::features::keys::table::tests::{delete, keys, put};
     use crate::tables::table::Table as _;
 
-    /// Builds the log entry for `commands`, as if all leases had ended. Also returns the keys after
-    /// that entry is applied.
+    /// Builds the log entry for `commands`, as if all leases had ended. Also returns the key table
+    /// that results from applying that entry.
     fn draft<C: Command<Queue = KeyQueue>>(latest: &Keys, commands: impl IntoIterator<Item = C>) -> (Draft, Keys) {
         let (mut queue, mut entry) = (KeyQueue::default(), Entry::after(latest));
         for (request, command) in (1..).zip(commands) {

@@ -175,7 +175,8 @@ fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     revision: u64,
-    /// The names are shared, so that copying a chunk of the map allocates only once.
+    /// The value of each key. Keys are reference-counted, so that copying a chunk of this
+    /// copy-on-write map allocates only once.
     by_name: SharedMap<Arc<str>, KeyValue>,
     /// Keys that are bound to leases, ordered by lease.
     leased: SharedSet<(u64, Arc<str>)>,
@@ -236,7 +237,7 @@ impl Keys {
         self.next_lease(lease) == Some(lease)
     }
 
-    /// The lowest lease from `lease` on that has a key.
+    /// The lowest lease id that is at least `lease` and has a key bound to it.
     pub(crate) fn next_lease(&self, lease: u64) -> Option<u64> {
         self.leased.range_from(&(lease, Arc::default())).next().map(|(lease, _)| *lease)
     }
@@ -378,7 +379,8 @@ impl Table for Keys {
 }
 
 impl Keys {
-    /// Encodes the newest changes that have at most `max_bytes` together; `None` if there are none.
+    /// Encodes the most recent key changes, up to a total size of `max_bytes`; `None` if there are
+    /// no changes or none fits.
     pub(crate) fn encode_history(&self, max_bytes: usize) -> Option<Vec<u8>> {
         let mut changes = Vec::new();
         let mut bytes = 0;
@@ -403,7 +405,8 @@ impl Keys {
         is_bounded.then_some(changes)
     }
 
-    /// Replaces the history by `changes`, the last of which has the table's revision.
+    /// Replaces the recent key changes that are kept for watching clients. The last of `changes`
+    /// gets the table's current revision.
     pub(crate) fn set_history(&mut self, changes: &[KeyChange]) {
         self.forgotten = self.revision - changes.len() as u64;
         let numbered = |(nth, change): (u64, &KeyChange)| Arc::new((self.forgotten + nth, change.clone()));

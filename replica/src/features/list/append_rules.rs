@@ -109,15 +109,15 @@ impl AppendRules for AppendChecks<'_> {
             self.streams.append(Index(entry.index), append, log_offset, entry.timestamp_ms);
         }
         if let Some(batch) = target.route.batch {
-            // Only an append to a stream has a batch.
+            // A producer's batch always goes to a stream, so `target.offset` is a stream offset.
             self.producers.accept(batch, StreamOffset(target.offset));
         }
     }
 }
 
-/// What an append says about its stream.
+/// The stream and the Kafka producer of an append, decoded from its headers.
 pub(crate) struct Route<'a> {
-    /// `None` if the append goes to no stream, or lacks a stream header.
+    /// The decoded stream header; `None` if the append goes to no stream, or lacks that header.
     append: Option<StreamAppend<'a>>,
     /// The append's sequence numbers, if it comes from a Kafka producer.
     batch: Option<ProducerBatch>,
@@ -137,7 +137,8 @@ fn check_space(
     let is_dead_letter =
         |append: &StreamAppend<'_>| append.head.producer.is_some() && is_dead_letter_stream(append.head.name);
     match ctx.admit(Demand::Data(frame_len), frame_len) {
-        // A work queue cannot move past a failed record until the dead letter is stored.
+        // Admit a dead letter even if disk space is short. A work queue cannot move past a failed
+        // record until the dead letter is stored.
         Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),
         Err(_) if deletes_keys(streams, group) => ctx.admit(Demand::Tombstones(frame_len), frame_len),
         verdict => verdict,

@@ -1,4 +1,5 @@
-//! Answers the few questions that a feature has for a later one, which it may not use itself.
+//! Implements the traits through which a feature queries a feature in a higher layer, on which it
+//! may not depend directly.
 
 use graven_frame::Frame;
 

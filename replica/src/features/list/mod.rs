@@ -1,11 +1,11 @@
-//! The list of all features, through which the replicated log reaches them.
+//! The list of all features. The replicated log calls the features only through this module.
 //!
 //! - `tables.rs`: the [tables](crate::tables::table::Table).
 //! - `queues.rs`: the leader's queues of commands, and the requests with an entry of their own.
-//! - `state.rs`: what features keep on one node, outside the tables.
-//! - `table_hooks.rs`, `replica_hooks.rs`, `append_rules.rs`: who answers which of the log's
+//! - `state.rs`: the features' local state, which is not replicated.
+//! - `table_hooks.rs`, `replica_hooks.rs`, `append_rules.rs`: the implementations of the log's
 //!   [hooks](crate::hooks).
-//! - `feature_hooks.rs`: who answers the questions that a feature has for a later one.
+//! - `feature_hooks.rs`: the queries that a feature makes of a feature in a higher layer.
 //! - `journal.rs`: the changes that are written to the node's log messages.
 
 mod append_rules;

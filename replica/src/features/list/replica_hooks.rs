@@ -1,4 +1,4 @@
-//! Hands the replica's events to the features that act on them.
+//! Forwards the replica's events, such as ticks and elections, to the features that handle them.
 
 use graven_frame::Kind;
 use graven_raft::{Index, Tick};
@@ -23,7 +23,7 @@ impl ReplicaHooks for Replica {
     fn on_tick(&mut self, now: Tick) {
         self.features.leases.look(now);
 
-        // Takes a step in freeing the cursors of dropped streams, if any are left.
+        // Free some of the cursors of dropped streams on each tick, until none is left.
         let cursors = &mut self.tables.stream_cursors;
         if cursors.latest().has_dropped() || cursors.visible().has_dropped() {
             cursors.change(StreamCursors::free_dropped);
@@ -115,8 +115,8 @@ impl ReplicaHooks for Replica {
         }
     }
 
-    /// Commits or withdraws a snapshot, completes a step of the archive, trims the log, or aborts
-    /// transactions.
+    /// Proposes at most one entry that a feature needs: to commit or withdraw a snapshot, complete
+    /// a pending change of the archive, trim the log, or abort transactions.
     #[inline]
     fn propose_for_features(&mut self, now: Now) -> bool {
         if let Some((snapshot, entry)) =
@@ -144,7 +144,9 @@ impl ReplicaHooks for Replica {
         self.tables.streams.undo_from(index);
     }
 
-    /// The entries that revoke the tokens, and remove the members of consumer groups.
+    /// The log entries to write after the cluster is restarted from an older copy of its files.
+    /// They revoke all access tokens unless `copy` keeps them, and remove the members of consumer
+    /// groups.
     fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
         let mut entries = Vec::new();
         if !copy.keeps_tokens {
@@ -153,7 +155,8 @@ impl ReplicaHooks for Replica {
             entries.extend(tokens.map(|(name, _)| ControlEntry::new(Kind::Session, revocation(name))));
         }
 
-        // These entries may not use the log's reserve, so on a full disk they would block the log.
+        // Do not remove group members on a full disk. Those entries may not use the reserved disk
+        // space, so they would block the log.
         if self.ctx.no_room().is_none() {
             let bodies = group_dismissals(self.tables.stream_cursors.latest().groups(), time_ms);
             entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::COMMAND, body)));

@@ -1,4 +1,4 @@
-//! What the features keep on one node, outside the replicated tables.
+//! The features' local state on one node, which is not replicated.
 
 use graven_raft::Index;
 
@@ -22,12 +22,13 @@ pub(crate) struct FeatureState {
     /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
     /// if it has made no such decision.
     pub(crate) schedule_watermark: Option<Watermark>,
-    /// Due time and id of the next hidden stream that a round of deliveries checks for compaction.
+    /// Where the next round of deliveries resumes checking the hidden streams of scheduled records
+    /// for compaction: the due time and id of the next stream to check.
     pub(crate) schedule_check: (u64, u64),
 }
 
 impl FeatureState {
-    /// The state at startup, before the log after the entry `start` is replayed.
+    /// Creates the state at startup. `start` is the entry after which the replay of the log begins.
     pub(crate) fn found(config: &ReplicaConfig, restored: &Restored, start: Mark) -> FeatureState {
         FeatureState {
             leases: LeaseTimers::default(),
@@ -40,8 +41,8 @@ impl FeatureState {
         }
     }
 
-    /// Looks at the entries up to `readable`. Call this method before `LogView::advance_readable`,
-    /// while their frames are still in memory.
+    /// Accounts for the newly committed entries up to the index `readable` in the retention state.
+    /// Call this method before `LogView::advance_readable`, while their frames are still in memory.
     #[inline]
     pub(crate) fn pass(&mut self, log: &LogView, readable: Index) {
         RetentionMarks::passes(self.retention.as_mut(), log, readable);

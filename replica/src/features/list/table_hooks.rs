@@ -1,4 +1,5 @@
-//! Answers the log's questions about the features' entries and tables.
+//! Implements `TableHooks`, through which the replicated log queries the features' entries and
+//! tables.
 
 use graven_frame::{Frame, FrameError, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
 use graven_protocol::levels::KAFKA_LEVEL;
@@ -62,7 +63,8 @@ impl TableHooks for Tables {
     }
 
     fn on_replayed(&mut self) {
-        // The node has reported these streams to the operator before it restarted.
+        // Discard the list of streams that the replay has dropped. The node reported those drops to
+        // the operator before it restarted.
         drop(self.streams.take_dropped());
     }
 
@@ -81,8 +83,8 @@ impl TableHooks for Tables {
         (self.keys.visible().bytes() + self.streams.summary.bytes + archive_bytes) as u64
     }
 
-    /// Staged batches are copied when their transaction commits, and scheduled records when they
-    /// are due.
+    /// The bytes that the log must still take for accepted records. Staged batches are written
+    /// again when their transaction commits, and scheduled records when they are due.
     #[inline]
     fn owed_bytes(&self) -> u64 {
         let schedules = &self.streams.summary.schedules;

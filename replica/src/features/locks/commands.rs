@@ -21,7 +21,8 @@ use crate::shares::{Capacity, Submitter, Usage};
 /// Maximum number of lock commands in one log entry. With names and values of maximum length, they
 /// take 800 KiB.
 const COMMANDS_MAX: usize = 512;
-/// An entry ends no further expired lease once it removes this many claims.
+/// Limit on the lock claims that one log entry removes by ending expired leases. Once it is
+/// reached, the remaining expired leases wait for the next entry.
 const ENDED_CLAIMS_MAX: usize = 1024;
 const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
 

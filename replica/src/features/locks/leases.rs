@@ -36,20 +36,21 @@ pub(crate) struct LeaseTimers {
     pub(crate) ended_with_keys: BTreeSet<u64>,
 }
 
-/// What the timers need to know of the keys that are bound to leases.
+/// The queries that the lease timers make of the key table, about keys that are bound to leases.
 pub(crate) trait LeasedKeys {
-    /// The lowest id from `first` on of a lease that has keys, as of the end of the log.
+    /// The lowest lease id that is at least `first` and has keys, as of the end of the log.
     fn next_lease(&self, first: u64) -> Option<u64>;
 
     /// Whether a key is bound to `lease`, as of the end of the log.
     fn has_leased(&self, lease: u64) -> bool;
 }
 
-/// The leases that a new leader has not looked at yet.
+/// A new leader's progress in starting the lease timers: the leases with ids from `first` on are
+/// still to be processed.
 #[derive(Debug, Clone, Copy)]
 struct Unstarted {
     first: u64,
-    /// When the leader looks at the next [`STARTED_AT_ONCE`] of them.
+    /// When the leader processes the next [`STARTED_AT_ONCE`] leases.
     due: Tick,
 }
 
@@ -62,7 +63,7 @@ struct Renewal {
 }
 
 impl LeaseTimers {
-    /// Starts the timers of the next leases, once a new leader has committed an entry of its term.
+    /// Starts the next batch of lease timers, once a new leader has committed an entry of its term.
     /// Also finds the leases that have ended under an earlier leader, and still have keys.
     pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &impl LeasedKeys, now: Tick) {
         if !self.are_running && ctx.leads() && ctx.knows_its_term() {
@@ -167,7 +168,8 @@ impl LeaseTimers {
 /// Maximum number of expired leases that the leader ends in one log entry. The same entry passes
 /// the locks of those leases on to the next waiting clients.
 const ENDED_AT_ONCE: usize = 512;
-/// Starting this many timers takes about two milliseconds.
+/// Maximum number of lease timers that a new leader starts in one step, which takes about two
+/// milliseconds.
 const STARTED_AT_ONCE: usize = 2048;
 const LOOK_AGAIN_US: u64 = 10_000;
 

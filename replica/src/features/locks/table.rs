@@ -277,7 +277,7 @@ impl Locks {
         self.leases.get(&id).map(Arc::as_ref)
     }
 
-    /// The lowest id of a lease from `id` on.
+    /// The lowest lease id in this table that is at least `id`.
     pub(crate) fn next_lease(&self, id: u64) -> Option<u64> {
         self.leases.range_from(Bound::Included(&id)).next().map(|(id, _)| *id)
     }

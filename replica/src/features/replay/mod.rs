@@ -125,7 +125,7 @@ impl ReplayedState {
         self.tables.transactional_ids.visible().copies_from(Index(index))
     }
 
-    /// Sets the archive files that a cluster gets when it is restored from this state; see
+    /// Sets the list of archive files for a cluster that is restored from this state; see
     /// [`ReplayedState::archive_entry`].
     pub fn restore_archive(&mut self, list: FileList) {
         self.archive_entry = (list.serial.max(self.archive().serial) > 0).then(|| ArchiveCommand::Set(list).encode());
@@ -138,7 +138,8 @@ impl ReplayedState {
         self.archive_entry.as_deref()
     }
 
-    /// The findings about the bucket at this point of the log.
+    /// The problems that have been found with objects in the S3 bucket, as of this point of the
+    /// log.
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.tables.archive.visible().findings
@@ -157,7 +158,8 @@ impl ReplayedState {
         group_dismissals(self.tables.stream_cursors.visible().groups(), now_ms.max(self.at.timestamp_ms))
     }
 
-    /// The [history](crate::histories) to which the last entry belongs.
+    /// The id of the last entry's [history](crate::histories). Each restore or recovery begins a
+    /// new history.
     #[must_use]
     pub fn history(&self) -> u64 {
         self.tables.histories.visible().current()
@@ -213,7 +215,7 @@ impl ReplayedState {
     }
 
     /// Like [`ReplayedState::excluded_until`], but postpones the expiry of consumer groups, of
-    /// records kept for replays, and of workers' leases.
+    /// workers' leases, and of records that are kept for a while after they were read.
     #[must_use]
     pub fn outage_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
         let since = self.at.timestamp_ms;

@@ -1,4 +1,4 @@
-//! What the host can ask about all features together.
+//! Queries that span several features, for the program that hosts the replica.
 
 mod accessors;
 pub mod needed_files;

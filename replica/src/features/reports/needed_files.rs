@@ -1,7 +1,8 @@
-//! The files beside the log that a replica counts on, and what it does when one of them is lost.
+//! The files other than the log that a replica needs, and their replacement when one is lost.
 //!
-//! The host checks regularly that each of them exists, and its scrubber verifies them. The log
-//! lists its own segments, and the [archiver](crate::archive::Archiver) its own files.
+//! The host checks regularly that each of these files exists, and its scrubber verifies them. Log
+//! segments and archive files are not included: the log and the
+//! [archiver](crate::archive::Archiver) list those.
 
 use graven_raft::Index;
 use graven_snapshot::body;
@@ -14,11 +15,12 @@ use crate::replica::Replica;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NeededFile {
-    /// The checkpoint that ends with this entry.
+    /// The checkpoint of the state up to this log index.
     Checkpoint(Index),
     /// The named snapshot with this id.
     Snapshot(u64),
-    /// The record of how far the log was deleted. Without it, a trimmed log does not start.
+    /// The file that records how far the log was deleted. Without it, a node with a trimmed log
+    /// does not start.
     Released,
 }
 
@@ -35,7 +37,7 @@ impl NeededFile {
 }
 
 impl Replica {
-    /// The files that this replica takes to be durable on its node.
+    /// The files that this replica believes to be durably stored on its node.
     #[must_use]
     pub fn needed_files(&self) -> Vec<NeededFile> {
         let checkpoints = self.checkpoints.kept.iter().map(|kept| NeededFile::Checkpoint(kept.index));
@@ -44,13 +46,14 @@ impl Replica {
         checkpoints.chain(snapshots).chain(released).collect()
     }
 
-    /// Reports that `file` is missing, or was set aside as damaged. The replica replaces it, unless
-    /// it has deleted the file itself in the meantime.
+    /// Reports that `file` is missing, or was set aside as damaged. The replica replaces the file,
+    /// unless the replica itself has deleted it in the meantime.
     pub fn file_lost(&mut self, now: Now, file: NeededFile) {
         match file {
             NeededFile::Checkpoint(index) => self.checkpoint_lost(now, index),
             NeededFile::Snapshot(id) => self.snapshot_lost(now, id),
-            // The install records a later entry, which an earlier one must not replace.
+            // A checkpoint is being installed, which writes this file with a later index. Do not
+            // overwrite that index with an earlier one.
             NeededFile::Released if self.installs.is_installing() => {}
             NeededFile::Released => self.ctx.chore(Chore::Release(self.checkpoints.released), After::Nothing),
         }

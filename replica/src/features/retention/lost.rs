@@ -1,4 +1,4 @@
-//! Trims records that are gone although nothing has trimmed them.
+//! Trims the log past records that were lost in a restore or a disaster recovery.
 
 use graven_frame::Kind;
 

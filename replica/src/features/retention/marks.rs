@@ -56,13 +56,14 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 const STEP_BYTES_AGE: u64 = 1 << 20;
 /// Interval at which the age of records is checked while nothing is appended.
 const LOOK_EVERY_US: u64 = 1_000_000;
-/// A single trim by age removes a limited share of the log. After a trim that reaches this limit,
-/// retention pauses for the maximum record age divided by this number, but at most an hour. The
-/// pause leaves time to notice a wrong clock or setting.
+/// Sets the pause after a trim by age that removed the largest share of the log allowed for one
+/// trim. The pause is the maximum record age divided by this number, but at most an hour. It leaves
+/// time to notice a wrong clock or setting.
 const PAUSE_PARTS: u64 = 16;
 const PAUSE_MAX_US: u64 = 3_600_000_000;
-/// Retention by age counts as stopped once records exceed the age by this part of it. A stream
-/// whose own retention has the same age is trimmed somewhat later, which is no fault.
+/// Retention by age is reported as blocked only once records exceed the maximum age by
+/// 1/`OVERDUE_PARTS` of that age. The slack avoids false alarms: a stream whose own retention has
+/// the same maximum age is trimmed somewhat later than the log.
 const OVERDUE_PARTS: u64 = 8;
 
 /// Decides on automatic trims by size and age. It keeps waypoints for this: sampled log positions
@@ -79,12 +80,14 @@ pub(crate) struct RetentionMarks {
     looked: Option<Tick>,
     /// No trims by age before this time.
     paused_until: Option<Tick>,
-    /// The offset up to which the size and age limits would have trimmed the log at the last check,
-    /// had no snapshot or stream needed the records, and had all bytes counted.
+    /// The highest offset up to which the size and age limits have called for a trim. It ignores
+    /// that snapshots or streams may need the records, and that some bytes do not count towards the
+    /// size limit.
     wanted: LogOffset,
-    /// The result of the last survey.
+    /// The result of the last `SizeSurvey`, which measures the bytes that count towards the size
+    /// limit.
     excess: Option<Excess>,
-    /// What kept overdue records from being deleted at the last check.
+    /// The snapshot or stream that blocked the deletion of overdue records at the last check.
     stop: Option<RetentionStop>,
 }
 
@@ -92,7 +95,7 @@ pub(crate) struct RetentionMarks {
 struct AgeTrim {
     /// The records before this offset are trimmed.
     before: LogOffset,
-    /// Whether more records are too old than one trim may remove.
+    /// Whether this trim was cut short at the largest share of the log that one trim may remove.
     is_capped: bool,
 }
 
@@ -204,13 +207,13 @@ impl RetentionMarks {
         place.map(|place| LogOffset(place.next_offset))
     }
 
-    /// The highest offset up to which the log can be trimmed while keeping the configured size, if
-    /// all bytes count. The archived part has the size of the archive files, not that of the
-    /// original log.
+    /// The highest offset up to which the log can be trimmed while keeping the configured size,
+    /// assuming that all bytes count towards that size. Archived records count with the size of
+    /// their archive files, not with their original size in the log.
     ///
-    /// The entries up to the index `released` are deleted, and do not count. The archive's front
-    /// does not show this for entries without records, such as changes of keys, because they share
-    /// one offset.
+    /// The entries up to the index `released` are deleted, and do not count. The offset
+    /// `archive.front` alone cannot identify them: entries without records, such as key changes,
+    /// all share one offset.
     fn too_much(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
         let keep = self.retention.bytes?;
         let is_in_log =
@@ -243,8 +246,8 @@ impl RetentionMarks {
         self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
     }
 
-    /// The extent of one trim by age, in a log that begins at `first`. A trim removes at most the
-    /// configured share of the records.
+    /// How far the next trim by age goes, in a log that begins at the offset `first`. One trim
+    /// removes at most the configured share of the records.
     fn too_old_within_share(&self, archive: &FileList, first: LogOffset, time_ms: u64) -> Option<AgeTrim> {
         let before = self.too_old(archive, time_ms)?;
         let records = u128::from(LogOffset(self.end.next_offset).since(first));
@@ -321,8 +324,8 @@ impl RetentionMarks {
         Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
     }
 
-    /// The last survey's result, unless it is from an earlier term. A survey depends on uncommitted
-    /// entries, which another leader may have replaced.
+    /// The result of the last `SizeSurvey`, unless it is from an earlier term. The measurement
+    /// depends on uncommitted entries, which another leader may have replaced.
     fn surveyed(&self, ctx: &Context) -> Option<Excess> {
         self.excess.filter(|excess| excess.term == ctx.core.term())
     }
@@ -348,15 +351,16 @@ impl RetentionMarks {
 }
 
 impl Replica {
-    /// The survey that retention by size is waiting for, if any. Building one takes time linear in
-    /// the number of streams.
+    /// The inputs for measuring the bytes that count towards the log's size limit; `None` unless
+    /// retention by size is waiting for that measurement. Takes time linear in the number of
+    /// streams.
     #[must_use]
     pub fn size_survey(&self) -> Option<SizeSurvey> {
         self.deferred_size_survey().map(|complete| complete())
     }
 
-    /// Like [`Replica::size_survey`], but leaves the work that grows with the streams to the
-    /// caller.
+    /// Like [`Replica::size_survey`], but returns a closure. The work that is linear in the number
+    /// of streams is done when the caller runs that closure.
     #[must_use]
     pub fn deferred_size_survey(&self) -> Option<Deferred<SizeSurvey>> {
         let Replica { ctx, tables, .. } = self;
@@ -368,7 +372,8 @@ impl Replica {
 
         let first_offset = tables.trims.visible().first_offset.max(tables.expiry.visible().before);
         let by_size = marks.too_much(tables.archive.visible().list(), self.checkpoints.released)?;
-        // A survey runs even if retention cannot delete anything, to tell whether it has stopped.
+        // Skip the measurement only if the log is within its size limit. If a snapshot or stream
+        // blocks all trims, measure anyway, to find out whether retention is held up.
         if by_size <= first_offset {
             return None;
         }
@@ -473,7 +478,7 @@ mod tests {
         assert_eq!(marks.too_much(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((5_000 - 16) * 10)));
     }
 
-    /// Four files of 100 bytes, with the offsets up to 40.
+    /// An archive of four files of 100 bytes each, the last of which ends at offset 40.
     fn archive(front: u64) -> FileList {
         let file = |nth: u64| ArchiveFile {
             id: FileId { serial: nth, crc: 0 },

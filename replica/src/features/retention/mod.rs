@@ -1,4 +1,4 @@
-//! Retention: what the leader trims by itself, and what keeps it from trimming.
+//! Retention: the leader's automatic trims, and the snapshots and streams that block them.
 //!
 //! # Where the code is
 //!

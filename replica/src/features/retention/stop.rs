@@ -1,6 +1,7 @@
-//! How far the log's retention may delete, and why no further.
+//! Computes how far the log's retention may delete, and which snapshot or stream blocks it there.
 //!
-//! Retention, its survey and the reports to operators all ask [`reach`], so they cannot disagree.
+//! Automatic trims, the measurement of the log's size and the reports to operators all call
+//! [`reach`], so they cannot disagree.
 
 use crate::effect::values::SnapshotMeta;
 use crate::features::list::Tables;
@@ -13,11 +14,11 @@ use crate::offsets::LogOffset;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RetentionStop {
-    /// The kind of thing that needs the log.
+    /// Whether a stream or a snapshot needs the records.
     pub cause: StopCause,
     /// The name of the topic or of the snapshot.
     pub name: String,
-    /// The log offset up to which retention would delete otherwise.
+    /// The log offset up to which retention would delete if nothing blocked it.
     pub wanted: LogOffset,
 }
 
@@ -25,14 +26,14 @@ pub struct RetentionStop {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopCause {
-    /// An admin's stream keeps a record by a retention of its own.
+    /// A stream that an admin created has its own retention setting, which still keeps a record.
     Stream,
     /// A named snapshot needs the log from its offset on.
     Snapshot,
 }
 
 impl StopCause {
-    /// One word for metrics.
+    /// The cause as a single word, for use in metrics.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -42,16 +43,18 @@ impl StopCause {
     }
 }
 
-/// The result of [`reach`].
+/// How far the log's retention may delete, and what blocks it; the result of [`reach`].
 #[derive(Debug)]
 pub(crate) struct Reach {
-    /// Retention may delete the records that it governs before this offset.
+    /// Records before this offset may be deleted, if the log's retention applies to them.
     pub(crate) before: LogOffset,
-    /// `None` if nothing is in the way, or only something that the leader moves by itself.
+    /// The snapshot or stream that blocks further deletion. `None` if there is none, or if the
+    /// leader will clear the obstacle by itself.
     pub(crate) stop: Option<RetentionStop>,
 }
 
-/// How far retention gets if it wants to delete the records before the offset `wanted`.
+/// Computes how far retention may delete, if its limits call for deleting the records before the
+/// offset `wanted`.
 pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> Reach {
     let snapshot = needed_by_snapshot(tables).filter(|(_, offset)| *offset < wanted);
     let limit = snapshot.as_ref().map_or(wanted, |(_, offset)| *offset);
@@ -69,7 +72,8 @@ pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> Reach {
     Reach { before, stop }
 }
 
-/// The log offset at which retention would stop again, once the cause of `stop` is gone.
+/// The log offset at which the next snapshot or stream would block retention, once the cause of
+/// `stop` is gone.
 pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffset> {
     let is_cause = |cause: StopCause, name: &str| stop.cause == cause && stop.name == name;
     let mut offsets = Vec::new();
@@ -89,8 +93,9 @@ pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffs
     offsets.into_iter().min()
 }
 
-/// Whether the leader will move the oldest record of `stream` out of the way by itself: it copies
-/// scheduled records to the end of the log, and counts a client's trim soon.
+/// Whether `stream` blocks retention only briefly, because the leader clears the obstacle by
+/// itself. The leader copies a hidden stream's scheduled records to the end of the log. After a
+/// client's trim, it soon moves the stream's `Mark` to the new first record.
 fn is_passing(stream: &Stream) -> bool {
     stream.is_hidden() || stream.mark().offset < stream.first_offset()
 }

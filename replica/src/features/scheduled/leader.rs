@@ -1,5 +1,5 @@
-//! The leader's checks of records that are to be scheduled, and the watermark that keeps them from
-//! overtaking a round of deliveries.
+//! The leader's validation of requests to schedule records. A watermark keeps newly scheduled
+//! records from overtaking the records that the leader is already delivering.
 
 use std::sync::Arc;
 
@@ -21,8 +21,9 @@ const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled recor
 /// The latest allowed due time: the end of the year 9999, which is the latest time that a timestamp
 /// can express.
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
-/// A delay is added to the leader's clock to get the due time. For this purpose the leader's clock
-/// may be at most this far ahead of the time that a majority of the clocks has reached.
+/// Limits the effect of a fast leader clock on records that are scheduled with a delay. The delay
+/// is added to the leader's time, capped at this much after the time that a majority of the clocks
+/// has reached.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
 /// The key of the error detail that tells the caller to submit a [`CreateHidden`] first.
 const NO_HIDDEN: &str = "schedule_of";
@@ -66,7 +67,7 @@ impl CreateHidden {
 pub(crate) struct Watermark {
     pub(crate) time_ms: u64,
     pub(crate) term: u64,
-    /// Identifies the round that set this watermark, among the rounds of one Raft term.
+    /// Identifies the round of deliveries that set this watermark. Unique within one Raft term.
     pub(crate) token: u64,
     pub(crate) until: Tick,
 }
@@ -89,7 +90,8 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     let wanted_ms = due_ms(new.due, now, time_ms);
     check_due(wanted_ms, target.info.attributes.expires_ms)?;
 
-    // Check the room first, so that no hidden stream is created for records that are refused.
+    // Check the limit and the quota first, so that no hidden stream is created for records that are
+    // refused.
     let hidden = streams.hidden_of(new.target);
     check_room(streams, by, hidden.map_or(0, |hidden| hidden.schedule().records), new.count)?;
     let Some(hidden) = hidden else {
@@ -113,13 +115,15 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     Ok((batch.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
-/// Like [`admit`], but only checks `count` records for a stream that does not exist yet.
+/// Checks the due time, the limit and the quota as [`admit`] does, for a stream that does not exist
+/// yet. `count` is the number of records to schedule.
 pub(crate) fn check_first(streams: &Streams, by: &Submitter, due_ms: u64, count: u64) -> Result<(), Rejection> {
     check_due(due_ms, None)?;
     Ok(check_room(streams, by, 0, count)?)
 }
 
-/// The time that `due` asks for. `time_ms` is the cluster's time.
+/// Converts `due`, a time or a delay, into milliseconds since 1970. `time_ms` is the time that a
+/// majority of the nodes' clocks has reached.
 pub(crate) fn due_ms(due: Due, now: Now, time_ms: u64) -> u64 {
     match due {
         Due::AtMs(at_ms) => at_ms,
@@ -142,9 +146,9 @@ fn check_due(due_ms: u64, expires_ms: Option<u64>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the limit on the number of scheduled records, and the client's quota. The client's usage
-/// is the larger of two counts: the records in hidden streams that the client created, and the
-/// `waiting` records of the target stream.
+/// Checks that `count` new records fit the limit on scheduled records, and the client's quota. The
+/// client's usage is the larger of two numbers: the records in hidden streams that the client
+/// created, and `waiting`, the number of records already scheduled for the target stream.
 fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;
@@ -170,7 +174,8 @@ pub(crate) fn trim_refusal(streams: &Streams, before: LogOffset) -> Option<Rejec
 }
 
 impl Streams {
-    /// The committed records that wait for any of `streams`.
+    /// The number and earliest due time of the scheduled records that wait for delivery to any of
+    /// `streams`, in the committed state.
     #[must_use]
     pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
         let hidden = streams.iter().filter_map(|stream| self.committed_hidden_of(stream.info.id));

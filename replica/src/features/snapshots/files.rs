@@ -40,9 +40,10 @@ const FETCH_AGAIN_US: u64 = 500_000;
 /// files.
 pub const UPLOADS_MAX: usize = 16;
 
-/// What snapshots need to know of the archive.
+/// The query that named snapshots make of the archive table.
 pub(crate) trait ArchiveGaps {
-    /// The offset from which the archive has no gaps, also after its pending step.
+    /// The log offset from which the archive has every record, and still will once its pending
+    /// change is completed.
     fn whole_from(&self) -> LogOffset;
 }
 
@@ -54,7 +55,8 @@ pub(crate) struct SnapshotFiles {
     /// Ids of the snapshots whose files could not be fetched, each with the time of the next
     /// attempt.
     again: BTreeMap<u64, Tick>,
-    /// The same snapshots, each with the time of the first failure.
+    /// Ids of the snapshots whose files could not be fetched, each with the time of the first
+    /// failure.
     failing_since: BTreeMap<u64, Tick>,
     /// Uploaded snapshots that are not committed yet, by snapshot id. Each has its name and the
     /// client request to answer after the commit.
@@ -280,7 +282,8 @@ impl SnapshotFiles {
             return None;
         }
 
-        // A running download may be slow, and yet succeed.
+        // Do not withdraw an upload while its file is being fetched: a slow download may still
+        // succeed.
         let is_orphan = |id: u64| {
             let is_overdue = self.failing_since.get(&id).is_some_and(|since| now.since(*since) >= WITHDRAW_AFTER_US);
             is_overdue && self.fetching != Some(id)

@@ -1,5 +1,4 @@
-//! The replica's requests, inputs and accessors for named snapshots and for the states of an
-//! embedded machine.
+//! The `Replica` methods for named snapshots, and for the snapshots of an embedded state machine.
 
 use std::collections::BTreeSet;
 

@@ -24,7 +24,7 @@ use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
 
-// Re-exports that keep released paths working.
+// Re-exported so that the import paths of earlier releases keep working.
 pub use crate::workers::copier::{Copier, CopyError};
 
 /// A transaction up to this size is copied in one entry.
@@ -58,9 +58,9 @@ impl Progress {
         }
     }
 
-    /// The progress from which to read the first `Part` for a client's commit request. If copying
-    /// has already begun, returns an empty progress so that nothing is read, because the leader
-    /// will refuse the request anyway.
+    /// The `Progress` at which a client's commit request starts to read the staged records. If the
+    /// records are already being copied to their streams, the leader will refuse the request. The
+    /// result is then empty, so that nothing is read.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > Index::ZERO { Progress::of(&self.id, None) } else { self }
@@ -78,9 +78,9 @@ pub struct Part {
 }
 
 impl Part {
-    /// Whether this part completes the transaction. An oversized part never does, because its log
-    /// entry has no room for the consumer groups' offsets. An empty part then completes the
-    /// transaction.
+    /// Whether this part completes the transaction. A part larger than `WHOLE_BYTES` never does,
+    /// because its log entry has no room for the consumer groups' offsets. An additional, empty
+    /// part then completes the transaction.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES

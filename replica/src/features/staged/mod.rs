@@ -115,7 +115,7 @@ pub enum Refusal {
     Busy,
     /// The transactional id belongs to another client.
     Foreign,
-    /// The members of the group have changed since the request was checked.
+    /// The members of the consumer group have changed since the request was checked.
     Rebalanced,
 }
 

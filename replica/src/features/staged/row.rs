@@ -34,8 +34,8 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The previous producer id and epoch, which may still ask for the current epoch. Either that
-    /// producer requested the current epoch and may retry, or its transaction has timed out.
+    /// The previous producer id and epoch. A producer that presents them is told the current epoch,
+    /// because either it is retrying its request for that epoch, or its transaction has timed out.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
     /// When the transactional id entered its current state, measured on a clock that stops during
@@ -80,7 +80,7 @@ pub(crate) struct Open {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct EntryPosition {
     pub(super) index: Index,
-    /// The log's next record offset at that entry.
+    /// The log offset of the first record after the staged entry, which itself takes no offsets.
     pub(super) offset: LogOffset,
 }
 
@@ -144,7 +144,7 @@ impl Open {
     }
 }
 
-/// See [`Open::offsets_cost`].
+/// Upper bound of the size of one consumer group's staged offsets; see [`Open::offsets_cost`].
 pub(super) fn offsets_cost(group: &str, offsets: &mut dyn Iterator<Item = &Committed>) -> usize {
     ConsumerGroup::default().cost(group) + offsets.map(|committed| committed.cost(group) + CURSOR_BYTES).sum::<usize>()
 }

@@ -27,7 +27,7 @@ use crate::tables::table::Table;
 /// Maximum size of the table in a checkpoint. Above this size, transactional ids without an open
 /// transaction are evicted, starting with the oldest ids of the client that uses the most space.
 pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
-/// Limit on the total size of the transactional ids that have an open transaction.
+/// Maximum size of the part of this table that describes ids with an open transaction.
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
 /// A transactional id without an open transaction is removed after this time, as in Kafka.
 const IDLE_MS_MAX: i64 = 7 * 86_400_000;
@@ -45,15 +45,15 @@ pub struct TransactionalIds {
     /// The total duration of all outages since the table was last empty.
     outages_ms: u64,
     pub(crate) bytes: usize,
-    /// The deadline of each id: for aborting its open transaction, or for removing the id if it is
-    /// idle.
+    /// The deadline of each transactional id. At that time its open transaction is aborted, or the
+    /// id is removed if it is idle.
     due: Schedule,
     /// The ids with an unfinished transaction.
     open: SharedSet<Arc<str>>,
     pub(crate) open_bytes: usize,
     pub(super) open_usage: Usage,
     idle: BTreeMap<Owner, IdleIds>,
-    /// [`Open::first`] of all unfinished transactions.
+    /// The position of the first staged entry ([`Open::first`]) of each unfinished transaction.
     firsts: SharedSet<EntryPosition>,
     staged_bytes: u64,
 }
@@ -98,8 +98,8 @@ impl TransactionalIds {
         self.firsts.first().map(|first| first.index)
     }
 
-    /// The offset from which the log must be kept for unfinished transactions: the log's next
-    /// offset at the entry [`TransactionalIds::first_needed`].
+    /// The offset from which the log must be kept for unfinished transactions. It is the log offset
+    /// of the first record after their oldest staged entry ([`TransactionalIds::first_needed`]).
     pub(crate) fn held_offset(&self) -> Option<LogOffset> {
         self.firsts.first().map(|first| first.offset)
     }
@@ -151,7 +151,8 @@ impl TransactionalIds {
             return None;
         }
 
-        // Only the last commit for each stream counts, which also bounds the entry's size.
+        // Keep only the last committed offset of each group and stream. This also bounds the size
+        // of the log entry.
         let mut latest = BTreeMap::<&String, BTreeMap<u64, &Committed>>::new();
         for command in &batch.commands {
             if let GroupChange::Commit(offsets) = &command.change {
@@ -170,7 +171,8 @@ impl TransactionalIds {
                 let mut offsets = Vec::new();
                 for (&stream, &new) in &committed {
                     let Some(old) = staged.get(&stream) else { continue };
-                    // The transaction must not outgrow the size for which it was admitted.
+                    // Drop the offset's metadata if it is longer than the staged metadata. The
+                    // transaction must not outgrow the size for which it was admitted.
                     let text = if new.text.len() <= old.text.len() { new.text.clone() } else { String::new() };
                     offsets.push((stream, Committed { text, ..new.clone() }));
                 }
@@ -184,8 +186,9 @@ impl TransactionalIds {
 
     /// The unfinished transactions that must finish before the end offsets of `streams` are
     /// reported. Each is returned as a stream id and the index of the log entry that opened the
-    /// transaction. For a stream that `streams` maps to `false`, a transaction counts only if it is
-    /// being copied or has staged consumer offsets.
+    /// transaction. If `streams` maps a stream id to `true`, all transactions with records for that
+    /// stream count. Otherwise only those count that are being copied to their streams, or have
+    /// staged consumer offsets.
     #[must_use]
     pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, Index)> {
         let mut awaited = BTreeSet::new();
@@ -426,7 +429,8 @@ pub(crate) enum IdsEntry {
     Outage(u64),
     /// The ids of dropped streams.
     Dropped(BTreeSet<u64>),
-    /// The cluster was restored or recovered.
+    /// The cluster was restored or recovered, which fences all producers and aborts the
+    /// transactions whose commit has not begun.
     Void,
 }
 

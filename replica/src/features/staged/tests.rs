@@ -107,7 +107,7 @@ impl Shop {
         self.act(Action::Abort(self.producer)).map(drop)
     }
 
-    /// Stages one record of `bytes`.
+    /// Stages one record whose size is `bytes`.
     fn stage(&mut self, stream: u64, sequence: u32, bytes: usize) -> Result<u64, Rejection> {
         let producer = Some(Producer::of_kafka(self.producer.id, self.producer.epoch, sequence));
         let group = batch(StreamHead { producer, ..StreamHead::default() }, stream, bytes);
@@ -155,7 +155,8 @@ impl Shop {
         self.copy(Some(self.producer), self.read(&mut Copier::default()))
     }
 
-    /// Commits only the first staged entry.
+    /// Begins the commit: copies only the first staged entry to its stream, which decides the
+    /// transaction.
     fn decide(&mut self) {
         self.copy(Some(self.producer), self.read(&mut Copier::with_limits(0, 1, 2))).expect("open");
     }
@@ -293,7 +294,8 @@ fn a_delayed_commit_does_not_end_a_transaction_that_has_changed() {
 fn offsets_are_refused_if_a_rebalance_overtakes_them() {
     let mut shop = Shop::begun();
     let (now, offsets) = (shop.node.now, shop.offsets(5));
-    // Both requests queue behind this append's write, and table commands are then proposed first.
+    // Start a write, so that the offsets and the rebalance below both queue behind it. The leader
+    // then proposes the rebalance first, because it is a table command.
     shop.node.replica.append(REQUEST, batch(StreamHead::default(), 1, 300 << 10));
     shop.node.replica.flush(now);
     shop.node.replica.stage(now, REQUEST, claim(), offsets);

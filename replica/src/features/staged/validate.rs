@@ -44,7 +44,7 @@ pub(crate) struct QueuedAction {
     members: u32,
 }
 
-/// What a request writes to the log.
+/// The log entry that a request about a transactional id results in, if any.
 enum Logged {
     Nothing,
     Change(Change),
@@ -107,8 +107,8 @@ impl Replica {
             Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
         };
 
-        // Once the budget is used up, a transaction is aborted only at its deadline, where many
-        // aborts share one entry.
+        // Charge the abort to the budget for reserved disk space. Once that budget is used up, a
+        // transaction is aborted only at its deadline, when many aborts share one log entry.
         let Claim { id, by, .. } = &queued.claim;
         let is_granted =
             aborts && self.ctx.reserve.spend(by, Purpose::Others, id.len(), self.ctx.config.checkpoint_bytes).is_ok();

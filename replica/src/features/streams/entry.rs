@@ -87,8 +87,8 @@ pub enum StreamCommand {
         id: u64,
         before: StreamOffset,
     },
-    /// Trim the stream `id` up to `mark` to enforce its retention. Only the leader proposes this
-    /// command ([`super::trim`]).
+    /// Enforce the retention of the stream `id`: trim it so that `mark` describes its first record.
+    /// Only the leader proposes this command ([`super::trim`]).
     Advance {
         id: u64,
         mark: Mark,
@@ -111,7 +111,7 @@ pub enum StreamCommand {
     /// Turn the compaction of the named stream on or off. Only the leader proposes this command,
     /// together with a `Topic` command.
     Compact(String, bool),
-    /// Record the extent of an imminent compaction of the stream with this id.
+    /// Record how far the stream with this id is about to be compacted.
     Removed(u64, Removals),
 }
 

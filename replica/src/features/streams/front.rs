@@ -30,9 +30,9 @@ pub struct Mark {
     /// The timestamp of the oldest kept record; 0 if the leader has not read that record yet.
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
-    /// An upper bound of the log offset after the last record before `offset`; 0 if it is unknown.
-    /// Only compacted streams store it. In any other stream, the first kept append links to the
-    /// last trimmed one.
+    /// An upper bound of the log offset at which the stream's trimmed records end; 0 if it is
+    /// unknown. Only compacted streams store it. Other streams do not need it, because their first
+    /// kept append links to the last trimmed append.
     pub(crate) trimmed_end: LogOffset,
 }
 
@@ -41,7 +41,7 @@ impl Mark {
         [self.offset.0, self.bytes_before, self.place.0, self.timestamp_ms, self.record_bytes]
     }
 
-    /// Builds a `Mark` from five calls of `number`, in the order of [`Mark::numbers`].
+    /// Decodes a `Mark` by calling `number` once for each field, in the order of [`Mark::numbers`].
     pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
         Some(Mark {
             offset: StreamOffset(number()?),
@@ -61,7 +61,8 @@ pub(super) struct Front {
     /// The position, time and size of the record at `first_offset`. After a client's trim the mark
     /// is outdated, until the leader has read the new first record.
     pub(super) mark: Mark,
-    /// For [`Keep::AfterRead`]: at most [`SAMPLES_MAX`] samples, ascending.
+    /// Past offsets of the stream's slowest cursor, oldest first; at most [`SAMPLES_MAX`]. Used
+    /// only for [`Keep::AfterRead`].
     samples: Vec<Sample>,
 }
 
@@ -94,7 +95,8 @@ impl Front {
         }
     }
 
-    /// Evaluates the retention at `time_ms`, given the offset of the stream's `slowest` cursor.
+    /// Computes how far the stream's cursors allow it to be trimmed at `time_ms`. `slowest` is the
+    /// offset of the slowest cursor.
     pub(super) fn reading(&self, slowest: StreamOffset, time_ms: u64) -> Reading {
         let age = match self.retention.keep {
             Keep::UntilRead => return Reading { floor: slowest, needs_sample: false },
@@ -144,9 +146,9 @@ impl Front {
         }
     }
 
-    /// The position from which this stream keeps the log from being trimmed. `None` if the stream
-    /// needs no part of the log. A stream needs the log if it has its own retention setting, or if
-    /// a client trimmed the stream and the leader has not yet counted the removed bytes.
+    /// The log position from which this stream keeps the log from being trimmed; `None` if the
+    /// stream needs no part of the log. A stream needs the log if it has its own retention setting.
+    /// It also does after a client's trim, until the leader has counted the removed bytes.
     pub(super) fn pin(&self, info: &StreamInfo) -> Option<LogPosition> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
         (is_needed && !info.is_dropped && self.mark.offset < StreamOffset(info.next_offset)).then_some(self.mark.place)

@@ -1,4 +1,4 @@
-//! The streams of a topic, as the table of streams knows them.
+//! Lookups and checks of a topic's partitions, each of which is a stream.
 
 use std::sync::Arc;
 

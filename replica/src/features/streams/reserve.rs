@@ -1,4 +1,4 @@
-//! Chooses the trims and drops of streams that are worth the reserve of a full disk.
+//! Chooses the trims and drops of streams that may use the reserved space while the disk is full.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::space::reserve::{ReserveBudget, count};
 /// Maximum number of retention trims on a full disk that free less than a segment.
 const SMALL_TRIMS_MAX: usize = 64;
 
-/// On a full disk, large retention trims are limited to one for every this many bytes in a log
-/// segment. A trim takes about 50 bytes.
+/// On a full disk, the number of large retention trims is limited to the segment size divided by
+/// this number. A trim takes about 50 bytes in the log.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 
 /// Number of expired streams that one round of retention drops.
@@ -23,8 +23,8 @@ impl ReserveBudget {
         let freed = |trim: &PlannedTrim| {
             streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
         };
-        // Treat a full batch of trims as large even if it frees little, because a large trim may be
-        // waiting behind the batch.
+        // The trims count as large if they free a segment together. A full batch of trims also
+        // counts as large, because a trim that frees much may be waiting behind that batch.
         let is_large = trims.iter().map(freed).sum::<u64>() >= segment_bytes || trims.len() >= STREAMS_AT_ONCE;
 
         let mut large_left = count(segment_bytes / SEGMENT_BYTES_PER_TRIM).saturating_sub(self.large_trims);

@@ -44,7 +44,7 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// The stream offset after the last inherited record.
+    /// The stream offset after the last record that the fork inherits, in whole or in part.
     pub(crate) fn next_offset(&self) -> StreamOffset {
         self.end.0.saturating_add(u64::from(self.end.1 > 0))
     }
@@ -264,8 +264,9 @@ impl Stream {
             let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
             let removals = self.removals();
             self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since, removals });
-            // Give a compacted stream a `Mark`. The mark stops a trim of the log from removing
-            // offsets that compaction has emptied.
+            // Give a compacted stream a `Mark`, the log position of its oldest kept record. That
+            // position stops a trim of the log from removing offsets whose records were compacted
+            // away.
             self.front.get_or_insert_default();
         }
     }
@@ -387,7 +388,7 @@ impl Stream {
         }
     }
 
-    /// The log offset after the last record that the stream has trimmed, if its mark has that.
+    /// The log offset after the last record that the stream has trimmed; `None` if it is unknown.
     pub(crate) fn trimmed_end(&self) -> Option<LogOffset> {
         let mark = self.mark();
         (mark.offset == self.first_offset() && mark.trimmed_end > LogOffset::ZERO).then_some(mark.trimmed_end)

@@ -28,8 +28,8 @@ pub(crate) struct Key {
     pub(crate) serial: u64,
 }
 
-/// The replicated state of a hidden stream. It equals `Schedule::default()` while no scheduled
-/// records are waiting.
+/// The replicated delivery state of a hidden stream, which holds scheduled records. It equals
+/// `Schedule::default()` while no records are waiting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Schedule {
     /// The number of waiting records.

@@ -68,7 +68,7 @@ fn follows_log_retention(stream: &Stream) -> bool {
     stream.retention() == StreamRetention::default() && !stream.info.is_dropped && !stream.is_hidden()
 }
 
-/// A limit of the stream table.
+/// The limit of the stream table that a request would exceed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TableLimit {
     Streams,
@@ -90,7 +90,8 @@ impl From<TableLimit> for Rejection {
             }
         };
 
-        // No detail `limit`: nodes would take it for a producer's sequence number.
+        // Do not add the error detail `limit`. Nodes would mistake it for a producer's sequence
+        // number.
         Rejection::refused(ErrorCode::Conflict, message)
     }
 }
@@ -148,14 +149,16 @@ pub(crate) struct Summary {
     due: SharedSet<(u64, u64)>,
     /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
     pins: SharedSet<(LogPosition, u64)>,
-    /// The part of `pins` that stops the log's retention: admins' streams, and hidden ones.
+    /// The subset of `pins` that blocks the log's retention: streams that an admin created, and the
+    /// hidden streams of scheduled records.
     admin_pins: SharedSet<(LogPosition, u64)>,
-    /// First offset and id of the streams that keep records until their cursors have passed them.
+    /// First offset and id of each stream whose records are kept until its cursors have read them.
     until_read: SharedSet<(StreamOffset, u64)>,
     /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
     /// are read.
     replays: SharedSet<(u64, u64)>,
-    /// Number of streams that are trimmed, or do not follow the log's retention.
+    /// Number of streams whose records may not all count towards `retention.bytes`: trimmed
+    /// streams, and streams to which the log's retention does not apply.
     uncounted: usize,
     pub(crate) schedules: hidden::Schedules,
 }
@@ -281,7 +284,7 @@ impl Streams {
         }
     }
 
-    /// Whether the table has no change from the entry `index` or a later one.
+    /// Whether no pending change of this table comes from the log entry `index` or a later entry.
     pub(crate) fn ends_before(&self, index: Index) -> bool {
         self.pending.back().is_none_or(|change| change.index < index)
     }
@@ -347,12 +350,14 @@ impl Streams {
             || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > StreamOffset::ZERO)
     }
 
-    /// Whether a stream may have left records in the log that do not count for `retention.bytes`.
+    /// Whether the log may contain stream records that do not count towards `retention.bytes`, such
+    /// as those of trimmed or dropped streams.
     pub(crate) fn may_have_uncounted_records(&self) -> bool {
         self.summary.uncounted > 0 || self.latest.last_id > self.latest.by_id.len() as u64
     }
 
-    /// The streams that follow the log's retention, including uncommitted changes, by id.
+    /// The streams to which the log's retention applies, in order of id. Includes uncommitted
+    /// changes.
     pub(crate) fn under_log_retention(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.latest.by_id.values().filter(|row| follows_log_retention(row))
     }
@@ -364,9 +369,10 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.offset_or_zero())
     }
 
-    /// Like [`Streams::first_kept`], but only for the streams that admins have created, and only
-    /// below `limit`. Lists each such stream, the oldest record first. Hidden streams count too:
-    /// they block a trim only until their scheduled records are copied to the end of the log.
+    /// Lists the admins' streams that need the log below the offset `limit`, each with the oldest
+    /// offset that it needs (as in [`Streams::first_kept`]), lowest first. Hidden streams are
+    /// listed too, although they block a trim only until their scheduled records are copied to the
+    /// end of the log.
     pub(crate) fn kept_for_admin(&self, limit: LogOffset) -> impl Iterator<Item = (LogOffset, &Arc<Stream>)> {
         let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place < LogPosition::of(limit));
         let kept = pins.filter_map(move |(place, id)| Some((place.offset_or_zero(), self.latest(*id)?)));
@@ -380,8 +386,9 @@ impl Streams {
     pub fn first_in_use(&self) -> Option<LogOffset> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
 
-        // Readers of topics resume at offsets of the log, and a mark does not say where in the log
-        // the emptied offsets were.
+        // If compaction has removed records of a stream, keep the whole log. Readers of topics
+        // resume at log offsets, and the stream's `Mark` does not say where in the log the removed
+        // records were.
         let first_place =
             |row: &Arc<Stream>| if row.removals().is_some() { LogPosition::NONE } else { row.mark().place };
         let marks = with_gaps.filter(|row| row.mark().offset < row.next_offset()).map(first_place);

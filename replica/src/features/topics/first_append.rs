@@ -1,7 +1,7 @@
 //! Creates a stream for its first append, unless the leader would refuse that append.
 //!
-//! The checks are those of the append itself, made against the tables at the end of the log. They
-//! change nothing, and the append is validated again when it arrives.
+//! The append is checked as usual, against the tables at the end of the log. This check changes
+//! nothing, and the append is validated again when it arrives.
 
 use graven_frame::HEADER_BYTES;
 use graven_protocol::first_append::{FirstAppend, Form, Identity};
@@ -23,7 +23,7 @@ use crate::space::Demand;
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Creation {
-    /// The number under which the caller's appends are queued.
+    /// The id under which the caller's appends wait in the leader's queue.
     pub client: u64,
     pub by: Submitter,
     pub stream: NewStream,
@@ -71,7 +71,8 @@ impl Replica {
     fn check_identity(&mut self, client: u64, append: &FirstAppend, now_ms: u64) -> Result<(), Rejection> {
         let attempt = match append.identity {
             Identity::Unchecked => return Ok(()),
-            // A key that no hash yields stands for the new key.
+            // Use a placeholder for the new idempotency key. Real keys are hashes, which in
+            // practice never equal `KEY_BIT` alone.
             Identity::NewKey => Attempt { session: KEY_BIT, sequence: 1 },
             Identity::Session { session, sequence } => Attempt { session, sequence },
         };

@@ -38,8 +38,9 @@ use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
 
-/// No further requests, or expiries, are added to an entry that has this many commands for them.
-/// That makes 400 KiB with the longest names. A topic has a command for each partition.
+/// Once a log entry has this many commands for requests, or this many for expiries, no more of that
+/// kind are added. With the longest names, this many commands take 400 KiB. A request about a topic
+/// has a command for each partition.
 const COMMANDS_MAX: usize = 512;
 /// The bytes that each partition adds to a command for a topic.
 const PARTITION_BYTES: usize = 25;
@@ -77,7 +78,8 @@ impl Command for StreamCommand {
 
     fn demand(&self) -> Demand {
         match self {
-            // A work queue may need a stream for its dead letters.
+            // Admit a new stream like a consumer's output, because a work queue may need a stream
+            // for its dead letters.
             StreamCommand::Create(_) => Demand::Output(COMMAND_BYTES_MAX),
             StreamCommand::Drop(_) => Demand::Owed,
             _ => Demand::COMMAND,
@@ -261,7 +263,9 @@ impl StreamQueue {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
         let Leader { ctx, tables, time_ms, .. } = leader;
         let slowest = Slowest::new(&tables.streams, tables.stream_cursors.latest());
-        // An outage that has not reached all streams yet does not count against their replays.
+        // While an outage is not yet excluded from all streams' timers, evaluate retention as of
+        // the outage's start. Otherwise the outage would shorten the time in which read records can
+        // be replayed.
         let replay_ms = tables.outages.latest().unfinished_since().map_or(*time_ms, |since| since.min(*time_ms));
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
             tables.streams.latest(id).is_some_and(|row| {
@@ -375,7 +379,7 @@ pub(super) fn check_room(streams: &Streams, by: &Submitter, count: usize) -> Res
     Validator::new(streams).grow(by, count, count * COMMAND_BYTES_MAX)
 }
 
-/// Charges a command to the space that a full disk has in reserve.
+/// Charges a command to the budget for commands that are logged while the disks are full.
 fn spend_reserve(ctx: &mut Context, streams: &Streams, by: &Submitter, command: &StreamCommand) -> Result<(), Failure> {
     let purpose = match command {
         _ if by.owner.is_some() => Purpose::Others,

@@ -78,7 +78,9 @@ impl Stamp {
     pub(crate) fn placed(self, entry: &Header) -> Placed {
         let Header { timestamp_ms, base_offset, .. } = *entry;
         let index = Index(entry.index);
-        // Appends and transactions share the numbers of a session, but no idempotency keys.
+        // A session's sequence numbers serve both appends and transactions, so mark this result as
+        // a transaction's. No mark is needed with an idempotency key, because appends and
+        // transactions never share a key.
         let term = if has_key(&self.attempt.as_group()) { entry.term } else { Placed::TRANSACTION_TERM };
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }
     }

@@ -211,7 +211,7 @@ pub(super) struct Trial<'a> {
     commands: Vec<CursorCommand>,
 }
 
-/// A request that has run in a [`Trial`].
+/// A request that has run in a [`Trial`], with its answer.
 pub(super) struct Answered {
     request: RequestId,
     /// The range of the request's commands among those of the trial.
@@ -343,7 +343,7 @@ impl Validator<'_> {
 
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
-                // Avoid the code `conflict`, which would make the worker retry.
+                // Use the error code `usage`, because `conflict` would make the worker retry.
                 let message =
                     "a compacted stream cannot be a work queue; if this cursor exists, tombstones wait for it";
                 return Err(Rejection::refused(ErrorCode::Usage, message));

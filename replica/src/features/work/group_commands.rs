@@ -37,7 +37,8 @@ pub struct GroupQueue {
 /// What the commands of groups need to know of the offsets that open transactions have staged.
 pub(crate) trait StagedOffsets {
     fn has_staged_offsets(&self, group: &str) -> bool;
-    /// The command that tells open transactions of the offsets that `batch` changes, if any.
+    /// Builds the command that overwrites the offsets staged by open transactions with the offsets
+    /// that `batch` commits; `None` if no staged offset is affected.
     fn overtake_staged(&self, batch: &GroupBatch) -> Option<Vec<u8>>;
 }
 
@@ -203,7 +204,7 @@ pub(crate) fn commit_unchecked(
     command
 }
 
-/// Fills in the positions to which a commit moves the group's cursors.
+/// If `command` is an offset commit, writes into it the new offset of each of the group's cursors.
 fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
     let GroupChange::Commit(offsets) = &mut command.change else { return };
     for (id, committed) in offsets {

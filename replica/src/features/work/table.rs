@@ -308,7 +308,8 @@ impl StreamCursors {
     pub(super) fn slowest(&self, stream: u64) -> StreamOffset {
         let mut slowest = None;
         for (name, row) in self.of_stream(stream, "") {
-            // Looking up the group costs far more than the comparison.
+            // Compare the offsets first, because `is_consumer` looks up the group, which costs far
+            // more.
             if slowest.is_none_or(|offset| row.offset() < offset) && self.is_consumer(stream, name, row) {
                 slowest = Some(row.offset());
             }
@@ -329,7 +330,7 @@ impl StreamCursors {
         self.groups.next_end().is_some() || !self.busy.is_empty()
     }
 
-    /// The cursors with unfinished records that `part` covers.
+    /// The cursors that have unfinished records and lie in the key range of `part`.
     pub(crate) fn busy_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a CursorKey, &'a WorkQueue)> {
         let later = part.first_cursor().into_iter().flat_map(|first| self.busy.range_from(first));
         let covered = later.take_while(|key| part.ends_after(&Position::Cursor((*key).clone())));

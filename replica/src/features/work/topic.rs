@@ -64,8 +64,9 @@ pub enum TopicChange {
     Take {
         /// The worker's name, lease duration and other parameters of the take.
         terms: Terms,
-        /// Set if an earlier take request leased only records that a trim of the log had removed:
-        /// that partition's number, and its true first offset. The take tries that partition first.
+        /// A partition's number and its true first offset. Set if an earlier take request leased
+        /// only records of that partition that a trim of the log had removed. This take tries that
+        /// partition first.
         trimmed: Option<(u32, StreamOffset)>,
     },
 }
@@ -83,7 +84,7 @@ pub struct Offsets {
 /// The result of [`TopicChange::Take`].
 #[derive(Debug, Clone, Default)]
 pub struct TakenFrom {
-    /// The number and the stream of the partition whose records were leased, and the lease itself.
+    /// The partition whose records were leased, as its number and its stream, and the lease.
     pub leased: Option<(u32, Arc<Stream>, Applied)>,
     /// Whether all partitions are closed, and all of their records acknowledged.
     pub is_drained: bool,
@@ -304,8 +305,8 @@ impl Request<'_, '_> {
 
             let mut command = self.command(&busy.stream, change.in_partition(busy.number));
             if let Err(rejection) = self.trial.admit(self.by, &mut command) {
-                // If this queue has unfinished records, report it as full instead of returning the
-                // error.
+                // The take was refused in this partition. If the queue has unfinished records,
+                // report the queue as full instead of returning the refusal.
                 is_full = true;
                 refusal = refusal.or((unfinished == 0).then_some(rejection));
                 continue;
@@ -313,8 +314,8 @@ impl Request<'_, '_> {
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
                 &mut command.change
             {
-                // Validating the command has lowered `end` if the cursor table is too full to lease
-                // new records.
+                // If the cursor table is too full to lease new records, `admit` has lowered `end`
+                // below the partition's committed end.
                 is_full |= *end < busy.readable;
                 if is_full {
                     *first = StreamOffset::ZERO;
@@ -342,8 +343,9 @@ impl Request<'_, '_> {
         backlog.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
-    /// Ends the expired leases in all partitions before a partition is chosen. Otherwise a record
-    /// that crashes its worker could turn another partition's record into a dead letter.
+    /// Ends the expired leases in all partitions before a partition is chosen. Otherwise, when a
+    /// record crashes its worker, a record that the worker held in another partition could be
+    /// blamed and become a dead letter.
     fn end_leases(&mut self, backlog: &Backlog) -> Result<(), Rejection> {
         if !self.trial.validator.isolates {
             return Ok(());

@@ -73,7 +73,8 @@ pub struct Round {
     pub step_in_use: u64,
     /// Whether a compaction pass is in progress and needs another round.
     pub is_busy: bool,
-    /// Whether a node runs out of room, so that the next round should not wait or yield to appends.
+    /// Whether the log is too large for the free disk space of some node. The next round should
+    /// then neither wait nor yield to appends.
     pub is_pressed: bool,
     /// The last `graven archive now` request that this node has completed as leader.
     pub served: Option<Demand>,
@@ -93,7 +94,7 @@ pub struct Archiver<D> {
     unsound: BTreeSet<FileId>,
     /// The index files on the disk, and whether each is intact and durable.
     indexes: BTreeMap<FileId, bool>,
-    /// `None` without a bucket.
+    /// The settings for evicting files to the bucket; `None` without a bucket.
     placement: Option<Placement>,
     /// The last file that could not be evicted, or fetched back from the bucket.
     unplaced: Option<FileId>,
@@ -145,7 +146,8 @@ impl Sampling {
         let until = input.until.min(input.keeps_from);
         let state = SampledState { as_of: input.as_of, until, is_pressed: planner.is_pressed };
 
-        // An early return leaves both fields reset, so the next search starts over.
+        // Taking `state` and `sampled` resets them, so the search starts over after an early
+        // return.
         let last = std::mem::take(&mut self.state);
         let sampled = std::mem::take(&mut self.sampled);
         let sampled = if last == state { sampled } else { 0 };
@@ -340,7 +342,8 @@ impl<D: Disk> Archiver<D> {
                     round.damaged.push(id);
                 }
             } else if self.indexes.get(&id) == Some(&true) && !has_intact_index(&self.disk, id) {
-                // The index is verified first, because readers also report faults of the bucket.
+                // Readers also report failures of the bucket, so the index counts as damaged only
+                // if its checksum is wrong.
                 self.indexes.insert(id, false);
                 round.damaged.push(id);
             }
@@ -475,7 +478,8 @@ impl<D: Disk> Archiver<D> {
         self.stored.get_or_insert_default().insert(id);
         self.unsound.insert(id);
         if let Err(cause) = self.write(&id.name(), bytes, pace) {
-            // An index that was complete before the attempt still serves readers.
+            // If an index file exists, remove the failed copy, so that readers keep using the
+            // index.
             if self.indexes.contains_key(&id) {
                 self.remove_whole(|other| *other == id)?;
             }

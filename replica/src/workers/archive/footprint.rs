@@ -21,15 +21,15 @@ use crate::features::archive::table::ArchiveFile;
 use crate::offsets::{LogOffset, StreamOffset};
 
 const LOG_SAMPLES: u64 = 512;
-/// An archive with more files is sampled.
+/// Maximum number of archive files that one measurement reads. A larger archive is sampled.
 const FILES_READ_MAX: u64 = 64;
 /// The number of samples in an archive file of format 1, which has no index.
 const FILE_SAMPLES: u64 = 16;
 
-/// Some bytes on the disk that have the same fate.
+/// A portion of the log or archive whose bytes all stay on the disk for the same reason.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Piece {
-    /// `None` for dead records, and for entries without records.
+    /// Why the piece's records are live; `None` for dead records, and for entries without records.
     pub(crate) keeper: Option<Keeper>,
     pub(crate) place: Place,
     /// The offsets after the piece's last record, in its stream and in the log.
@@ -55,12 +55,13 @@ pub(crate) enum Place {
 /// How to count the dead records in an archive file that is mostly live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dead {
-    /// As a part of the live records, because they stay for as long as those.
+    /// Count the dead records as live, because they stay on the disk as long as the live ones.
     WithLive,
     Apart,
 }
 
-/// Visits samples of the log. The records before the offset `front` are trimmed or archived.
+/// Samples the log, and calls `visit` for each `Piece` of the sampled entries. The records before
+/// the offset `front` are trimmed or archived.
 pub(crate) fn of_log(log: &LogReader, live: &LiveRecords, front: LogOffset, visit: &mut dyn FnMut(Piece)) {
     let bytes = log.stats().bytes;
     // A large entry is decoded once for all its samples.
@@ -104,7 +105,8 @@ pub(crate) fn of_files(
     }
 }
 
-/// The files to read, each with the size of the files that it stands for.
+/// Chooses the archive files to read. Returns each with the number of bytes of the archive that it
+/// represents in the sample.
 fn sample_files<'a>(files: &[&'a ArchiveFile]) -> Vec<(&'a ArchiveFile, u64)> {
     if files.len() as u64 <= FILES_READ_MAX {
         return files.iter().map(|file| (*file, file.bytes)).collect();
@@ -124,7 +126,8 @@ fn sample_files<'a>(files: &[&'a ArchiveFile]) -> Vec<(&'a ArchiveFile, u64)> {
     sampled
 }
 
-/// The pieces of a file, and its dead bytes without compression.
+/// Divides an archive file into `Piece`s. Also returns the uncompressed size of the file's dead
+/// records.
 fn pieces_in(records: &RecordReader, file: &ArchiveFile, live: &LiveRecords) -> Option<(Vec<Piece>, u64)> {
     let mut pieces = Vec::new();
     if file.packed.is_none() {

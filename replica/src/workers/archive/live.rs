@@ -36,13 +36,13 @@ pub(crate) struct LiveRecords {
 /// The reason why records are live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keeper {
-    /// They belong to no stream, and the log has neither trimmed nor expired them.
+    /// The records belong to no stream, and the log has neither trimmed nor expired them.
     Log,
-    /// Their stream, which has this id, can return them.
+    /// The records can be read from their own stream, which has this id.
     Stream(u64),
-    /// Only forks of the stream with this id can return them.
+    /// The records can be read only from forks of the stream with this id.
     Forks(u64),
-    /// Nothing returns them, but they follow a named snapshot.
+    /// No reader can get the records, but they are kept because they follow a named snapshot.
     Snapshot,
 }
 
@@ -55,8 +55,8 @@ impl LiveRecords {
         LiveRecords { first_offset, ..LiveRecords::starting_at(streams, last_id, |stream| stream.mark().offset) }
     }
 
-    /// The records outside of streams and the records that `streams` return, if the log is not
-    /// trimmed.
+    /// Computes the live records, ignoring trims of the log: the records that can be read from
+    /// `streams`, and all records outside of streams.
     pub(crate) fn returned_by(streams: &[Arc<Stream>], last_id: u64) -> LiveRecords {
         LiveRecords::starting_at(streams, last_id, Stream::first_offset)
     }
@@ -91,12 +91,13 @@ impl LiveRecords {
         }
     }
 
-    /// Makes all records dead before the log offset `first_offset`.
+    /// Marks all records before the log offset `first_offset` as dead.
     pub(crate) fn trimmed(self, first_offset: LogOffset) -> LiveRecords {
         LiveRecords { first_offset, ..self }
     }
 
-    /// Makes the records outside of streams dead before the log offset `expired_before`.
+    /// Marks the records that belong to no stream and precede the log offset `expired_before` as
+    /// dead.
     pub(crate) fn expiring(self, expired_before: LogOffset) -> LiveRecords {
         LiveRecords { expired_before, ..self }
     }
@@ -108,7 +109,7 @@ impl LiveRecords {
         frame.header().count == 0 || frame.groups().map_while(Result::ok).all(is_hidden)
     }
 
-    /// Makes all records from the log offset `keeps_from` on live.
+    /// Marks all records at or after the log offset `keeps_from` as live.
     pub(crate) fn keeping(self, keeps_from: LogOffset) -> LiveRecords {
         LiveRecords { keeps_from, ..self }
     }
@@ -176,7 +177,7 @@ impl LiveRecords {
 
         let overlaps = |live: &Range<StreamOffset>| live.start.max(offsets.start) < live.end.min(offsets.end);
         let ranges = self.ranges.get(&stream).map_or(&[][..], Vec::as_slice);
-        // Only a stream's own range has no end.
+        // A stream's own live range is unbounded, whereas a range that a fork inherits has an end.
         if ranges.iter().any(|live| live.end == StreamOffset::MAX && overlaps(live)) {
             Some(Keeper::Stream(stream))
         } else if ranges.iter().any(overlaps) {
@@ -186,7 +187,8 @@ impl LiveRecords {
         }
     }
 
-    /// Whether a fork returns the record of `stream` before the offset `end`.
+    /// Whether a fork inherits, and can still read, the record of `stream` just before the offset
+    /// `end`.
     pub(crate) fn is_inherited(&self, stream: u64, end: StreamOffset) -> bool {
         let mut ranges = self.ranges.get(&stream).into_iter().flatten();
         ranges.any(|live| live.end != StreamOffset::MAX && live.start < end && end <= live.end)
@@ -212,7 +214,8 @@ impl LiveRecords {
     /// The id of an append's stream, and the stream offset of its first record. `None` for an
     /// append outside of streams.
     pub(super) fn place_in_stream(&self, group: &Group) -> Option<(u64, StreamOffset)> {
-        // An old append may have a fencing token that looks like the id of a stream.
+        // The fence field holds a stream id or a fencing token. An old append's token may look like
+        // a stream id, so ignore ids that were never assigned.
         let id = stream_of(group.header().fence).filter(|id| *id <= self.last_id)?;
         Some((id, number_of(group)?))
     }

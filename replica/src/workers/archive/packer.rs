@@ -278,8 +278,8 @@ impl<D: Disk> Packer<'_, D> {
         let is_live =
             |batch: &ArchivedBatch| self.planner.live.has_any(batch.stream, batch.number..batch.end(), batch.log_end());
 
-        // Dead appends follow live ones only in a stream that has been forked, and such a stream is
-        // never compacted.
+        // Remove the dead appends after the last live one. They exist only in a stream that has
+        // been forked, and such a stream is never compacted.
         if let Some(last) = batches.iter().rposition(is_live).filter(|last| last + 1 < batches.len() && !row.has_gaps())
         {
             self.omit(LogOffset::ZERO..row.log_end);

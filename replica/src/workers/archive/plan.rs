@@ -37,7 +37,7 @@ pub(super) struct Planner<'a, D> {
     /// The log's first offset at the time when `live` was computed.
     pub(super) first_offset: LogOffset,
     pub(super) segment_bytes: u64,
-    /// Whether a node has too little room for a log of this size.
+    /// Whether the log is too large for the free disk space of some node.
     pub(super) is_pressed: bool,
     /// Limit on the total size of the frames in one archive file. A file may exceed the limit only
     /// if it holds a single entry.

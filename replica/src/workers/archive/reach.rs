@@ -1,7 +1,8 @@
 //! How far back a backup can be restored, given its archive.
 //!
-//! A restore cuts the log after some entry, and keeps the archive. So it cannot cut before an
-//! archived record, nor before the removal of a record that the archive has left out.
+//! A restore truncates the log after some entry, but keeps the whole archive. So the restored log
+//! must include every archived record. It must also include each entry that removed a record which
+//! the archive omits.
 
 use std::collections::HashSet;
 
@@ -16,8 +17,8 @@ use crate::features::streams::entry::commands_of;
 use crate::features::streams::table::StreamCommand;
 use crate::offsets::{LogOffset, LogPosition};
 
-/// The time from which a backup of `log` with the archive `list` can be restored. Blocks on the
-/// disk. If the search would read too much, the result is later than necessary.
+/// The earliest time to which a backup of `log` and of the archive files in `list` can be restored.
+/// Blocks on the disk. If the search would read too much, the result is later than necessary.
 ///
 /// # Errors
 /// The log cannot be read.
@@ -53,14 +54,15 @@ const SEARCH_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug)]
 pub struct Reach {
     front: LogOffset,
-    /// Whether the archive may lack any record before its front.
+    /// Whether the archive may omit records from the part of the log that it covers.
     has_omissions: bool,
     /// The streams that are known to have no archived record left.
     beyond: HashSet<u64>,
 }
 
 impl Reach {
-    /// Begins a search for the archive `list` of a log that is trimmed up to `first_offset`.
+    /// Begins a search for the entries that the archive files in `list` depend on. The log is
+    /// trimmed up to `first_offset`.
     #[must_use]
     pub fn new(list: &FileList, first_offset: LogOffset) -> Reach {
         let has_omissions = first_offset > LogOffset::ZERO || list.whole_from() > LogOffset::ZERO;

@@ -98,7 +98,8 @@ struct FileTable {
     /// Files whose objects in the bucket were found missing or damaged since the last
     /// [`RecordReader::take_suspects`].
     suspects: BTreeSet<FileId>,
-    /// Inherited files that neither the bucket nor a node can supply, each with the bucket's fault.
+    /// The files, inherited from another cluster, that neither the bucket nor a node can supply.
+    /// Each has the error from the bucket.
     lost: BTreeMap<FileId, ObjectFault>,
 }
 
@@ -148,12 +149,14 @@ impl RecordReader {
         RecordReader { log, shared: Arc::new(shared) }
     }
 
-    /// Reads from `objects` where this node has only a file's index. Only the first call counts.
+    /// Sets the bucket from which evicted files are read, that is, files of which this node has
+    /// only the index. Later calls are ignored.
     pub fn use_bucket(&self, objects: Arc<dyn Objects>) {
         let _ = self.shared.remote.objects.set(objects);
     }
 
-    /// The key and the size of the object that has the listed file `id`, if it is uploaded.
+    /// The key and the size of the bucket object of the archive file `id`; `None` unless the file
+    /// is in the file list and uploaded.
     #[must_use]
     pub fn object_of(&self, id: FileId) -> Option<(String, u64)> {
         let list = self.list();
@@ -309,7 +312,7 @@ impl RecordReader {
         let list = self.list();
         let mut found = Vec::new();
         for files in [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class)) {
-            // Compaction may have removed the last records of a file.
+            // Try the later files too, because compaction may have removed a file's last records.
             let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
             found.extend(later.map(|file| self.time_in(file, ms)).find_map(Result::transpose).transpose()?);
         }
@@ -432,7 +435,7 @@ impl RecordReader {
         self.file_table().lost.get(&id).cloned().map(RecordReadError::Bucket)
     }
 
-    /// Makes reads of a file fail with `fault`, until the file is stored.
+    /// Makes reads of the archive file `id` fail with `fault`, until this node has stored the file.
     pub(super) fn note_loss(&self, id: FileId, fault: ObjectFault) {
         self.file_table().lost.insert(id, fault);
     }

@@ -148,7 +148,8 @@ impl FileId {
 }
 
 impl ArchiveFile {
-    /// The byte range of a packed file's index with its root. Empty for a file of format 1.
+    /// The byte range of a packed file's index pages and root (footer). The range is empty for a
+    /// file of format 1.
     #[must_use]
     pub fn index(&self) -> Range<u64> {
         self.bytes.saturating_sub(self.packed.map_or(0, |packed| packed.index_bytes))..self.bytes
@@ -161,7 +162,7 @@ impl ArchiveFile {
     }
 }
 
-/// The verified rows of an index; `None` if `index` is not that of `file`.
+/// Verifies and decodes the bytes `index` into rows; `None` if they are not the index of `file`.
 pub(crate) fn rows_in(file: &ArchiveFile, index: &[u8]) -> Option<Vec<Row>> {
     let Range { start, end } = file.index();
     let bytes = Bytes::copy_from_slice(index);
@@ -172,7 +173,8 @@ pub(crate) fn rows_in(file: &ArchiveFile, index: &[u8]) -> Option<Vec<Row>> {
     PackedFile::new(file, Box::new(read)).filter(|_| index.len() as u64 == end - start)?.rows()
 }
 
-/// The bytes of the index file; `None` if `index` is not that of `file`.
+/// Builds the contents of an index file: the bytes `index` and their CRC. `None` if they are not
+/// the index of `file`.
 fn index_file(file: &ArchiveFile, mut index: Vec<u8>) -> Option<Vec<u8>> {
     rows_in(file, &index)?;
     index.extend(crc32fast::hash(&index).to_le_bytes());

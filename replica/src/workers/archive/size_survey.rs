@@ -22,25 +22,28 @@ use crate::features::archive::table::{ArchiveFile, FileId};
 use crate::features::retention::survey::{Excess, SizeSurvey};
 use crate::offsets::{LogOffset, StreamOffset};
 
-/// The number of samples in the newest `bytes` of the log. The distance between samples doubles
-/// after this many, so that their number is logarithmic in the size of the log.
+/// The number of samples in the newest `retention.bytes` bytes of the log. The distance between
+/// samples doubles each time this many were taken, so that their total is logarithmic in the size
+/// of the log.
 const SAMPLES_PER_STRIDE: u64 = 256;
 /// The number of samples in an archive file of format 1, which has no index.
 const FILE_SAMPLES: u64 = 32;
 /// The number of standard errors by which an estimate is lowered.
 const MARGIN_ERRORS: f64 = 3.0;
 
-/// Runs surveys, and caches the counted bytes of archive files between them.
+/// Measures how much data counts towards `retention.bytes`. Caches the result for each archive file
+/// between measurements.
 #[derive(Debug, Default)]
 pub struct SizeSurveyor {
     file_bytes: BTreeMap<FileId, u64>,
-    /// The first offset of each stream that counted in `file_bytes`, by its id.
+    /// By stream id: the stream's first offset when the sizes in `file_bytes` were computed.
     first_offsets: BTreeMap<u64, StreamOffset>,
     last_id: u64,
 }
 
 impl SizeSurveyor {
-    /// Runs `survey`. `None` if segments were deleted meanwhile, which moves the sampled positions.
+    /// Runs the size measurement `survey`. Returns `None` if log segments were deleted meanwhile,
+    /// because that shifts the sampled byte positions.
     pub fn run(&mut self, survey: &SizeSurvey, records: &RecordReader) -> Option<Excess> {
         let counted = LiveRecords::returned_by(&survey.streams, survey.last_id);
         let list = records.list();
@@ -62,7 +65,8 @@ impl SizeSurveyor {
         Some(Excess { term: survey.term, index: survey.index, before: before.min(survey.before_max), wanted: before })
     }
 
-    /// Clears the cache if an older stream was dropped, trimmed or given another retention.
+    /// Clears the cached file sizes if a stream that the last measurement included was dropped,
+    /// trimmed or given another retention.
     fn invalidate_files(&mut self, survey: &SizeSurvey) {
         let first_offsets = BTreeMap::from_iter(survey.streams.iter().map(|row| (row.info.id, row.first_offset())));
         if !first_offsets.range(..=self.last_id).eq(&self.first_offsets) {
@@ -72,7 +76,8 @@ impl SizeSurveyor {
         self.last_id = survey.last_id;
     }
 
-    /// The end of the newest of `files` after which `missing_bytes` count; 0 if there is none.
+    /// Goes through `files`, newest first, until `missing_bytes` bytes count towards
+    /// `retention.bytes`. Returns the end offset of the next older file; 0 if there is none.
     fn excess_in_files<'a>(
         &mut self,
         files: impl Iterator<Item = &'a ArchiveFile>,
@@ -94,7 +99,8 @@ impl SizeSurveyor {
     }
 }
 
-/// The part of an archive file's size that counts; `None` if the file cannot be read.
+/// The number of an archive file's bytes that count towards `retention.bytes`; `None` if the file
+/// cannot be read.
 fn bytes_in_file(file: &ArchiveFile, counted: &LiveRecords, records: &RecordReader) -> Option<u64> {
     let share = if file.packed.is_some() {
         let rows = records.packed(file).ok()?.rows()?;
@@ -111,7 +117,7 @@ fn bytes_in_file(file: &ArchiveFile, counted: &LiveRecords, records: &RecordRead
     Some((file.bytes as f64 * share) as u64)
 }
 
-/// The fraction of an entry's bytes that counts, from 0 to 1.
+/// The fraction of an entry's bytes that counts towards `retention.bytes`, from 0 to 1.
 fn counted_share(entry: &Frame, counted: &LiveRecords) -> f64 {
     match entry.header().kind {
         Kind::Records => 1.0 - counted.dead_share(entry),
@@ -122,9 +128,9 @@ fn counted_share(entry: &Frame, counted: &LiveRecords) -> f64 {
 }
 
 enum LogSample {
-    /// Enough bytes count from the offset `before` on.
+    /// The log from the offset `before` on is enough to fill `retention.bytes`.
     Exceeds { before: LogOffset },
-    /// At least this many bytes count, which is less than retention keeps.
+    /// The log does not fill `retention.bytes`. `bytes` is a lower bound of how much of it counts.
     Has { bytes: u64 },
 }
 
@@ -146,7 +152,8 @@ fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from:
             None => 0.0,
             Some(entry) if LogOffset(entry.header().base_offset) < from => break,
             Some(entry) if estimate.lower_bound() >= survey.keep_bytes => {
-                // The bytes that were counted lie after this sample, but may be in the same entry.
+                // Keep this sample's whole entry, because some of the bytes counted so far may be
+                // in it.
                 return LogSample::Exceeds { before: LogOffset(entry.header().base_offset) };
             }
             Some(entry) if sampled == Some(entry.header().index) => estimate.last_share,
@@ -163,8 +170,9 @@ fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from:
     LogSample::Has { bytes: estimate.lower_bound() }
 }
 
-/// The counted bytes, from a stratified sample. The variance is estimated from the differences
-/// between successive samples, so a log in which long runs of entries are alike has a small error.
+/// An estimate, from a stratified sample, of the bytes that count towards `retention.bytes`. The
+/// variance is estimated from the differences between successive samples, so the error is small if
+/// long runs of entries are alike.
 #[derive(Debug, Default)]
 struct Estimate {
     samples: u64,

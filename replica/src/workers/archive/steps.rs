@@ -63,7 +63,8 @@ impl Steps {
             let demanded = timing.demand.map_or(LogOffset::ZERO, |demand| demand.until.min(input.end));
             let mut target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?;
 
-            // `archive.after = "never"` still allows freeing old values and bookkeeping.
+            // When disk space runs low, archive even with `archive.after = "never"`, to free the
+            // values that compaction replaces and the entries without visible records.
             if planner.is_pressed && (timing.after_ms.is_some() || !policies.is_empty() || input.pressure.is_short) {
                 target = target.max(target_for_size(planner, log_bytes_max(input))?);
             }
@@ -116,7 +117,7 @@ impl Steps {
     }
 }
 
-/// Whether so much of `file` is dead that a rewrite frees it. `dead_bytes` are not compressed.
+/// Whether at least half of `file` is dead. `dead_bytes` is an uncompressed size.
 pub(super) fn is_worth_rewriting(file: &ArchiveFile, dead_bytes: u64) -> bool {
     2 * dead_bytes >= file.raw_bytes()
 }
@@ -142,8 +143,8 @@ fn regular_target<D: Disk>(
     Ok(target.max(target_for_size(planner, timing.log_bytes)?))
 }
 
-/// The largest log for which the nodes have room. The limit falls to 0 as their room runs out, so
-/// that all dead bytes are freed before a disk is full.
+/// The largest log size, in bytes, for which the nodes have disk space. The limit falls to 0 as
+/// that space runs out, so that all dead bytes are freed before a disk is full.
 pub(super) fn log_bytes_max(input: &PlanInput) -> u64 {
     input.pressure.room.saturating_mul(2)
 }

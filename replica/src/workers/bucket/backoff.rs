@@ -31,7 +31,7 @@ impl<J: Ord> Backoff<J> {
         self.pauses.get(job).map_or(0, |pause| pause.until_ms)
     }
 
-    /// Postpones `job` by twice its last pause, but at most by `max_ms`.
+    /// Postpones `job` by twice its previous delay. The delay is capped at `max_ms`.
     pub(super) fn postpone(&mut self, job: J, now_ms: u64, settings: &Settings, max_ms: u64) {
         let first_ms = (settings.every_ms / 8).clamp(1, FIRST_PAUSE_MS_MAX);
         let length_ms = self.pauses.get(&job).map_or(first_ms, |pause| 2 * pause.length_ms).min(max_ms);

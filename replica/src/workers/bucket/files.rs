@@ -40,7 +40,7 @@ enum Job {
 }
 
 impl Job {
-    /// The name of the job's task in the status.
+    /// The name under which the bucket's status reports a failure of this job.
     fn task(self) -> &'static str {
         match self {
             Job::Listing => "listing",
@@ -56,21 +56,25 @@ impl Job {
 pub struct FileUploads {
     term: u64,
     pub(super) sweeps: Sweeps,
-    /// The files that were read back in this term, and whose `Uploaded` is not committed.
+    /// The archive files that were uploaded and read back in this term, but whose `Uploaded`
+    /// command is not committed yet.
     verified: BTreeSet<FileId>,
-    /// The next base. It is written once its claim is committed and its entries are uploaded.
+    /// The next backup manifest (base). It is written once the `Claim` command that announces it is
+    /// committed, and the log is uploaded up to its index.
     planned: Option<PlannedBase>,
     /// The error of each job whose last attempt has failed.
     failed: BTreeMap<Job, BucketError>,
     backoff: Backoff<Job>,
-    /// The jobs that have failed in the last round. Their pauses begin with the next round,
-    /// because a failure may take longer than its pause.
+    /// The jobs that failed in the last round. Their backoff delays start with the next round,
+    /// because the failed attempt may have taken longer than the delay.
     just_failed: Vec<Job>,
-    /// The earliest time for repeating a claim. Repeats are rate-limited, because the log's
-    /// timestamps may not follow a leader whose clock is ahead.
+    /// The earliest time at which a quiet log gets another `Claim` command to advance its
+    /// timestamp. These commands are rate-limited, because the log's timestamps may not follow a
+    /// leader whose clock is ahead.
     next_repeat_ms: u64,
-    /// The inherited files that the newest base of their source cluster refers to; reset to `None`
-    /// by each listing. They are copied last, because that cluster deletes the other files first.
+    /// The files inherited from another cluster that its newest backup manifest (base) still refers
+    /// to. They are copied last, because that cluster deletes the other files first. Each listing
+    /// of the bucket resets this to `None`.
     pub(super) lasting: Option<BTreeSet<FileId>>,
     pub(super) inherited: InheritedFiles,
     /// Whether the last round has done something, so that the next should follow soon.
@@ -96,14 +100,16 @@ impl FileUploads {
         result == Ok(true)
     }
 
-    /// Ends the pauses of failed uploads, whose sources an operator may have put back.
+    /// Resets the backoff of failed uploads, because an operator may have restored their source
+    /// files.
     pub(super) fn retry_uploads(&mut self) {
         self.backoff.retain(|job| !matches!(job, Job::Upload(_)));
     }
 
     fn pause_failed_jobs(&mut self, time: Time, settings: &Settings) {
         for job in std::mem::take(&mut self.just_failed) {
-            // A lost source seldom comes back, and each attempt may transfer a whole file.
+            // Back off for longer if an upload's source is missing or damaged: it seldom comes
+            // back, and each attempt may transfer a whole file.
             let is_lost = matches!(job, Job::Upload(_)) && self.failed.get(&job).is_some_and(BucketError::is_loss);
             let max_ms = if is_lost { settings.sweep_ms } else { settings.pause_ms_max() };
             self.backoff.postpone(job, time.steady_ms, settings, max_ms);
@@ -112,7 +118,7 @@ impl FileUploads {
     }
 }
 
-/// A base with its encoding.
+/// A backup manifest (base) that waits for its upload, and its encoded bytes.
 #[derive(Debug)]
 struct PlannedBase {
     base: Base,
@@ -131,8 +137,9 @@ fn first_part(meta: &SnapshotMeta) -> Name {
     Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part: 0 }
 }
 
-/// The files of the newest base of each cluster from which files are inherited. Best effort,
-/// because they only decide the order of copies.
+/// For each cluster from which archive files are inherited, collects the files that its newest
+/// backup manifest (base) refers to. Errors are ignored, because the result only decides the order
+/// of copying.
 async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId> {
     let list = task.archive.list();
     let mut files = BTreeSet::new();
@@ -160,8 +167,8 @@ async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &Arc
     store.copy(name.key(home), name.key(cluster)).await?;
     let Err(cause) = read_file(store, cluster, file).await else { return Ok(()) };
 
-    // Report the source if it is damaged too, because only the source has an earlier version that
-    // an operator could restore.
+    // The copy is bad. If the source object is bad too, report the source, because only the source
+    // has an earlier version that an operator could restore.
     read_file(store, home, file).await?;
     Err(cause)
 }
@@ -188,7 +195,7 @@ impl<D: Disk> BucketUploader<D> {
         uploads.is_busy = false;
         if uploads.is_due(Job::Listing, time) {
             let listed = self.list_or_evaluate(uploads, store, task, time).await;
-            // A listing has succeeded only when the next round has evaluated it.
+            // Record a listing's success only in the next round, which evaluates the listing.
             uploads.is_busy = uploads.sweeps.has_listing() || uploads.record(Job::Listing, listed);
         }
         if !uploads.is_busy {
@@ -200,7 +207,7 @@ impl<D: Disk> BucketUploader<D> {
         command
     }
 
-    /// Updates the progress after a round, and chooses the command to propose.
+    /// Updates the upload progress after a round, and chooses the command to propose to the log.
     fn conclude(&self, uploads: &mut FileUploads, task: &BucketTask, time: Time) -> Option<BucketCommand> {
         let mut shared = self.shared(task)?;
         shared.progress.files_problem = uploads.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
@@ -212,7 +219,8 @@ impl<D: Disk> BucketUploader<D> {
         let unlisted = objects.map(|objects| uploads.inherited.unlisted(list, objects)).unwrap_or_default();
         let snapshots =
             task.snapshots.iter().filter(|meta| objects.is_some_and(|objects| objects.parts_of(meta).is_none()));
-        // A lost file that only older bases need is a finding, and no upload waits for it.
+        // Do not count a lost file that only older backup manifests need as waiting for upload. It
+        // is already reported as a finding.
         let findings = shared.inventory.as_ref().map(|inventory| &inventory.findings);
         let is_lost = |file: &ArchiveFile| findings.is_some_and(|found| found.contains_key(&Name::Archive(file.id)));
         let files = elsewhere().chain(unlisted.iter().map(|inherited| &inherited.file).filter(|file| !is_lost(file)));
@@ -236,8 +244,8 @@ impl<D: Disk> BucketUploader<D> {
             return Some(command);
         }
 
-        // Bases are written and expire according to the log's timestamps. In a quiet log, repeating
-        // a claim appends an entry with a newer timestamp.
+        // Backup manifests (bases) are written and expire by the log's timestamps. So if the log is
+        // quiet, repeat the last `Claim` command, which appends an entry with a newer timestamp.
         let is_quiet = time.wall_ms.saturating_sub(task.at.timestamp_ms) >= self.settings.base_ms;
         let newest = inventory.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= uploads.next_repeat_ms)?;
         uploads.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
@@ -343,7 +351,8 @@ impl<D: Disk> BucketUploader<D> {
         }
     }
 
-    /// Uploads the local copy, or else copies an inherited object.
+    /// Uploads this node's copy of an archive file. Without an intact copy, an inherited file is
+    /// copied from the other cluster's folder instead.
     async fn upload_file(&self, store: &dyn Store, task: &BucketTask, file: &ArchiveFile) -> Result<(), BucketError> {
         let name = Name::Archive(file.id);
         match (assemble(&self.disk, file, |_, _| None), task.archive.list().home_of(file)) {
@@ -356,7 +365,8 @@ impl<D: Disk> BucketUploader<D> {
         Ok(())
     }
 
-    /// Copies an inherited object from the folder of `home`.
+    /// Copies an archive file's object from the folder of the cluster `home` to this cluster's
+    /// folder.
     async fn copy_file(
         &self,
         store: &dyn Store,
@@ -403,7 +413,8 @@ impl<D: Disk> BucketUploader<D> {
         Ok(())
     }
 
-    /// Whether the next base is the first, and can restore every point in time since entry 1.
+    /// Whether the next backup manifest (base) is the bucket's first, and the log still begins at
+    /// entry 1. Such a base can restore every point in time.
     fn is_first_base(&self, inventory: &KnownObjects) -> bool {
         self.log.base().index == 0 && inventory.objects.bases().is_empty()
     }
@@ -425,7 +436,8 @@ impl<D: Disk> BucketUploader<D> {
         let new_offset = task.checkpoint_offset;
         let halves_restore = halves(new_index.since(base.name.checkpoint), task.at.index.since(new_index))
             || halves(new_offset.since(old_offset), task.at.next_offset.since(new_offset));
-        // The pause grows with the number of bases, which keeps that number in the hundreds.
+        // The minimum interval between backup manifests (bases) grows with their number, which
+        // keeps that number in the hundreds.
         let has_rested =
             age_ms >= self.settings.every_ms.saturating_mul((inventory.objects.bases().len() as u64).saturating_sub(1));
 
@@ -443,7 +455,7 @@ impl<D: Disk> BucketUploader<D> {
         task.checkpoint.unwrap_or(Index::ZERO).since(base.name.checkpoint).saturating_mul(entry_bytes)
     }
 
-    /// Uploads the checkpoint of the next base, and describes that base.
+    /// Prepares the next backup manifest (base), and uploads the checkpoint that it refers to.
     async fn plan_base(
         &self,
         uploads: &mut FileUploads,
@@ -504,7 +516,8 @@ impl<D: Disk> BucketUploader<D> {
         Ok(checkpoint)
     }
 
-    /// Writes the planned base, once its claim is committed and its entries are uploaded.
+    /// Writes the planned backup manifest (base), once the `Claim` command that announces it is
+    /// committed, and the log is uploaded up to its index.
     async fn maybe_write_base(
         &self,
         uploads: &mut FileUploads,
@@ -512,7 +525,8 @@ impl<D: Disk> BucketUploader<D> {
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
         let Some(PlannedBase { base, bytes }) = &uploads.planned else { return Ok(false) };
-        // Log uploads continue from the anchor, so a gap before the anchor would never be filled.
+        // Abandon the planned base if its log has a gap before the point from which log uploads
+        // continue (the anchor). Such a gap would never be filled.
         let is_viable = |inventory: &KnownObjects| {
             inventory.runs.end(base.name.checkpoint) >= inventory.anchor(&self.log, task)
                 && !inventory.lacks_avoidably(base, task)
@@ -544,7 +558,7 @@ impl<D: Disk> BucketUploader<D> {
             inventory.add(Name::Base(base.name), bytes.len() as u64);
             inventory.newest = Some(base);
             inventory.review(task);
-            // The new base may make bad objects unneeded.
+            // Sweep soon, because missing or damaged objects may be unneeded with the new base.
             inventory.wants_sweep |= !inventory.findings.is_empty();
         }
         Ok(true)

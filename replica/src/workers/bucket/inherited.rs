@@ -9,7 +9,8 @@ use super::listing::Listing;
 use super::objects::Base;
 use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 
-/// The files that bases place in other clusters' folders. Each sweep collects them anew.
+/// The archive files that this cluster's backup manifests (bases) refer to in other clusters'
+/// folders. Each sweep rebuilds this set.
 #[derive(Debug, Default)]
 pub(super) struct InheritedFiles(BTreeMap<FileId, InheritedFile>);
 
@@ -30,7 +31,8 @@ impl InheritedFiles {
         }
     }
 
-    /// The files that are neither in the archive's current `list`, nor among the copied `objects`.
+    /// The inherited files that are not in the archive's current `list`, and that have no copy in
+    /// `objects` yet.
     pub(super) fn unlisted(&self, list: &FileList, objects: &Listing) -> Vec<&InheritedFile> {
         let mut files = Vec::from_iter(self.0.values().filter(|inherited| !objects.has_file(&inherited.file)));
         if !files.is_empty() {

@@ -15,7 +15,7 @@ impl Problem {
 }
 
 impl Findings {
-    /// The first finding as an error.
+    /// The error for the first missing, damaged or unreadable object, if there is one.
     #[must_use]
     pub fn first_error(&self) -> Option<BucketError> {
         self.keys().next().map(|(key, problem)| match problem {

@@ -43,7 +43,7 @@ impl Listing {
         self.0.range(from..).map_while(|(name, _)| if let Name::Log(log) = name { Some(*log) } else { None })
     }
 
-    /// The entries in the log objects.
+    /// The ranges of log entries that the listed log objects cover.
     pub(super) fn runs(&self) -> Runs {
         let mut runs = Runs::default();
         for log in self.logs() {
@@ -56,7 +56,8 @@ impl Listing {
         self.0.get(&Name::Archive(file.id)) == Some(&file.bytes)
     }
 
-    /// The parts of a named snapshot in order, if their sizes add up.
+    /// The objects that hold the parts of a named snapshot, in order; `None` unless their sizes add
+    /// up to the snapshot's size.
     #[must_use]
     pub fn parts_of(&self, meta: &SnapshotMeta) -> Option<Vec<Name>> {
         let part = |part| Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part };
@@ -75,14 +76,15 @@ impl Listing {
         self.0.range(with_part(0)..=with_part(u64::MAX)).map(|(name, bytes)| (*name, *bytes))
     }
 
-    /// The checkpoint, and the files in the folder of `cluster`, that `base` needs and the listing
-    /// lacks.
+    /// The objects that the backup manifest `base` needs and this listing lacks. Checks the
+    /// checkpoint, and the archive files that should be in the folder of `cluster`.
     pub(super) fn lacks<'a>(&'a self, base: &'a Base, cluster: u128) -> impl Iterator<Item = Name> + 'a {
         let checkpoint = base.checkpoint.map(|checkpoint| checkpoint.name()).filter(|name| !self.0.contains_key(name));
         checkpoint.into_iter().chain(self.lacks_files(&base.list, cluster))
     }
 
-    /// The files that `list` places in the folder of `cluster`, and that the listing lacks.
+    /// The archive files that this listing lacks, although `list` says that they are in the folder
+    /// of `cluster`.
     pub(super) fn lacks_files<'a>(&'a self, list: &'a FileList, cluster: u128) -> impl Iterator<Item = Name> + 'a {
         let own = list.files.iter().filter(move |file| list.home_of(file) == Some(cluster));
         own.filter(|file| !self.has_file(file)).map(|file| Name::Archive(file.id))
@@ -111,7 +113,8 @@ impl Runs {
         self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
     }
 
-    /// Whether the entries from the checkpoint of `base` up to its index are all covered.
+    /// Whether these ranges cover all log entries from the checkpoint of the backup manifest `base`
+    /// up to the manifest's index.
     pub(super) fn reach(&self, base: &BaseName) -> bool {
         self.end(base.checkpoint) >= base.index
     }

@@ -53,9 +53,9 @@ impl<D: Disk> BucketUploader<D> {
         true
     }
 
-    /// Uploads the committed entries after `uploaded` up to `committed`, for a node that stops. The
-    /// caller must know that the folder is consistent with this log, and has the entries up to
-    /// `uploaded`.
+    /// Uploads the entries after the index `uploaded`, up to the index `committed`, when a node
+    /// shuts down. The caller must know that the bucket's folder is consistent with this log, and
+    /// already holds the entries up to `uploaded`.
     ///
     /// # Errors
     /// [`BucketError`].
@@ -92,7 +92,8 @@ impl<D: Disk> BucketUploader<D> {
         let Some(uploaded) = self.update_progress(&mut shared, task, time) else { return Ok(None) };
 
         let fills_object = shared.progress.waiting_log_bytes >= LOG_OBJECT_BYTES;
-        // The log before the checkpoint is kept only because it is not uploaded yet.
+        // Upload at once if only the pending upload keeps the log before the checkpoint from being
+        // deleted.
         let delays_deletion = task.checkpoint.is_some_and(|checkpoint| checkpoint > uploaded);
         let is_due = time.steady_ms >= shared.next_log_ms || fills_object || delays_deletion;
 

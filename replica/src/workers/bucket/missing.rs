@@ -16,7 +16,7 @@ pub struct MissingRecords {
     pub offsets: Range<StreamOffset>,
 }
 
-/// The records that the streams of `later` have beyond their ends in `restored`.
+/// The records that were appended to streams after the state `restored`, up to the state `later`.
 #[must_use]
 pub fn missing_since(restored: &ReplayedState, later: &ReplayedState) -> Vec<MissingRecords> {
     let missing = later.streams().list("", "").map(|stream| {
@@ -27,20 +27,21 @@ pub fn missing_since(restored: &ReplayedState, later: &ReplayedState) -> Vec<Mis
     missing.filter(|records| !records.offsets.is_empty()).collect()
 }
 
-/// The offsets that intact archive files have, by stream id. The holes between them show what the
-/// lost files had.
+/// The offset ranges that intact archive files cover, by stream id. The gaps between the ranges
+/// show which records the lost files held.
 #[derive(Debug, Default)]
 pub struct Coverage(BTreeMap<u64, Vec<Run>>);
 
 #[derive(Debug)]
 struct Run {
     offsets: Range<StreamOffset>,
-    /// The stream's append before this run.
+    /// The log position of the stream's last append before `offsets`.
     previous: LogPosition,
 }
 
 impl Coverage {
-    /// Adds an intact file, whose range [`ArchiveFile::index`] has the bytes `index`.
+    /// Adds the offsets that an intact file covers. `index` holds the file's bytes in the range
+    /// [`ArchiveFile::index`].
     pub fn add(&mut self, file: &ArchiveFile, index: &[u8]) {
         for row in rows_in(file, index).unwrap_or_default() {
             let runs = self.0.entry(row.stream).or_default();
@@ -51,9 +52,9 @@ impl Coverage {
         }
     }
 
-    /// The records of the streams of `restored` that only the file `lost` had. The restored log has
-    /// all records after the state `checkpoint`. A hole that spans several lost files counts for
-    /// the last of them.
+    /// The records that are missing from the streams in the state `restored` because the archive
+    /// file `lost` is gone. The restored log has all records after the state `checkpoint`. A gap
+    /// that spans several lost files is attributed to the last of them.
     #[must_use]
     pub fn missing_in(
         &self,

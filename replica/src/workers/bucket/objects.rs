@@ -34,9 +34,10 @@ pub struct Base {
     pub name: BaseName,
     /// The log offset after the entry [`BaseName::index`].
     pub next_offset: LogOffset,
-    /// `None` if the base needs the log from entry 1 on.
+    /// The checkpoint at which a restore begins; `None` if it replays the log from entry 1.
     pub(super) checkpoint: Option<BaseCheckpoint>,
-    /// The ids of the named snapshots that were current or offered.
+    /// The ids of the named snapshots that were current, or being replicated, when this manifest
+    /// was made.
     pub(super) snapshots: Vec<u64>,
     /// The files with the live records before the checkpoint.
     pub list: FileList,

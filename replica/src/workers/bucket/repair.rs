@@ -27,7 +27,7 @@ use crate::features::archive::table::FileId;
 use crate::features::bucket::task::{BucketTask, RepairTask};
 use crate::workers::archive::file::assemble;
 
-/// The scrub looks for due objects this many times in a period.
+/// How many times per scrub period the scrub looks for objects that are due for verification.
 const SCRUB_STEPS: u64 = 1024;
 
 /// The state of the task that scrubs and repairs.
@@ -36,7 +36,7 @@ pub struct Repairs {
     /// The objects in which this node's own reads have met damage.
     suspects: BTreeSet<Name>,
     uploads: Backoff<Name>,
-    /// The wall time up to which the due objects were queued.
+    /// The wall-clock time up to which objects that are due for a scrub have been queued.
     scrubbed_ms: Option<u64>,
     due: BTreeSet<Name>,
     scrub_backoff: Backoff<()>,
@@ -51,8 +51,9 @@ impl Repairs {
 }
 
 impl<D: Disk> BucketUploader<D> {
-    /// Uploads one object again. A leader also rechecks one finding, and scrubs one object. Returns
-    /// whether the next round should follow soon.
+    /// Runs one round of repairs: uploads one missing or damaged object again. A leader also
+    /// rereads one object that is reported as bad, and scrubs one other object. Returns whether the
+    /// next round should follow soon.
     pub async fn repair_round(&self, repairs: &mut Repairs, store: &dyn Store, task: &RepairTask, time: Time) -> bool {
         repairs.due.extend(&repairs.suspects);
         let has_repaired = self.maybe_repair(repairs, store, task, time).await;
@@ -79,8 +80,9 @@ impl<D: Disk> BucketUploader<D> {
         scrubbed.is_ok_and(|has_scrubbed| has_scrubbed || has_rechecked || has_repaired)
     }
 
-    /// Records the losses that a [verification](super::restore::verify) has found. All findings are
-    /// then rechecked, because an operator may have put their objects back.
+    /// Records the missing and damaged objects that a [verification](super::restore::verify) of the
+    /// bucket has found. All objects known to be bad are then read again, because an operator may
+    /// have restored them.
     pub fn on_verified(&self, task: &BucketTask, losses: &[BucketError]) {
         let Some(mut inventory) = self.inventory(task) else { return };
         inventory.rechecks = Backoff::default();
@@ -119,8 +121,8 @@ impl<D: Disk> BucketUploader<D> {
         true
     }
 
-    /// Builds an object from this node's verified data. The returned name differs from `name` only
-    /// if `name` stands for a gap in the log.
+    /// Rebuilds the object `name` from this node's verified data. The returned name differs only if
+    /// `name` is a placeholder for a gap in the uploaded log.
     fn local_copy(&self, task: &RepairTask, name: Name) -> Option<(Name, Bytes)> {
         match name {
             Name::Archive(id) => {
@@ -136,7 +138,8 @@ impl<D: Disk> BucketUploader<D> {
                 let bytes = graven_snapshot::load(&self.disk, index.0).ok()?.encode();
                 name.matches(&bytes).then(|| (name, bytes.into()))
             }
-            // The leader writes a new base, and uploads current snapshots again.
+            // These objects are not rebuilt here. Instead, the leader writes a new backup manifest
+            // (base), and uploads the current snapshots again.
             Name::Log(_) | Name::Base(_) | Name::Snapshot { .. } => None,
         }
     }
@@ -145,7 +148,8 @@ impl<D: Disk> BucketUploader<D> {
         let Some(name) = self.next_recheck(task, time) else { return false };
         let Ok(bytes) = read_object(store, task.cluster, name).await else { return false };
 
-        // A sweep may have found the object unneeded meanwhile. Nothing may rely on it then.
+        // Add the object only if its finding still exists. Otherwise a sweep may have marked the
+        // object for deletion meanwhile, and nothing may rely on it.
         if let Some(mut inventory) = self.inventory(task).filter(|inventory| inventory.findings.contains_key(&name)) {
             inventory.add(name, bytes.len() as u64);
         }
@@ -154,7 +158,7 @@ impl<D: Disk> BucketUploader<D> {
 
     fn next_recheck(&self, task: &BucketTask, time: Time) -> Option<Name> {
         let mut inventory = self.inventory(task)?;
-        // A single part of a snapshot has no checksum.
+        // Skip damaged parts of snapshots: a single part has no checksum to verify it with.
         let checkable =
             inventory.findings.iter().filter(|found| !matches!(found, (Name::Snapshot { .. }, Problem::Damaged)));
         let name = checkable.map(|(name, _)| *name).min_by_key(|name| inventory.rechecks.due_ms(name))?;
@@ -164,7 +168,8 @@ impl<D: Disk> BucketUploader<D> {
 
         inventory.rechecks.postpone(name, time.steady_ms, &self.settings, self.settings.sweep_ms);
         if matches!(name, Name::Log(log) if log.is_gap()) {
-            // Only a listing shows the name of an object that fills the gap.
+            // A gap in the log has no object to read. Request a sweep, whose listing shows whether
+            // an object has filled the gap.
             inventory.wants_sweep = true;
             return None;
         }
@@ -214,7 +219,8 @@ impl<D: Disk> BucketUploader<D> {
         repairs.scrubbed_ms = Some(time.wall_ms);
     }
 
-    /// Reads and verifies an object. The first part of a current snapshot stands for all its parts.
+    /// Reads and verifies an object. A current snapshot is verified as a whole when `name` is its
+    /// first part, and its other parts are skipped.
     async fn check(&self, store: &dyn Store, task: &BucketTask, name: Name) -> Result<(), BucketError> {
         let meta = task.snapshots.iter().find(|meta| matches!(name, Name::Snapshot { id, .. } if id == meta.id));
         let Some(meta) = meta else { return read_object(store, task.cluster, name).await.map(drop) };

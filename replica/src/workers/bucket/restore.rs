@@ -23,15 +23,16 @@ const AHEAD_MAX: usize = 16;
 const AHEAD_BYTES: u64 = 64 << 20;
 
 impl Listing {
-    /// The bases whose entries are all listed, newest first.
+    /// The backup manifests (bases) for which the listed log objects cover all entries from the
+    /// checkpoint to the manifest's index, newest first.
     #[must_use]
     pub fn reached_bases(&self) -> Vec<BaseName> {
         let runs = self.runs();
         self.bases().into_iter().rev().filter(|base| runs.reach(base)).collect()
     }
 
-    /// The files of `base`, with `cluster` as the home of each inherited file that `cluster` has
-    /// copied since the base was written.
+    /// The archive files of the backup manifest `base`. If `cluster` has copied an inherited file
+    /// since the manifest was written, the result locates that file in the folder of `cluster`.
     ///
     /// # Errors
     /// [`BucketError::Missing`]: this listing, which must be of `cluster`, lacks an object of the
@@ -56,10 +57,11 @@ impl Listing {
 pub struct LogWalk<'a> {
     store: &'a dyn Store,
     cluster: u128,
-    /// The objects that were not tried, with their sizes, ascending.
+    /// The log objects that were not tried yet, with their sizes, in log order.
     left: VecDeque<(LogName, u64)>,
     fetched: BTreeMap<LogName, Result<Bytes, BucketError>>,
-    /// The entry of the newest base. A base is written only after the log up to its entry.
+    /// The log index of the newest backup manifest (base). The uploaded log must reach this index,
+    /// because a base is written only after its entries are uploaded.
     known_end: Index,
 }
 
@@ -86,7 +88,8 @@ impl<'a> LogWalk<'a> {
     pub async fn next(&mut self, at: &LogBase) -> Result<Vec<Frame>, BucketError> {
         let next = Index(at.index).next();
         let mut failure = None;
-        // An overlapping object may stand in for a refused one.
+        // Defer the error of a refused read, because an overlapping object may have the same
+        // entries.
         let mut refusal = None;
         while let Some((name, _)) = self.left.front().copied().filter(|(name, _)| name.first <= next) {
             if name.last >= next && !self.fetched.contains_key(&name) {

@@ -46,22 +46,24 @@ pub(super) struct Sweeps {
     listed_ms: u64,
     /// When the next listing is due.
     next_ms: u64,
-    /// A listing from this time on leads to a sweep. An earlier one only updates the inventory.
+    /// The time of the next sweep. A listing of the bucket before this time only updates the
+    /// inventory of known objects.
     next_sweep_ms: u64,
     /// Number of listings since the last sweep.
     retries: u32,
-    /// A listing that the next round evaluates, against a state that is newer than the listing.
+    /// The listing of the bucket that the next round will evaluate. Waiting a round ensures that
+    /// the replica's state is newer than the listing.
     listing: Option<Listing>,
     /// An object that is inconsistent with this cluster's log.
     pub(super) foreign: Option<Name>,
-    /// A log object that contradicts a committed entry. Remembered, because the entry may be
-    /// deleted.
+    /// A log object that contradicts a committed entry. It is remembered, because the log may later
+    /// delete that entry.
     contradiction: Option<Name>,
     /// The unneeded objects, each with the time of the sweep that first found it unneeded.
     unneeded: BTreeMap<Name, u64>,
-    /// The bases whose times are far ahead of this node's clock, each with the time of the sweep
-    /// that first found it. The log's time stands still after a wrong clock was corrected, so these
-    /// bases age by the node's running time.
+    /// The backup manifests (bases) whose timestamps are far ahead of this node's clock, each with
+    /// the time of the sweep that first found it. Their age is measured by the node's running time,
+    /// because the log's timestamps stand still after a fast clock is corrected.
     ahead: BTreeMap<Name, u64>,
     to_delete: VecDeque<Name>,
 }
@@ -76,7 +78,8 @@ impl FileUploads {
         uploads
     }
 
-    /// Continues the ages that an earlier process has counted; see [`FileUploads::ahead`].
+    /// Restores the times at which an earlier process first saw backup manifests (bases) with
+    /// future timestamps, so that they keep aging; see [`FileUploads::ahead`].
     pub fn resume_ahead(&mut self, ahead: BTreeMap<Name, u64>) {
         self.sweeps.ahead = ahead;
     }
@@ -147,7 +150,7 @@ struct Needs {
     complete: Vec<BaseName>,
     /// The ages of the complete bases that are [ahead](Sweeps::ahead) of the clock.
     counted_ages_ms: BTreeMap<BaseName, u64>,
-    /// Whether a base cannot be read, so that any object may be needed.
+    /// Whether some backup manifest (base) cannot be read. Any object may then be needed.
     is_uncertain: bool,
 }
 
@@ -187,13 +190,15 @@ impl Needs {
         self.snapshots.extend(task.snapshots.iter().map(|meta| meta.id));
     }
 
-    /// The unneeded objects of `known`. `runs` has the entries of the sound log objects.
+    /// The objects in `known` that are not needed. `runs` holds the ranges of entries that the log
+    /// objects cover, without the objects known to be bad.
     fn unneeded(&self, known: &Listing, runs: &Runs, task: &BucketTask, time: Time, settings: &Settings) -> Vec<Name> {
         let list = task.archive.list();
         let bases = known.bases();
         let Some(newest) = self.complete.last() else { return Vec::new() };
 
-        // The log's time stays ahead after a wrong clock was corrected.
+        // Cap the log's timestamp at the wall clock, because the timestamp stays ahead after a fast
+        // clock is corrected.
         let horizon_ms = task.at.timestamp_ms.min(time.wall_ms).saturating_sub(settings.keep_ms);
         let surplus = self.surplus(runs, settings.sweep_ms.min(settings.keep_ms));
         let is_old = |base: &BaseName| {
@@ -320,7 +325,8 @@ impl<D: Disk> BucketUploader<D> {
             }
         }
         if let Some(mut inventory) = self.inventory(task) {
-            // Objects of other leaders are not added, because they may never have been read back.
+            // Only remove objects from the inventory. Do not add those that other leaders wrote,
+            // because they may never have been read back.
             let KnownObjects { objects, runs, fresh, findings, .. } = &mut *inventory;
             let problem = |name: &Name| if listing.0.contains_key(name) { Problem::Damaged } else { Problem::Missing };
             objects.0.retain(|name, bytes| {
@@ -335,7 +341,8 @@ impl<D: Disk> BucketUploader<D> {
             for name in inventory.objects.lacks_files(task.archive.list(), task.cluster).collect::<Vec<_>>() {
                 inventory.report(name, problem(&name));
             }
-            // An object that may fill a gap counts as missing until it is rechecked.
+            // If a listed log object may fill a known gap, report it as missing, so that it is read
+            // and verified before the leader relies on it.
             for log in listing.logs() {
                 if !inventory.objects.0.contains_key(&Name::Log(log)) && inventory.has_finding_in(log) {
                     inventory.report(Name::Log(log), Problem::Missing);
@@ -385,19 +392,22 @@ impl<D: Disk> BucketUploader<D> {
             }
         }
 
-        // A missing object expires like a listed one. An operator may put a missing base back.
+        // Include the missing objects, so that they expire like listed ones. While a base is
+        // missing, any object may be needed, because an operator may restore that base.
         let mut known = listing.clone();
         known.0.extend(inventory.findings.keys().map(|name| (*name, 0)));
         needs.is_uncertain |= known.bases() != listing.bases();
         let mut unneeded = needs.unneeded(&known, &runs, task, time, &self.settings);
 
-        // The next base may begin earlier than all others, if this node's log is longer.
+        // Keep the log objects that the next base will need. If this node's log reaches further
+        // back, that base may begin earlier than all existing ones.
         let begins =
             uploads.planned().map_or(Index::MAX, |base| base.name.checkpoint).min(inventory.anchor(&self.log, task));
         unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
         assert_spared(newest.as_ref(), &unneeded);
 
-        // Nothing may come to rely on an object that this or another leader is about to delete.
+        // Remove the unneeded objects from the inventory, so that nothing comes to rely on an
+        // object that this or another leader is about to delete.
         for name in &unneeded {
             inventory.objects.0.remove(name);
             inventory.findings.remove(name);
@@ -426,7 +436,8 @@ impl<D: Disk> BucketUploader<D> {
         let count = sweeps.to_delete.len().min(DELETES_MAX);
         for _ in 0..count {
             let Some(name) = sweeps.to_delete.pop_front() else { break };
-            // An object that this leader has written again since the listing is needed again.
+            // Skip an object that this leader has rewritten since the listing, because it is needed
+            // again.
             if self.inventory(task).is_none_or(|inventory| inventory.fresh.contains(&name)) {
                 continue;
             }
@@ -464,16 +475,19 @@ fn assert_spared(newest: Option<&Base>, unneeded: &[Name]) {
 #[derive(Default)]
 struct ReadBases {
     needs: Needs,
-    /// The newest complete base.
+    /// The newest backup manifest (base) that can be restored from this cluster's folder alone.
     newest: Option<Base>,
-    /// The unreadable bases, and the objects that the others need and the listing lacks.
+    /// The bad objects: unreadable backup manifests (bases), and objects that a readable base needs
+    /// but the listing lacks.
     found: BTreeMap<Name, Problem>,
-    /// The first missing entries of each base that the log objects do not reach.
+    /// The first gap in the uploaded log of each backup manifest (base) that has one between its
+    /// checkpoint and its index.
     gaps: BTreeSet<LogName>,
     inherited: InheritedFiles,
 }
 
-/// Reads all bases of `listing`. `sound` has the listed objects that no finding names.
+/// Reads all backup manifests (bases) in `listing`. `sound` is the same listing without the objects
+/// that are known to be bad.
 async fn read_bases(
     store: &dyn Store,
     cluster: u128,
@@ -508,8 +522,8 @@ async fn read_bases(
     Ok(read)
 }
 
-/// The inventory of a new leader. The last objects of earlier leaders may not have been read back,
-/// so each log object without a successor is verified here.
+/// Builds a new leader's inventory of the bucket's objects. Earlier leaders may not have read back
+/// their last uploads, so this verifies each log object that no other object continues.
 async fn first_inventory(
     mut objects: Listing,
     store: &dyn Store,
@@ -534,7 +548,8 @@ async fn first_inventory(
 
     let found_snapshots =
         task.snapshots.iter().filter(|meta| objects.parts_of(meta).is_some()).map(|meta| meta.id).collect();
-    // The parts of a snapshot are uploaded in order. The last one that exists is uploaded again.
+    // Forget the last existing part of each snapshot, so that it is uploaded again. Parts are
+    // uploaded in order, so only that part may not have been read back.
     for meta in &task.snapshots {
         let last = objects.0.keys().rfind(|name| matches!(name, Name::Snapshot { id, .. } if *id == meta.id));
         if let Some(last) = last.copied() {

@@ -104,7 +104,7 @@ impl Memory {
         Box::pin(std::future::ready(result))
     }
 
-    /// The keys that contain `part`, of the requests with this verb.
+    /// The keys of the past requests that used `verb` and whose key contains `part`.
     fn requested(&self, verb: &str, part: &str) -> Vec<String> {
         self.requests.borrow().iter().filter(|it| it.0 == verb && it.1.contains(part)).map(|it| it.1.clone()).collect()
     }
@@ -162,7 +162,7 @@ impl Leader {
         Leader { node, keeper, uploads: FileUploads::default(), repairs: Repairs::default(), snapshots: Vec::new() }
     }
 
-    /// Forgets what a new leader does not know.
+    /// Discards the uploader's in-memory state, as a change of leader does.
     fn restart_keeper(&mut self) {
         self.keeper = BucketUploader::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
         self.uploads = FileUploads::default();
@@ -189,7 +189,7 @@ impl Leader {
         self.keeper.progress(self.node.replica.view().term.0)
     }
 
-    /// Appends a record, and runs.
+    /// Appends a record, and runs the uploader for `ms` milliseconds.
     fn work(&mut self, bucket: &Memory, ms: u64) -> Progress {
         assert!(self.node.append());
         self.run(bucket, ms)
@@ -270,7 +270,7 @@ fn a_sweep_notices_a_truncated_object_without_a_scrub() {
     assert!(leader.node.append());
     leader.run(&bucket, 200);
 
-    // No base records the size of a log object.
+    // Empty a log object, because no backup manifest records the size of such an object.
     let listing = at_once(Listing::read(&bucket, CLUSTER)).expect("reachable");
     let key = Name::Log(listing.logs().last().expect("uploaded")).key(CLUSTER);
     bucket.objects.borrow_mut().insert(key.clone(), Bytes::new());
@@ -446,7 +446,8 @@ fn a_base_follows_a_gap_and_the_sweep_waits_for_its_grace() {
 
 #[test]
 fn a_copy_of_the_cluster_neither_writes_nor_deletes() {
-    // The copy lags, has other entries, or has deleted those that differ.
+    // Three histories for the copy of the cluster: it lags behind the original, it has different
+    // entries, or it has already trimmed the entries that differ.
     let histories: [fn(&mut Leader); 3] =
         [|_| {}, |copy| (0..9).for_each(|_| assert!(copy.node.append())), Leader::turn_over];
     let (bucket, mut original) = (Memory::default(), Leader::new());

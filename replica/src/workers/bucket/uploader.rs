@@ -23,13 +23,15 @@ use crate::features::bucket::task::BucketTask;
 pub struct Settings {
     /// The interval between two log objects.
     pub every_ms: u64,
-    /// How far back a restore reaches.
+    /// How long backups are kept: how far into the past a restore can go.
     pub keep_ms: u64,
     /// The longest interval between two bases.
     pub base_ms: u64,
-    /// A base is due when the checkpoint has advanced by about this size of entries.
+    /// A new backup manifest (base) is due when the checkpoint has advanced by about this many
+    /// bytes of log entries.
     pub log_bytes: u64,
-    /// The interval between two sweeps. A sweep keeps the first and last base of each interval.
+    /// The interval between two sweeps, which delete unneeded objects. A sweep keeps the first and
+    /// the last backup manifest (base) of each interval.
     pub sweep_ms: u64,
     /// An object is deleted when it was unneeded in all sweeps for this long.
     pub grace_ms: u64,
@@ -38,7 +40,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The longest pause of a job that fails: three intervals of uploads, but at most 30 seconds.
+    /// The maximum backoff delay of a failing job: three upload intervals, but at most 30 seconds.
     pub(super) fn pause_ms_max(&self) -> u64 {
         (3 * self.every_ms).min(30_000)
     }
@@ -58,9 +60,9 @@ pub struct Time {
 pub struct Progress {
     /// A restore has everything that was committed up to this time; `None` if that is unknown.
     pub recovery_point_ms: Option<u64>,
-    /// A restore reaches every moment from this time up to the recovery point.
+    /// The start of the restorable period, which extends without a gap to the recovery point.
     pub earliest_ms: Option<u64>,
-    /// The last entry of the log that needs no upload; `None` before the first listing.
+    /// The index up to which the log needs no upload; `None` before the bucket is first listed.
     pub uploaded: Option<Index>,
     /// The size of the entries that are not uploaded, without compression.
     pub waiting_log_bytes: u64,
@@ -71,7 +73,8 @@ pub struct Progress {
     pub inherited_files: u64,
     /// The error of the log task's last round.
     pub log_problem: Option<BucketError>,
-    /// The first error of the other tasks, or else the first finding.
+    /// The first error outside the log's uploads. If there is none, the error for the first
+    /// missing, damaged or unreadable object.
     pub files_problem: Option<BucketError>,
     /// The last error of each failing task other than the log's, by the name of the task.
     pub failing: BTreeMap<&'static str, BucketError>,
@@ -115,15 +118,15 @@ pub(super) struct KnownObjects {
     pub(super) runs: Runs,
     /// The objects that were added since the last listing began.
     pub(super) fresh: BTreeSet<Name>,
-    /// The newest base that can be read, and whose entries are uploaded.
+    /// The newest backup manifest (base) that can be read, and whose log entries are uploaded.
     pub(super) newest: Option<Base>,
-    /// Whether `newest` lacks an object.
+    /// Whether the backup manifest `newest`, or an object that it needs, is missing or bad.
     pub(super) is_spoiled: bool,
-    /// Whether `newest` lacks an object that a new base would not need.
+    /// Whether the backup manifest `newest` lacks an object that a new manifest would not need.
     pub(super) needs_new_base: bool,
-    /// The needed objects that are bad. None of them is in `objects`.
+    /// The needed objects that are missing, damaged or unreadable. None of them is in `objects`.
     pub(super) findings: BTreeMap<Name, Problem>,
-    /// When the objects of the findings are read again.
+    /// The backoff for rereading each object in `findings`.
     pub(super) rechecks: Backoff<Name>,
     /// The backup manifests (bases) that the last sweep has marked for deletion.
     pub(super) unneeded_bases: BTreeSet<Name>,
@@ -152,8 +155,8 @@ impl KnownObjects {
         }
     }
 
-    /// Records a finding, if this leader relies on the object. A bad part of a snapshot causes
-    /// findings for all its parts.
+    /// Records that the object `name` is bad, if this leader relies on it. If it is a part of a
+    /// snapshot, all parts of that snapshot are recorded as bad.
     pub(super) fn distrust(&mut self, name: Name, problem: Problem, task: &BucketTask) {
         for (name, _) in self.objects.siblings(name).collect::<Vec<_>>() {
             self.report(name, problem);
@@ -161,8 +164,8 @@ impl KnownObjects {
         self.review(task);
     }
 
-    /// Ends the findings of log objects whose needed entries are in other objects, and checks
-    /// whether the newest base lacks any object.
+    /// Clears the finding of each bad log object whose needed entries are also in other objects.
+    /// Then checks whether the newest backup manifest (base) lacks any object.
     pub(super) fn review(&mut self, task: &BucketTask) {
         let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
         let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
@@ -177,8 +180,8 @@ impl KnownObjects {
         self.needs_new_base = is_gone || (self.is_spoiled && self.lacks_avoidably(base, task));
     }
 
-    /// Whether `base` lacks an object that a new base would not need. Every new base needs the
-    /// files of the current list.
+    /// Whether the backup manifest `base` lacks an object that a new manifest would not need. Files
+    /// of the archive's current list do not count, because every new manifest needs them.
     pub(super) fn lacks_avoidably(&self, base: &Base, task: &BucketTask) -> bool {
         let unavoidable: BTreeSet<Name> = self.objects.lacks_files(task.archive.list(), task.cluster).collect();
         self.objects.lacks(base, task.cluster).any(|name| !unavoidable.contains(&name))
@@ -188,18 +191,19 @@ impl KnownObjects {
         self.findings.keys().any(|name| matches!(name, Name::Log(log) if log.overlaps(entries)))
     }
 
-    /// The findings as they are replicated.
+    /// The bad objects, in the form that is replicated through the log.
     pub(super) fn published(&self, cluster: u128) -> Findings {
         Findings::new(cluster, self.findings.iter().map(|(name, problem)| (*name, *problem)))
     }
 
-    /// The newest base, if log uploads can continue it without a gap. `None` if `log` has already
-    /// deleted entries that are not uploaded.
+    /// The newest backup manifest (base), if log uploads can continue from it without a gap. `None`
+    /// if `log` has already deleted entries that are not uploaded.
     pub(super) fn continued(&self, log: &LogReader) -> Option<&Base> {
         self.newest.as_ref().filter(|base| self.runs.end(base.name.checkpoint) >= Index(log.base().index))
     }
 
-    /// The checkpoint after which the bucket needs the log; 0 for all of it.
+    /// The index of the checkpoint after which the log must be uploaded; 0 if the whole log must
+    /// be.
     pub(super) fn anchor(&self, log: &LogReader, task: &BucketTask) -> Index {
         match (self.continued(log), Index(log.base().index)) {
             (Some(base), _) => base.name.checkpoint,
@@ -250,7 +254,7 @@ impl<D: Disk> BucketUploader<D> {
         RefMut::filter_map(self.shared(task)?, |shared| shared.inventory.as_mut()).ok()
     }
 
-    /// Notes an object that was read back.
+    /// Adds an object to the inventory of known objects, after it was uploaded and read back.
     pub(super) fn note(&self, task: &BucketTask, name: Name, bytes: u64) {
         if let Some(mut inventory) = self.inventory(task) {
             inventory.add(name, bytes);

@@ -14,7 +14,8 @@ use crate::features::archive::object_names::Name;
 /// An object is written again after this many failed reads, and then whenever their number has
 /// doubled. The fault may be in the object, such as its encryption with a key that is now revoked.
 const READS_BEFORE_REWRITE: u32 = 4;
-/// More than the archive has files. Beyond it, objects are forgotten, and so written once more.
+/// Maximum number of objects remembered as written but not read back; more than an archive has
+/// files. Beyond this limit, objects are forgotten, and so are written once more.
 const UNREAD_MAX: usize = 1 << 18;
 
 /// The objects that were written but not read back, each with the number of its failed reads.
@@ -22,7 +23,7 @@ const UNREAD_MAX: usize = 1 << 18;
 pub(super) struct Writes(RefCell<BTreeMap<Name, u32>>);
 
 impl Writes {
-    /// Makes sure that the bucket has `bytes` under `name`, and has returned them.
+    /// Writes `bytes` as the object `name`, and verifies the object by reading it back.
     pub(super) async fn put_verified(
         &self,
         store: &dyn Store,

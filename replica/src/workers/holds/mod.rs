@@ -42,10 +42,11 @@ use crate::workers::archive::reader::RecordReader;
 const HOLDS_MAX: usize = 20;
 /// The number of a stream's slowest consumers that count as holds.
 const CONSUMERS_MAX: usize = 4;
-/// A remedy does not mention a smaller [`Overlap`].
+/// An [`Overlap`] below this percentage of a hold's bytes is not mentioned in the hold's remedy.
 const OVERLAP_PERCENT_MIN: u64 = 10;
 
-/// What the holds depend on, besides the tables and the disk.
+/// The inputs for listing the holds (the reasons why data stays on the disk) that come from neither
+/// the tables nor the disk.
 #[derive(Debug, Clone)]
 pub struct HoldInputs {
     pub(super) retention_stop: Option<RetentionStop>,
@@ -57,7 +58,8 @@ pub struct HoldInputs {
     pub(super) has_state_machine: bool,
     /// The name of each follower that is catching up, and the entry after which it needs the log.
     followers: Vec<(String, Index)>,
-    /// The entry after which the log may not be in the bucket; `None` without a bucket.
+    /// The index up to which the log is known to need no upload to the bucket; `None` without a
+    /// bucket.
     uploaded: Option<Index>,
     /// The size of the archive's files that are on this disk.
     archive_bytes: u64,
@@ -132,14 +134,15 @@ impl Replica {
         }
     }
 
-    /// Prepares a listing of the holds. Takes time in proportion to the number of streams.
+    /// Captures the state that is needed to list the holds (the reasons why data stays on the
+    /// disk). Takes time in proportion to the number of streams.
     #[must_use]
     pub fn hold_survey(&self) -> HoldSurvey {
         self.deferred_hold_survey()()
     }
 
-    /// Like [`Replica::hold_survey`], but leaves the work that grows with the streams to the
-    /// caller.
+    /// Like [`Replica::hold_survey`], but returns a closure that does the per-stream work when the
+    /// caller runs it.
     #[must_use]
     pub fn deferred_hold_survey(&self) -> Deferred<HoldSurvey> {
         let inputs = self.hold_inputs();
@@ -199,8 +202,8 @@ impl HoldSurvey {
         HoldSurvey { local_bytes, ..self }
     }
 
-    /// The largest holds, largest first, and then the sum of the others. A stop of retention is
-    /// listed even if it is small. Blocks on the disk.
+    /// Measures the holds. Returns the largest in descending order, followed by the sum of the
+    /// others. A hold that has stopped retention is listed even if it is small. Blocks on the disk.
     #[must_use]
     pub fn run(&self, records: &RecordReader) -> Vec<Hold> {
         let live = LiveRecords::returned_by(&self.streams, self.last_id)
@@ -216,7 +219,8 @@ impl HoldSurvey {
         sums.into_holds()
     }
 
-    /// The archive files on this disk. A node drops only uploaded files, and the oldest first.
+    /// Infers which archive files are on this disk. A node evicts only uploaded files, oldest
+    /// first.
     fn local_files(&self) -> LocalFiles<'_> {
         let mut files = LocalFiles { kept: Vec::new(), waiting_bytes: 0 };
         let mut bytes = 0;
@@ -235,7 +239,7 @@ impl HoldSurvey {
 
 /// The archive files on a node's disk.
 struct LocalFiles<'a> {
-    /// The files that an upload would not free.
+    /// The files that would stay on the disk even if all uploads were done.
     kept: Vec<&'a ArchiveFile>,
     /// The size of the files that stay only until they are uploaded.
     waiting_bytes: u64,
@@ -247,10 +251,11 @@ struct Sums<'a> {
     streams: IdMap<&'a Stream>,
     /// The number of partitions of each topic that has several.
     partitions: HashMap<&'a str, u32>,
-    /// Whether the log would be archived and leave the disk, if the uploads kept up.
+    /// Whether the log stays on the disk only because uploads lag. It would otherwise be archived
+    /// and evicted.
     awaits_uploads: bool,
     bytes: BTreeMap<Reason<'a>, f64>,
-    /// The part of `bytes` that something else keeps too.
+    /// For each reason: how many of its bytes are also kept by something else.
     overlaps: BTreeMap<Reason<'a>, BTreeMap<Overlap, f64>>,
 }
 
@@ -285,7 +290,7 @@ impl<'a> Sums<'a> {
         *self.bytes.entry(reason).or_default() += bytes;
     }
 
-    /// Adds `piece` to each reason that would keep it without the others.
+    /// Adds the size of `piece` to each reason that would keep it on the disk by itself.
     fn add_piece(&mut self, piece: Piece, live: &LiveRecords) {
         let mut reasons = self.pins_of(piece);
         match piece.keeper {
@@ -316,7 +321,8 @@ impl<'a> Sums<'a> {
         }
     }
 
-    /// The reasons that keep everything after some point of the log, and so keep `piece`.
+    /// The reasons that keep `piece` because they pin the whole log after some point: a
+    /// transaction, a follower, the bucket or a snapshot.
     fn pins_of(&self, piece: Piece) -> Vec<Reason<'a>> {
         let HoldSurvey { inputs, oldest_snapshot, transaction, .. } = self.survey;
         let mut reasons = Vec::new();
@@ -343,7 +349,8 @@ impl<'a> Sums<'a> {
         reasons
     }
 
-    /// Why `keeper` has not let go of `piece`; empty if [`Sums::pins_of`] tells that.
+    /// The reasons why `keeper` still needs `piece`; empty if [`Sums::pins_of`] already gives the
+    /// reason.
     fn reasons_of(&self, keeper: Keeper, piece: Piece) -> Vec<Reason<'a>> {
         if self.awaits_uploads && matches!(piece.place, Place::Log { .. }) {
             return vec![Reason::Bucket];
@@ -370,7 +377,7 @@ impl<'a> Sums<'a> {
         }
     }
 
-    /// Why `stream` keeps the record before its offset `end`.
+    /// The reasons why `stream` keeps the record just before the stream offset `end`.
     fn reasons_in(&self, stream: &'a Stream, end: StreamOffset) -> Vec<Reason<'a>> {
         if let Some(target) = target_of(&stream.info.name).and_then(|id| self.streams.get(&id)) {
             return vec![Reason::Scheduled { topic: self.topic_of(target) }];

@@ -56,14 +56,15 @@ pub(super) enum Overlap {
     Consumers,
     Forks,
     Snapshot,
-    /// The records after a snapshot are live without it.
+    /// The records that a snapshot keeps are also kept by their streams or by the log.
     Records,
-    /// Retention would stop again.
+    /// Another stream or snapshot would stop retention next.
     Stops,
 }
 
 impl Overlap {
-    /// The end of a remedy, if this overlap keeps `percent` of the hold's bytes.
+    /// The warning to append to a hold's remedy if this overlap keeps `percent` % of the hold's
+    /// bytes.
     pub(super) fn warning(self, percent: u64) -> String {
         let keepers = match self {
             Overlap::Consumers => "other consumers keep",
@@ -87,7 +88,7 @@ pub(super) fn unlisted(count: usize, bytes: u64) -> Hold {
 }
 
 impl Reason<'_> {
-    /// Whether the reason is why records can still be read, so that its remedy may delete them.
+    /// Whether this reason keeps records readable, so that its remedy may delete readable records.
     pub(super) fn owns_records(self) -> bool {
         matches!(
             self,
@@ -124,7 +125,8 @@ impl Reason<'_> {
     fn remedy(self, inputs: &HoldInputs) -> &'static str {
         let stop_cause = inputs.retention_stop.as_ref().map(|stop| stop.cause);
         match self {
-            // Full disks take neither moves of cursors nor tombstones.
+            // With full disks, the leader refuses cursor updates and tombstones, so suggest
+            // neither.
             Reason::Cursor { .. } | Reason::Unread { .. } | Reason::Compacted { .. } if inputs.is_full => {
                 "enlarge the disks, or delete old records with `graven stream trim` or `stream drop`"
             }

@@ -78,7 +78,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    /// A start that only the stream offset limits.
+    /// A search start at the stream offset `offset`, with no lower limit on the log offset.
     pub(super) fn at(offset: StreamOffset) -> Start {
         Start { offset, log_offset: LogOffset::ZERO }
     }
@@ -108,7 +108,8 @@ pub(super) enum Before {
 }
 
 impl Before {
-    /// The last record of the append at `place`, which has `count` records; 0 if that is unknown.
+    /// The location of the last record of the append at `place`. `count` is the append's number of
+    /// records, or 0 if that is unknown.
     pub(super) fn end_of(place: LogPosition, count: u32) -> Before {
         match place.offset().zip(count.checked_sub(1)) {
             Some((first, later)) => Before::Record(first + u64::from(later)),
@@ -186,7 +187,8 @@ impl Part {
         let before = if next > self.offsets.start {
             Before::Record(entry.log_offset_of(next - 1))
         } else {
-            // Unlike the part's own link, that of its first append outlasts a trim of the log.
+            // Use the back link of the part's first append, because the part's own back link is
+            // cleared after a trim of the log.
             let first = entry.append_of(next);
             Before::end_of(first.previous, first.previous_count)
         };
@@ -366,8 +368,9 @@ impl Append {
         self.index == other.index
     }
 
-    /// Builds a frame from `groups`, with this append's entry header and `base_offset` as its first
-    /// offset: a log offset for the reader of a set, a stream offset for the reader of one stream.
+    /// Builds a frame from `groups`, with this append's entry header. `base_offset` is the frame's
+    /// first offset: a log offset for a reader of several streams, a stream offset for a reader of
+    /// one stream.
     pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
         let mut count = 0;
         let mut chunks = Vec::new();

@@ -21,14 +21,14 @@ const PLAN_BYTES: u64 = 256 << 20;
 /// few records are needed.
 const READ_BYTES: usize = 1 << 20;
 
-/// Bytes charged against [`PLAN_BYTES`] for each record on top of its size, so that the number of
-/// empty records read is bounded too.
+/// Bytes added to each record's size when it is counted against [`PLAN_BYTES`]. This bounds the
+/// number of records read even if they are empty.
 const RECORD_COST: u64 = 64;
 
 impl PlannedTrims {
-    /// Builds commands that update the sizes of `streams` after compaction, without trimming them.
-    /// The bytes that compaction removed are counted as trimmed bytes. Skips streams that are
-    /// unreadable or have a trim pending.
+    /// Builds trim commands that only update the sizes of `streams` after compaction, and remove no
+    /// records. The bytes that compaction removed are counted as trimmed bytes. Skips streams that
+    /// are unreadable or have a trim pending.
     pub(crate) fn recounting<'a>(
         reader: &RecordReader,
         streams: impl Iterator<Item = &'a Stream>,
@@ -55,7 +55,7 @@ impl PlannedTrims {
 
 impl DueStreams {
     /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
-    /// cannot be read, and returns the last such error.
+    /// cannot be read. Returns the planned trims and the last read error, if any.
     #[must_use]
     pub fn plan(&self, reader: &RecordReader) -> (PlannedTrims, Option<RecordReadError>) {
         let mut trims = Vec::new();
@@ -91,8 +91,8 @@ impl DueStreams {
         let mut mark = self.first_kept_from(reader, stream, old.offset, budget);
         let has_met_loss = matches!(mark, Ok(None) | Err(RecordReadError::Bucket(ObjectFault::Damaged(_))));
         if has_met_loss && old.offset < stream.first_offset() {
-            // The scan may have failed on records that a client has already trimmed, if their
-            // archive file is lost. Retry from the stream's first offset.
+            // The scan may have failed on a lost archive file that holds only records which a
+            // client has already trimmed. Retry from the stream's first untrimmed offset.
             mark = self.first_kept_from(reader, stream, stream.first_offset(), budget);
         }
         Ok(mark?.unwrap_or(old))
@@ -113,13 +113,13 @@ impl DueStreams {
         };
         let (cursor, begins) = open(from)?;
 
-        // A fork's size does not include the records of its source.
+        // A fork's size does not include the records that it inherited from its source stream.
         let own = stream.info.source.map_or(StreamOffset::ZERO, |source| StreamOffset(source.next_offset()));
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let mut bytes_before = old.bytes_before;
         let mut is_whole = true;
         if stream.may_have_gaps() {
-            // Compaction may have removed records since they were last counted.
+            // Recount the stream's bytes: compaction may have removed records since the last count.
             let left = cursor.clone().count_bytes(&mut Entries::new(reader, self.log_first), stream)?;
             bytes_before = stream.info.bytes.saturating_sub(left.unwrap_or(0));
             is_whole = left.is_some();
@@ -151,8 +151,9 @@ impl DueStreams {
             if !is_trimmed || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
-                // Do not trim the offsets that compaction has emptied just before this record.
-                // Otherwise a consumer at such an offset would get an out-of-range error.
+                // If compaction left a gap of offsets just before this record, trim only up to the
+                // start of the gap. Otherwise a consumer positioned in the gap would get an
+                // out-of-range error.
                 let offset = record.gap_begins.max(floor).min(record.offset);
                 mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
@@ -169,8 +170,11 @@ impl DueStreams {
         Ok(is_whole.then_some(Mark { bytes_before, place, trimmed_end, ..mark }))
     }
 
-    /// The [`Mark::trimmed_end`] of a trim up to the offset `first`. Best effort: without it, a
-    /// reader may be told of a loss that it has not had, which must not hold up the trim.
+    /// Computes [`Mark::trimmed_end`], the log offset after the last trimmed record, for a trim up
+    /// to the stream offset `first`.
+    ///
+    /// Best effort: a read error returns `None`, so that it does not block the trim. A reader may
+    /// then be told that it lost records although it lost none.
     fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: StreamOffset) -> Option<LogOffset> {
         if !stream.may_have_gaps() || first == stream.mark().offset {
             return Some(stream.mark().trimmed_end);
@@ -186,7 +190,8 @@ impl DueStreams {
         if found.next == last.offset {
             return Some(found.log_offset.next());
         }
-        // The record is gone already, but it preceded the first one that is left.
+        // The last record to trim is already gone. It preceded the record that was found, so the
+        // log offset of the found record is an upper bound.
         Some(found.log_offset)
     }
 
@@ -205,7 +210,7 @@ impl DueStreams {
             let from = cursor.next_offset();
             let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, max_bytes)? {
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
-                // The log was trimmed during the walk, so the caller's byte counts would be wrong.
+                // The log was trimmed during this scan, so the caller's byte counts would be wrong.
                 StreamStep::Trimmed { .. } => return Ok(false),
             };
 

@@ -25,8 +25,8 @@ use crate::workers::archive::reader::{RecordReadError, RecordReader};
 /// between its appends.
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
-    /// The streams whose records this cursor returns: the stream itself and, for a fork, each
-    /// ancestor, up to the position where it was forked.
+    /// The streams whose records this cursor returns, each with the position at which its records
+    /// end. These are the stream itself and, for a fork, each ancestor up to the fork point.
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
     next: StreamOffset,
@@ -34,11 +34,12 @@ pub struct StreamCursor {
     passed: LogPosition,
     /// Stack of the log positions of appends still to be read. The next one is on top.
     ahead: Vec<LogPosition>,
-    /// The log position of the next unread append, as found by [`StreamCursor::peek`]; none if
-    /// unknown.
+    /// The log position of the next unread append, as found by [`StreamCursor::peek`];
+    /// `LogPosition::NONE` if unknown.
     pub(super) found: LogPosition,
-    /// A cache of the `Part`s most recently read from format 1 archive files. The node's shared
-    /// cache does not cover those files, and a search usually reads the same part more than once.
+    /// A cache of the `Part`s most recently read from archive files in format version 1. The node's
+    /// shared cache does not cover those files, and a search usually reads the same part more than
+    /// once.
     recent: VecDeque<Part>,
     /// The archive's index row that contains the next record, if its block has been decoded.
     open_row: Option<OpenRow>,
@@ -62,15 +63,15 @@ pub enum StreamStep {
     Trimmed {
         /// The first trimmed offset.
         from: StreamOffset,
-        /// The first offset that still exists.
+        /// The first stream offset after the trimmed records.
         to: StreamOffset,
     },
 }
 
 /// The result of [`StreamCursor::peek`].
 pub(super) enum Peeked {
-    /// The `Part` that contains the next records; `None` if the cursor already has them in
-    /// `open_row`.
+    /// The `Part` (appends of one log entry or archive index row) that contains the next records;
+    /// `None` if the cursor already holds those records in its field `open_row`.
     Part(Option<Part>),
     /// The records before this offset were trimmed.
     Trimmed(StreamOffset),
@@ -110,7 +111,8 @@ impl StreamCursor {
         StreamCursor::open_in(&mut Entries::new(reader, first_offset), stream, start)
     }
 
-    /// Like [`StreamCursor::open`], but shares `entries` with the cursors of other streams.
+    /// Like [`StreamCursor::open`], but reads through the entry cache `entries`, which the cursors
+    /// of several streams can share.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -122,8 +124,8 @@ impl StreamCursor {
         StreamCursor::open_from(entries, stream, stream.first_offset(), start)
     }
 
-    /// Like [`StreamCursor::open_in`], but treats the stream as trimmed up to the stream offset
-    /// `floor`, whatever its real first offset is.
+    /// Like [`StreamCursor::open_in`], but uses `floor` as the stream's first untrimmed offset,
+    /// instead of the stream's real first offset.
     pub(crate) fn open_from(
         entries: &mut Entries<'_>,
         stream: &Stream,
@@ -177,8 +179,8 @@ impl StreamCursor {
         Ok((cursor, found))
     }
 
-    /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
-    /// the stream's end if there is none.
+    /// Converts a log offset to a stream offset: finds the stream's first untrimmed record at or
+    /// after `log_offset`. Returns the stream's end if there is no such record.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -194,8 +196,9 @@ impl StreamCursor {
         Ok(cursor.next)
     }
 
-    /// The stream offset of the first record that no trim has removed. Reads a block of the archive
-    /// only if a trim of the log ends within an index row of the stream.
+    /// The stream offset of the first record that neither a trim of the stream nor a trim of the
+    /// log has removed. Decodes an archive block only if the log's first offset lies within one of
+    /// the stream's index rows in the archive.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -211,8 +214,8 @@ impl StreamCursor {
         Ok(part.map_or(end, |part| part.begins.min(end)).max(from))
     }
 
-    /// The log position of the append with the next record, if any. Valid only before the first
-    /// read.
+    /// The log position of the append that contains the next record, if any. Valid only before the
+    /// cursor's first read.
     #[must_use]
     pub fn next_place(&self) -> Option<LogPosition> {
         self.ahead.last().copied()
@@ -224,7 +227,7 @@ impl StreamCursor {
         self.next
     }
 
-    /// A lower bound of the log offsets that this cursor will read.
+    /// A lower bound of the log offset of every record that this cursor has yet to read.
     #[must_use]
     pub fn reads_from(&self) -> LogOffset {
         self.passed.max(self.found).offset_or_zero()
@@ -238,10 +241,11 @@ impl StreamCursor {
         passed >= reader.front() && reader.log().age_at(passed.0) == Age::Current
     }
 
-    /// Follows the links between appends backwards, to the earliest append that satisfies the
-    /// monotonic predicate `is_wanted`. Pushes each visited log position onto the stack `ahead`,
-    /// the earliest on top. Ignores records before `from`, and appends that begin before
-    /// `entry_begins`.
+    /// Follows the links between appends backwards, to the earliest append that satisfies
+    /// `is_wanted`. That predicate must be monotonic: once true, it is true for all later appends.
+    ///
+    /// Pushes each visited log position onto the stack `ahead`, the earliest on top. Ignores
+    /// records before `from`, and appends that begin before the log offset `entry_begins`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
@@ -253,8 +257,8 @@ impl StreamCursor {
         let is_wanted = |reach: &Reach| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
         let Some(at) = self.seek_part(entries, stream, from.offset, entry_begins, &is_wanted)? else { return Ok(None) };
         let found = at.find(entries, from, &is_wanted)?;
-        // An index row of the archive may cover appends that are newer than this snapshot of the
-        // stream.
+        // An index row of the archive may cover appends that are newer than the state in `stream`.
+        // Ignore such appends.
         if found.next >= stream.next_offset() {
             return Ok(None);
         }
@@ -264,8 +268,8 @@ impl StreamCursor {
         Ok(Some(found))
     }
 
-    /// The first half of [`StreamCursor::seek`]: finds the earliest [`Part`] that satisfies
-    /// `is_wanted`.
+    /// The first half of [`StreamCursor::seek`]: finds the earliest [`Part`] (the stream's appends
+    /// in one log entry or archive index row) that satisfies `is_wanted`.
     fn seek_part(
         &mut self,
         entries: &mut Entries<'_>,
@@ -290,8 +294,8 @@ impl StreamCursor {
         let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
         while at.offsets.start > from {
             let further = match wanted_at(self, at.jump) {
-                // Ignore this error: a skip-list link may jump too far back, into a lost archive
-                // file that the search does not need.
+                // Ignore missing records here: the skip-list link may jump too far back, into a
+                // lost archive file that the search does not need.
                 Err(RecordReadError::Missing { .. }) => None,
                 further => further?,
             };
@@ -324,7 +328,8 @@ impl StreamCursor {
         }
     }
 
-    /// Moves past the unread records that the stream has trimmed, if any. Returns their range.
+    /// If the stream was trimmed past this cursor, moves the cursor to the first untrimmed record.
+    /// Returns the range of offsets that were skipped.
     pub(super) fn skip_trimmed(
         &mut self,
         entries: &mut Entries<'_>,
@@ -338,8 +343,8 @@ impl StreamCursor {
         Ok(Some(from..self.next))
     }
 
-    /// Like [`StreamCursor::read`], but also returns records that the stream has trimmed, as long
-    /// as the log still has them.
+    /// Like [`StreamCursor::read`], but ignores trims of the stream: trimmed records are returned
+    /// as long as the log still has them.
     pub(crate) fn read_on(
         &mut self,
         entries: &mut Entries<'_>,
@@ -411,8 +416,8 @@ impl StreamCursor {
     }
 
     /// Locates the next record without consuming it, and stores its log position in
-    /// [`StreamCursor::found`]. Decodes an archive block only if the index row does not give that
-    /// position.
+    /// [`StreamCursor::found`]. For an archived record, decodes the archive block only if the
+    /// archive's index does not give that position.
     pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
         match self.next_part(entries, stream)? {
             Peeked::Part(Some(ref part @ Part { records: Records::Row(ref row), .. }))
@@ -426,7 +431,8 @@ impl StreamCursor {
         }
     }
 
-    /// Finds the `Part` that contains the next record, without reading any record.
+    /// Finds the log entry or archive index row that contains the next record, and returns its
+    /// `Part`. Reads no record.
     fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
         self.found = LogPosition::NONE;
         self.may_have_gaps = stream.may_have_gaps();
@@ -436,8 +442,8 @@ impl StreamCursor {
             return Ok(Peeked::End);
         }
 
-        // Keep reading the archive's open index row. If a trim of the log has removed the row's
-        // next append, look the row up again.
+        // Continue in the archive index row that is already decoded. If a trim of the log has
+        // removed the row's next append, look the row up again.
         let log_first = LogPosition::of(entries.first_offset);
         match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place >= log_first) {
             Some(place) => {
@@ -460,8 +466,8 @@ impl StreamCursor {
                 return Ok(Peeked::Trimmed(stream.next_offset()));
             };
             let Some(part) = self.part(entries, place)? else {
-                // A trim of the log removed this append after the cursor had stored the append's
-                // position.
+                // A trim of the log removed this append after its position was pushed onto `ahead`.
+                // Skip the append.
                 self.passed = place;
                 continue;
             };
@@ -484,10 +490,11 @@ impl StreamCursor {
         std::mem::replace(&mut self.next, to)
     }
 
-    /// Reads and verifies the appends of one log entry from the part returned by
-    /// [`StreamCursor::peek`], adds them to `out`, and advances the cursor. Does nothing if their
-    /// segment was deleted meanwhile. If the cursor skips offsets, compaction has removed their
-    /// records.
+    /// Reads and verifies the stream's next appends, all from one log entry. Adds them to `out`,
+    /// and advances the cursor. `part` is the result of [`StreamCursor::peek`].
+    ///
+    /// Does nothing if the entry's segment was deleted since the peek. The cursor also moves past
+    /// the offsets of records that compaction has removed.
     pub(super) fn take(
         &mut self,
         entries: &mut Entries<'_>,
@@ -513,14 +520,15 @@ impl StreamCursor {
         }
 
         if self.passed >= stream.newest() {
-            // A waiting reader must not keep archive files open.
+            // Clear the cache, so that a reader that waits for new records keeps no archive file
+            // open.
             self.recent.clear();
         }
         Ok(())
     }
 
-    /// Follows the back links of `part`. Returns the log position of an earlier append that still
-    /// has to be read, if there is one.
+    /// Follows the links from `part` to earlier appends of the stream. Returns the log position of
+    /// an earlier append that still has to be read, if there is one.
     fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<LogPosition>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(entries, place)?.is_some() {
@@ -540,7 +548,8 @@ impl StreamCursor {
         self.wanted_part(entries, place, &|_| true)
     }
 
-    /// Like [`StreamCursor::part`], but `None` also if the part fails the monotonic `is_wanted`.
+    /// Like [`StreamCursor::part`], but also returns `None` if `is_wanted` is false for the part.
+    /// The predicate must be monotonic along the stream.
     fn wanted_part(
         &mut self,
         entries: &mut Entries<'_>,
@@ -600,7 +609,8 @@ mod tests {
     #[test]
     fn a_seek_reads_few_entries_however_many_appends_share_each() {
         const ENTRIES: usize = 1024;
-        // Each of the ten levels of the skip list costs at most ten links.
+        // The skip list over 1024 entries has ten levels, and a seek follows at most ten links per
+        // level.
         const VERIFIED_MAX: usize = 100;
 
         for appends_per_entry in [&[1][..], &[4], &[3, 1, 8, 2, 28, 5, 1]] {
@@ -612,7 +622,7 @@ mod tests {
 
             let stream = node.replica.streams().named("source").expect("created");
             for offset in (0..stream.info.next_offset).step_by(211) {
-                // A new reader has an empty cache.
+                // Create a new reader for each seek, so that its cache is empty.
                 let reader = RecordReader::without_archive(node.wal.reader());
                 let entries = &mut Entries::new(&reader, LogOffset::ZERO);
                 let (mut cursor, _) =

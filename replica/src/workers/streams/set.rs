@@ -30,7 +30,7 @@ use crate::features::streams::table::Stream;
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
-/// Minimum number of bytes that one read covers for each stream with unread records. Every read
+/// Raises the size of a read to at least this many bytes per stream with unread records. Every read
 /// visits all those streams, so a smaller read would not be worth the overhead.
 const BYTES_A_STREAM: usize = 64;
 /// Maximum number of appends that one [`LastRecords::step`] counts. Each may need a disk read.
@@ -39,7 +39,7 @@ const APPENDS_A_STEP: usize = 256;
 /// A reader's position in a set of streams.
 #[derive(Debug)]
 pub struct SetCursor {
-    /// The log offset before which all records were returned.
+    /// The reader's position: all of the set's records before this log offset have been returned.
     next: LogOffset,
     /// The streams that may have unread records.
     members: Vec<Member>,
@@ -64,7 +64,7 @@ pub struct Joined {
 pub enum Misses {
     /// No trimmed record counts as lost, because the reader starts at the oldest untrimmed record.
     Nothing,
-    /// Trimmed records count as lost if they are at or after the log offset of the `SetCursor`.
+    /// Trimmed records count as lost if their log offset is at or after the `SetCursor`'s position.
     FromPosition,
     /// Trimmed records count as lost if they are at or after the stream offset [`Joined::floor`].
     FromFloor,
@@ -99,7 +99,7 @@ impl SetCursor {
         SetCursor { next, members: Vec::new(), losses: VecDeque::new() }
     }
 
-    /// The log offset before which all records were returned.
+    /// The reader's position: all of the set's records before this log offset have been returned.
     #[must_use]
     pub fn next_offset(&self) -> LogOffset {
         self.next
@@ -111,8 +111,9 @@ impl SetCursor {
         self.members.len()
     }
 
-    /// Adds streams to the set, or updates their state. `horizon` is a log offset before which the
-    /// caller has reported every append; it may lag behind the latest such offset.
+    /// Adds streams to the set, or updates their state. `horizon` is a log offset: the caller has
+    /// passed in every stream that has an append before it. A `horizon` that lags behind is
+    /// allowed.
     pub fn update(&mut self, streams: Vec<Joined>, horizon: LogOffset) {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
@@ -121,9 +122,9 @@ impl SetCursor {
             match self.members[..known].binary_search_by_key(&id, |member| member.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
                 Err(_) if joined.floor >= joined.stream.next_offset() => {}
-                // Skip a new stream that has nothing to read. This is safe only if the cursor has
-                // reached `horizon`; otherwise the cursor may be in the middle of the stream's
-                // newest append.
+                // Skip a new stream whose newest append begins before the cursor: it has nothing to
+                // read. This is safe only if the cursor has reached `horizon`. Otherwise the cursor
+                // may be in the middle of that append.
                 Err(_)
                     if self.next == horizon
                         && joined.stream.newest() < LogPosition::of(horizon)
@@ -157,13 +158,13 @@ impl SetCursor {
         !self.losses.is_empty()
     }
 
-    /// The oldest unreported loss.
+    /// The oldest range of lost records that has not been reported to the reader yet.
     #[must_use]
     pub fn first_loss(&self) -> Option<&Loss> {
         self.losses.front()
     }
 
-    /// Removes and returns the oldest unreported loss.
+    /// Removes and returns the oldest range of lost records that has not been reported yet.
     pub fn take_loss(&mut self) -> Option<Loss> {
         self.losses.pop_front()
     }
@@ -188,8 +189,9 @@ impl SetCursor {
         Ok(())
     }
 
-    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing until all losses
-    /// have been taken with [`SetCursor::take_loss`].
+    /// Reads about `max_bytes` of the set's records, in whole log entries, up to the log offset
+    /// `horizon`. Reads nothing until the caller has fetched all reports of lost records with
+    /// [`SetCursor::take_loss`].
     ///
     /// # Errors
     /// The log cannot be read. The cursor must not be used again.
@@ -215,8 +217,8 @@ impl SetCursor {
         let mut read = Vec::new();
         let mut found = Vec::new();
         let mut bytes = 0;
-        // The log offset after the last record that was read. Appends of other streams may lie
-        // before `end`, and must be returned too.
+        // The log offset after the last record read so far. The loop continues up to `end` even
+        // beyond `max_bytes`, because other streams may have appends before `end`.
         let mut end = LogOffset::ZERO;
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
             && let Some((number, turn)) = merge.pop()
@@ -249,9 +251,9 @@ fn log_end(append: &Append) -> LogOffset {
     append.log_offset + (append.end() - append.offset)
 }
 
-/// Copies the records of `append` from the stream offset `from` on, and writes the name of `stream`
-/// into their stream header. A fork's name is used even for records that it inherited. `None` if
-/// there are no such records.
+/// Copies the records of `append`, starting at the stream offset `from`, and writes the name of
+/// `stream` into their stream header. Records that a fork inherited get the fork's name too.
+/// Returns `None` if `append` has no record at or after `from`.
 fn labelled(mut append: Append, stream: &Stream, from: StreamOffset) -> Option<Append> {
     let fence = Some(STREAM_BIT | stream.info.id);
     if from <= append.offset && append.group.header().fence == fence {
@@ -302,8 +304,8 @@ impl LastRecords {
         LastRecords { streams, newest, left: count, horizon, found: horizon }
     }
 
-    /// Counts a bounded number of appends. Once enough records are counted, returns the log offset
-    /// at which they begin.
+    /// Continues the backward search, for a bounded number of appends. Returns the log offset at
+    /// which the wanted records begin, or `None` if another step is needed.
     ///
     /// # Errors
     /// The log cannot be read.

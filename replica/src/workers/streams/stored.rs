@@ -9,7 +9,8 @@ use crate::features::streams::table::{Limit, Stream};
 use crate::offsets::{LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 
-/// A verified append, with its stream header.
+/// One append to a stream, read from the log or the archive and verified. It includes its stream
+/// header.
 pub(crate) struct Stored {
     pub(crate) place: LogPosition,
     /// The stream offset of the first record.
@@ -56,8 +57,8 @@ impl Entries<'_> {
 
         let missing = || RecordReadError::Missing { offset: place.offset_or_zero() };
         let limits = [Limit { id, end: (StreamOffset::MAX, 0) }];
-        // Retry once: if the segment is deleted during the first lookup, the append is in the
-        // archive.
+        // Retry once: the append's segment may be deleted during the first lookup. The second
+        // lookup then finds the append in the archive.
         for _ in 0..2 {
             let found = match self.part(place, &limits, false, &|_| true)?.ok_or_else(missing)?.records {
                 Records::Entry(entry) => entry.group_at(self, place)?,

@@ -1,13 +1,15 @@
 //! Finds a record in a stream by timestamp. Producers may set timestamps in any order.
 //!
 //! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
-//! Bounds never decrease, so the links lead to the first append whose bound reaches a given time.
-//! That append usually has the record. Otherwise a scan continues from there. A scan is needed if
-//! the bound comes from a trimmed record, from a fork's source after the fork point, or from an
-//! append written before feature level
-//! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
-//! of its entry. The records of such an old append can exceed their bound; [`OldRecords`] measures
-//! by how much, and the search begins that much earlier.
+//! Bounds never decrease, so a search along the links between appends finds the first append whose
+//! bound reaches a given time. That append usually has the record. Otherwise a scan continues from
+//! there. A scan is needed if the bound comes from a trimmed record, from a fork's source after the
+//! fork point, or from an old append.
+//!
+//! An *old append* was written before feature level
+//! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL). Its bound is the
+//! timestamp of its log entry, which its records can exceed. [`OldRecords`] measures by how much,
+//! and the search begins that much earlier.
 
 use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
 use graven_protocol::streams::{StreamHead, StreamStart};
@@ -19,7 +21,8 @@ use crate::features::streams::table::Stream;
 use crate::offsets::StreamOffset;
 use crate::workers::archive::reader::RecordReadError;
 
-/// A search by timestamp in a snapshot of a stream. It runs in steps, because a scan may be long.
+/// A search by timestamp in a stream, as the stream was when the search began. The search runs in
+/// steps, because a scan may be long.
 #[derive(Debug)]
 pub struct TimeSearch {
     clock: Clock,
@@ -52,43 +55,44 @@ pub struct TimedOffset {
 #[derive(Debug, Clone, Copy)]
 enum Goal {
     Since(i64),
-    /// The search looks for a record whose timestamp equals `bound`, the highest timestamp of the
-    /// stream. The scan began at the offset `from`.
+    /// The first scan for the highest timestamp. It looks for a record whose timestamp equals
+    /// `bound`, the stream's highest timestamp, and began at the stream offset `from`.
     Bound {
         bound: i64,
         from: StreamOffset,
     },
-    /// No untrimmed record has the stream's highest timestamp, so a second scan checks the earlier
-    /// records.
+    /// The second scan for the highest timestamp, which checks the records before the start of the
+    /// first scan. It is needed if no untrimmed record has the stream's highest timestamp.
     Earlier,
 }
 
-/// A summary of the producers' timestamps in a stream's old appends, which store no bound. Old
-/// appends precede all others, so a complete summary stays valid.
+/// A summary of the producers' timestamps in a stream's *old appends*: those written before appends
+/// stored the stream's highest timestamp so far. Old appends precede all other appends, so a
+/// complete summary stays valid as the stream grows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OldRecords {
-    /// The stream offset at which the scan of old appends continues.
+    /// The stream offset of the first record that this summary does not cover yet.
     next: StreamOffset,
     highest_ms: i64,
-    /// The largest amount by which a record's timestamp exceeds the time of its entry.
+    /// The largest amount by which a record's timestamp exceeds the timestamp of its log entry.
     lead_ms: i64,
     has_met_bound: bool,
 }
 
 impl OldRecords {
-    /// Whether all old records of `stream` have been scanned.
+    /// Whether this summary covers all old appends of `stream`, so that no further scan is needed.
     #[must_use]
     pub fn is_complete(&self, stream: &Stream) -> bool {
         self.has_met_bound || self.next >= stream.next_offset()
     }
 
-    /// Whether the scan has found an old record with a timestamp.
+    /// Whether this summary includes any record with a timestamp.
     #[must_use]
     pub fn exist(&self) -> bool {
         self.highest_ms > 0
     }
 
-    /// Scans about `max_bytes` of further records.
+    /// Extends this summary by scanning about `max_bytes` more of the stream's old appends.
     ///
     /// # Errors
     /// The log cannot be read. The progress so far is kept.
@@ -131,14 +135,16 @@ impl OldRecords {
         }
     }
 
-    /// The lowest bound of an append that can have a timestamp of at least `since`.
+    /// The bound (highest timestamp so far) at which a search for timestamps of at least `since`
+    /// must begin. It can be below `since`, because records of old appends can exceed their bound.
     fn lowest_bound(&self, since: i64) -> i64 {
         if since <= self.highest_ms { since.saturating_sub(self.lead_ms) } else { since }
     }
 }
 
 impl TimeSearch {
-    /// Like [`TimeSearch::open_with`], for a stream without old appends.
+    /// Like [`TimeSearch::open_with`], for a stream in which every append stores the highest
+    /// timestamp so far, so that no `OldRecords` summary is needed.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -248,8 +254,8 @@ impl TimeSearch {
     }
 }
 
-/// Opens a cursor at the first untrimmed record of the first entry whose bound (see the module's
-/// documentation) is at least `since`.
+/// Opens a cursor at the first untrimmed record of the first log entry whose bound is at least
+/// `since`. The bound is the stream's highest timestamp up to that entry.
 fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
     let (cursor, _) = StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?;
     Ok(cursor)
@@ -279,7 +285,7 @@ mod tests {
     use crate::testing::{START, TestNode};
     use crate::workers::archive::reader::RecordReader;
 
-    /// A record's log offset, and its timestamps by the producer's clock and by that of the append.
+    /// A record's log offset and its two timestamps: the producer's, then the time of the append.
     type Written = (LogOffset, [i64; 2]);
 
     struct Log {
@@ -311,12 +317,13 @@ mod tests {
             Arc::clone(self.node.replica.streams().named(name).expect("created"))
         }
 
-        /// Writes an entry with an append for each slice. 0 stands for a record without metadata.
+        /// Writes one log entry. Each slice in `appends` becomes one append, and lists the
+        /// timestamps of its records. The timestamp 0 stands for a record without metadata.
         fn append(&mut self, name: &str, appends: &[&[i64]]) -> Vec<Written> {
             for timestamps in appends {
                 let mut builder = GroupBuilder::new();
                 let mut meta = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
-                // The leader must overwrite a highest timestamp that the client has set.
+                // Set a wrong highest timestamp, as a client might. The leader must overwrite it.
                 StreamHead::set_highest_timestamp(&mut meta, 3);
                 for ms in *timestamps {
                     meta.extend(if *ms == 0 { Vec::new() } else { RecordFields::default().encode(*ms) });
@@ -354,7 +361,8 @@ mod tests {
             (search.found(), steps)
         }
 
-        /// Compares searches with `written`, after each trim of the stream and of the log.
+        /// Checks the results of searches against the records in `written`, for every possible trim
+        /// of the stream and of the log.
         fn check(&self, name: &str, written: &[Written]) {
             let own_trims = (0..=written.len() as u64).map(|first| (StreamOffset(first), LogOffset::ZERO));
             let log_trims = (1..=self.end.0).map(|log_first| (StreamOffset::ZERO, LogOffset(log_first)));

@@ -17,12 +17,13 @@ use crate::workers::archive::footprint::{self, Piece};
 use crate::workers::archive::live::{Keeper, LiveRecords};
 use crate::workers::archive::reader::RecordReader;
 
-/// The disk space that some streams use: their records with headers, and for a fork also the
-/// inherited records that the source has trimmed or dropped.
+/// The disk space that a set of streams uses: their records with headers. A fork is also charged
+/// for the records that it inherited from its source stream, once the source has trimmed them or is
+/// dropped.
 ///
-/// The stream table has no sizes of single records. So it gives only an upper bound for inherited
-/// records, and for a stream that a trim of the log has cut. [`Tally::sample`] replaces these
-/// bounds with estimates, and takes compression into account.
+/// The stream table does not store the sizes of single records. So it gives only an upper bound for
+/// inherited records, and for a stream that lost records to a trim of the log. [`Tally::sample`]
+/// replaces these bounds with estimates, and takes compression into account.
 #[derive(Debug, Default)]
 pub struct Tally {
     counted: u64,
@@ -30,22 +31,26 @@ pub struct Tally {
     log_first: LogOffset,
     streams: Vec<Arc<Stream>>,
     last_id: u64,
-    /// The part of `counted` that scheduled records take or will take.
+    /// The share of the bytes in `counted` that is due to records scheduled for later delivery,
+    /// including the copies that delivery will make.
     scheduled: u64,
 }
 
-/// Records that must be read to learn their size.
+/// A range of records whose size the stream table knows only as an upper bound. A better estimate
+/// requires reading them.
 #[derive(Debug)]
 struct Uncertain {
-    /// A stream through which at least some of the records can be read.
+    /// A stream from which at least some of the records can be read: their own stream, or a fork
+    /// that inherited them.
     stream: Arc<Stream>,
     offsets: Range<StreamOffset>,
     bytes_max: u64,
 }
 
 impl Tally {
-    /// Adds up the disk space of the streams in `own`, which are a subset of the table `streams`.
-    /// `record_bytes_max` is the size limit of a record. `log_first` is the log's first offset.
+    /// Adds up the disk space of the streams that `own` lists. `streams` is the table of all
+    /// streams. `record_bytes_max` is the size limit of a record. `log_first` is the log's first
+    /// offset.
     pub fn of<'a>(
         streams: &Streams,
         own: impl Iterator<Item = &'a Arc<Stream>>,
@@ -57,7 +62,8 @@ impl Tally {
 
         for stream in own {
             tally.add_own(stream);
-            // Scheduled records count twice, because delivery copies them into this stream.
+            // Records that are scheduled for later delivery count twice: they are stored once until
+            // they are due, and delivery then copies them into this stream.
             let scheduled = streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
             tally.counted += scheduled;
             tally.scheduled += scheduled;
@@ -100,7 +106,8 @@ impl Tally {
         let has_trimmed = part.offsets.start < source.first_offset();
         let mut payload_max = if has_trimmed { source.info.bytes - source.kept_bytes() } else { 0 };
 
-        // The untrimmed records of an undropped source are charged to the source, not to the fork.
+        // While the source stream exists, its untrimmed records count against its own usage. They
+        // count against the fork only once the source is dropped.
         if source.info.is_dropped {
             payload_max += source.kept_bytes();
         } else {
@@ -113,13 +120,14 @@ impl Tally {
         self.uncertain.push(part);
     }
 
-    /// An upper bound of the disk space.
+    /// An upper bound of the streams' disk space in bytes. Reads no records.
     #[must_use]
     pub fn bytes_max(&self) -> u64 {
         self.uncertain.iter().map(|part| part.bytes_max).fold(self.counted, u64::saturating_add)
     }
 
-    /// An estimate of the disk space, from samples of the records. Blocks on the disk.
+    /// Estimates the streams' disk space in bytes, by reading samples of their records. Blocks on
+    /// the disk.
     #[must_use]
     pub fn sample(mut self, reader: &RecordReader) -> u64 {
         self.uncertain.sort_by_key(|part| Reverse(part.bytes_max));
@@ -130,7 +138,8 @@ impl Tally {
         self.bytes_max().min(self.measure_compressed(reader).unwrap_or(u64::MAX))
     }
 
-    /// The space that the streams take in the log and the archive; `None` if nothing is archived.
+    /// The bytes that the streams take in the log and, compressed, in the archive; `None` if
+    /// nothing is archived.
     fn measure_compressed(&self, reader: &RecordReader) -> Option<u64> {
         let list = Some(reader.list()).filter(|list| !list.files.is_empty())?;
         let live = LiveRecords::returned_by(&self.streams, self.last_id).trimmed(self.log_first);
@@ -149,7 +158,8 @@ impl Tally {
 
 impl Uncertain {
     /// Estimates the records' size by stratified sampling: splits the untrimmed offsets into equal
-    /// ranges, and extrapolates from the first entry of each. `None` if the records cannot be read.
+    /// ranges, and extrapolates from the first log entry in each range. `None` if the records
+    /// cannot be read.
     fn sample(&self, entries: &mut Entries<'_>) -> Option<u64> {
         let Uncertain { stream, offsets, .. } = self;
         if offsets.start < stream.first_offset() {
@@ -176,22 +186,24 @@ impl Uncertain {
     }
 }
 
-/// The [upper bound](Tally::bytes_max) of the disk space of the streams in `own`.
+/// An [upper bound](Tally::bytes_max) of the bytes that the streams listed by `own` take on disk.
 pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
     Tally::of(streams, own, record_bytes_max, LogOffset::ZERO).bytes_max()
 }
 
-/// The offset of the first record that `stream` has not inherited.
+/// The offset of the first record that was appended to `stream` itself: the fork point for a fork,
+/// otherwise 0.
 fn own_first(stream: &Stream) -> StreamOffset {
     stream.info.source.map_or(StreamOffset::ZERO, |source| StreamOffset(source.next_offset()))
 }
 
-/// Together with [`STRATA`], this limits one estimate to about a thousand reads.
+/// Maximum number of streams that one estimate samples. With [`STRATA`] reads per stream, an
+/// estimate takes at most about a thousand reads.
 const SAMPLED_STREAMS_MAX: usize = 64;
 const STRATA: u64 = 16;
 
-/// Total size of the dead letter streams that count against the quota of the client that created
-/// `source`; 0 if that client is an admin.
+/// Total size in bytes of all dead letter streams that belong to the same client as the stream
+/// `source`, and so count against that client's quota. Returns 0 if an admin created `source`.
 #[must_use]
 pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
@@ -232,7 +244,7 @@ mod tests {
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
     }
 
-    /// Appends ten records of `size` bytes, in entry 2.
+    /// Appends ten records of `size` bytes to the stream, all in the log entry with index 2.
     fn fill(streams: &mut Streams, (id, name): (u64, &str), size: usize) {
         let (head, mut builder) = (StreamHead { name: name.to_owned(), ..StreamHead::default() }, GroupBuilder::new());
         builder.push(&head.encode(), &vec![0; size]).expect("small");

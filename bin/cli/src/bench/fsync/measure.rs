@@ -96,7 +96,7 @@ impl Figures {
     }
 }
 
-/// The median of some measurements, and the bounds of their middle half.
+/// The lower quartile, median and upper quartile of some measurements.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quartiles {
     pub(super) low: f64,
@@ -105,7 +105,7 @@ pub(super) struct Quartiles {
 }
 
 impl Quartiles {
-    /// All zero if there are no values.
+    /// Computes the quartiles of `values`. All are zero if `values` is empty.
     pub(super) fn of(mut values: Vec<f64>) -> Quartiles {
         values.sort_by(f64::total_cmp);
         let outside = values.len().saturating_sub(1) / 4;

@@ -56,7 +56,7 @@ pub(super) struct Fsync {
     /// zero-filled files, raw only
     #[arg(long, value_name = "N", conflicts_with = "full", value_parser = clap::value_parser!(u32).range(1..=64))]
     writers: Option<u32>,
-    /// The total size of the raw files that are written in turns
+    /// The total size of the raw files that are measured together
     #[arg(long, value_name = "BYTES", default_value = "256M", value_parser = graven_node::config::parse_size)]
     size: u64,
     /// Seconds for each method and batch size; without --full limited to 20 s in total
@@ -128,7 +128,8 @@ struct Session {
     deadline: Instant,
     warnings: Vec<String>,
     stop: Stop,
-    /// Groups of cases to measure. Groups run in sequence; the cases of a group are interleaved.
+    /// The cases (sync method and initial file state) to measure, in groups. Groups run in
+    /// sequence; the cases of a group are interleaved.
     plan: Vec<Vec<Case>>,
     progress: Progress,
     /// The total amount of work, in the units of [`Case::weight`]. Scales the progress bar.
@@ -217,7 +218,7 @@ impl Session {
         Ok(Report { place: self.place, warnings: self.warnings, raw, wal })
     }
 
-    /// Measures these cases in turns, at each batch size.
+    /// Measures `cases` at each batch size, interleaved in short time slices.
     fn compare(&mut self, cases: &[Case]) -> CliResult<Vec<Measured>> {
         let file_bytes = (self.size / cases.len() as u64).next_multiple_of(LARGEST_BATCH as u64);
         let mut subjects = Vec::new();
@@ -243,7 +244,8 @@ impl Session {
                 }
             }
 
-            // Limits a turn to half a segment, so that a log writes only to prepared segments.
+            // Limit each time slice to half a segment of writes, so that a log writes only to
+            // segments that were zero-filled beforehand.
             let max_batches = self.segment_bytes / 2 / batch_bytes as u64;
             take_turns(players, self.time_for(share), max_batches, &self.stop)?;
             self.weight_left -= share;
@@ -252,7 +254,8 @@ impl Session {
         Ok(results)
     }
 
-    /// Creates the files of a case. Warns and returns `None` if the file system lacks its method.
+    /// Creates the raw file for `case`, and a log if the log can write in the same way. Warns and
+    /// returns `None` if the file system does not support the case's sync method.
     fn prepare(&mut self, case: Case, file_bytes: u64) -> CliResult<Option<Subject>> {
         let name = case.method.name();
         let dir = self.subdirectory(&format!("raw-{name}"))?;
@@ -267,7 +270,8 @@ impl Session {
         Ok(Some(Subject { case, raw, log }))
     }
 
-    /// Sets the batch size of a subject, and returns empty rows for its figures.
+    /// Sets the batch size of the raw file and the log in `subject`. Returns an empty result row
+    /// for each.
     fn begin(&mut self, subject: &mut Subject, batch_bytes: usize) -> CliResult<Measured> {
         let Case { method, prepared } = subject.case;
         subject.raw.begin(batch_bytes)?;
@@ -305,8 +309,9 @@ impl Session {
         Ok(dir)
     }
 
-    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, the
-    /// result is capped at a proportional part of the time left until the benchmark's deadline.
+    /// How long to measure the next batch size: `--seconds` multiplied by `share`, the total weight
+    /// of the measured cases. Without `--full`, the result is capped at a proportional part of the
+    /// time left until the benchmark's deadline.
     fn time_for(&self, share: u32) -> Duration {
         let wanted = self.each * share;
         if self.full {
@@ -378,7 +383,7 @@ fn segment_bytes(size: u64) -> u64 {
     (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
-/// A sync method on a file that was prepared in a certain way.
+/// One configuration to measure: a sync method, and the initial state of the file.
 #[derive(Clone, Copy)]
 struct Case {
     method: Method,
@@ -390,25 +395,27 @@ impl Case {
         Method::ALL.into_iter().flat_map(|method| Prepared::ALL.map(|prepared| Case { method, prepared }))
     }
 
-    /// The setting with which the log writes like this case, if there is one.
+    /// The `wal.sync` setting under which graven's log uses this sync method and initial file
+    /// state. `None` if the log never uses this combination.
     fn log_sync(self) -> Option<SyncMethod> {
         log::sync_method(self.method).filter(|_| self.prepared == Prepared::ZeroFill)
     }
 
-    /// The relative measuring time: 2 if a log is measured besides the raw file, otherwise 1.
+    /// This case's relative share of the measuring time: 2 if both a raw file and a log are
+    /// measured, 1 for a raw file alone.
     fn weight(self) -> u32 {
         if self.log_sync().is_some() { 2 } else { 1 }
     }
 }
 
-/// The open files of a case.
+/// The raw file and, if applicable, the log on which one `Case` is measured.
 struct Subject {
     case: Case,
     raw: RawFile,
     log: Option<LogTarget>,
 }
 
-/// The results of a case at one batch size.
+/// The results for the raw file and the log of one `Case`, at one batch size.
 struct Measured {
     raw: Row,
     log: Option<Row>,

@@ -1,4 +1,5 @@
-//! Measures several files and logs in turns, so that a disk whose speed varies affects all alike.
+//! Interleaves the measurements of several files and logs, so that variations in the disk's speed
+//! affect all of them alike.
 
 use std::time::{Duration, Instant};
 
@@ -7,26 +8,29 @@ use rand::seq::SliceRandom;
 use super::measure::{Figures, Stop, Target};
 use crate::error::CliResult;
 
-/// The longest turn. Short turns give many rounds, within each of which the disk changes little.
+/// Maximum time for which one file or log is written before the next gets its turn. Short turns
+/// give many rounds, and the disk's speed changes little within a round.
 const TURN: Duration = Duration::from_millis(10);
 /// Minimum number of rounds. Fewer would give an unreliable median and understate the spread.
 const MIN_ROUNDS: u32 = 3;
 
-/// A file or log, and the figures that its turns add to.
+/// A file or log that is measured in turns with others, and its accumulated results.
 pub(super) struct Player<'a> {
     pub(super) target: &'a mut dyn Target,
     pub(super) figures: &'a mut Figures,
 }
 
-/// Runs whole rounds for about `time`. In a round, each player writes for one turn of at most
-/// `max_batches`. The rates at one position in all figures are therefore from the same round.
+/// Measures the files and logs in `players` in rounds, for about `time`. In each round, every
+/// player gets one turn and writes at most `max_batches` batches. So the n-th sync rate of every
+/// player comes from the same round.
 pub(super) fn take_turns(mut players: Vec<Player<'_>>, time: Duration, max_batches: u64, stop: &Stop) -> CliResult {
     let Some(turn) = time.checked_div(MIN_ROUNDS * players.len() as u32) else { return Ok(()) };
 
     let begin = Instant::now();
     let mut rounds = 0;
     while rounds < MIN_ROUNDS || begin.elapsed() < time {
-        // In a fixed order, one player would always inherit the work that another left to the disk.
+        // Shuffle each round. In a fixed order, the disk's leftover work from one file would always
+        // slow down the same next file.
         players.shuffle(&mut rand::rng());
         for player in &mut players {
             player.figures.slice(player.target, turn.min(TURN), max_batches, stop)?;

@@ -14,7 +14,8 @@ pub(super) const TOO_GOOD: f64 = 100_000.0;
 /// A sync rate (per second) that an SSD reaches only if its write cache does not have to be
 /// flushed.
 const CACHED: f64 = 5_000.0;
-/// The smallest gain for which another sync method is recommended, however steady the disk is.
+/// The minimum speedup (0.15 is 15 %) for which another sync method is recommended, even if the
+/// measurements have no noise.
 const MIN_GAIN: f64 = 0.15;
 
 /// The measured sync rates of one sync method at one batch size.
@@ -32,20 +33,24 @@ impl Sample {
     }
 }
 
-/// The log's speed with one sync method, relative to another method in the same rounds.
+/// The log's speed with one sync method, relative to a baseline method that was measured in
+/// alternation with it.
 #[derive(Debug)]
 struct Comparison {
     method: Method,
-    /// 0.2 means 20 % faster: the median of the rounds, as a geometric mean over all batch sizes.
+    /// The speedup over the baseline method; 0.2 means 20 % faster. Computed as the median over the
+    /// rounds for each batch size, and then the geometric mean of those medians.
     gain: f64,
-    /// The interquartile range of the gain, averaged in the same way.
+    /// The interquartile range of the speedup across the rounds. Each quartile is a geometric mean
+    /// over all batch sizes.
     spread: f64,
-    /// Whether the smallest batch was slower in at least three rounds of four.
+    /// Whether, at the smallest batch size, this method was slower than the baseline method in at
+    /// least three quarters of the rounds.
     slows_single_appends: bool,
 }
 
 impl Comparison {
-    /// `None` unless both methods were measured.
+    /// Compares the sync method `method` with `baseline`. `None` unless `log` has samples of both.
     fn of(log: &[Sample], method: Method, baseline: Method) -> Option<Comparison> {
         let samples = |method| log.iter().filter(move |sample| sample.method == method);
         let mut by_batch = Vec::new();
@@ -92,7 +97,7 @@ impl Comparison {
 #[derive(Debug)]
 pub(super) struct Verdict {
     method: Method,
-    /// The other sync methods against the default.
+    /// A comparison of each other sync method with the default method.
     alternatives: Vec<Comparison>,
     /// The recommended sync method's measurements at the smallest and the largest batch size.
     single: Sample,
@@ -118,8 +123,8 @@ impl Verdict {
         let [default, others @ ..] = Method::OF_LOG;
         let alternatives = Vec::from_iter(others.into_iter().filter_map(|other| Comparison::of(log, other, default)));
 
-        // A method must also clearly beat the best one so far, or noise would choose between two
-        // equally good ones.
+        // To be recommended, a sync method must clearly beat both the default and the best method
+        // so far. Otherwise noise would decide between two equally good methods.
         let mut method = default;
         for winner in alternatives.iter().filter(|alternative| alternative.is_clear_win()) {
             if Comparison::of(log, winner.method, method)?.is_clear_win() {
@@ -208,7 +213,8 @@ mod tests {
         Place { filesystem: filesystem.to_owned(), device, mount_options: options.to_owned(), write_cache }
     }
 
-    /// A method with these rates for single appends, and a tenth of them for large batches.
+    /// Two samples for `method`: one with the sync rates `rates` for single appends, and one with a
+    /// tenth of those rates for large batches.
     fn samples(method: Method, rates: [f64; 5]) -> Vec<Sample> {
         vec![
             Sample { method, batch_bytes: 512, rates: rates.to_vec() },
@@ -216,7 +222,8 @@ mod tests {
         ]
     }
 
-    /// The verdict if the default method makes 1,000 single appends a second in every round.
+    /// The verdict as JSON when the samples `others` compete with a default method that has a
+    /// steady 1,000 single appends per second.
     fn verdict(others: &[Vec<Sample>]) -> Value {
         let log = [samples(Method::Fdatasync, [1000.0; 5]), others.concat()].concat();
         Verdict::of(&place("ext4", "rw"), &log, &log).expect("a verdict").json()

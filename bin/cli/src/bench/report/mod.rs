@@ -24,7 +24,7 @@ use crate::error::{CliResult, Failure};
 use crate::out::note;
 use crate::{Global, context, out};
 
-/// Run all benchmarks and write a page with each figure beside its limit
+/// Run all benchmarks and write a page that compares each result with the best possible
 #[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Example: graven bench report --output report\n\nWrites README.md and charts into the directory. The disk of the working directory is measured.\nA failed measurement is shown as failed, in JSON as null, and the command then ends with an error.\nIn JSON, ratio is figure / limit; share is the same for rates and its inverse for times.\nA full run takes some minutes and temporarily up to 10 GB of disk space."
@@ -99,7 +99,8 @@ impl Report {
         for warning in &warnings {
             note(global, format_args!("warning: {warning}"));
         }
-        // Every benchmark begins with this note, but the page is read without it.
+        // Repeat the warning about an unoptimised build on the report's page, because a reader of
+        // the page does not see the terminal output.
         warnings.extend(crate::version::SLOW_BUILD.map(str::to_owned));
 
         let found = context::block_on(global, measure(self, &wanted, &mut warnings, global))?;

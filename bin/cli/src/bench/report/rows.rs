@@ -5,8 +5,8 @@ use serde_json::Value;
 
 pub(super) struct Row {
     pub(super) what: &'static str,
-    /// The arguments of `graven bench`. `TIME` stands for the measured seconds, `MISSED` for the
-    /// bytes that a follower misses.
+    /// The arguments of `graven bench`, with two placeholders. `TIME` is the number of seconds to
+    /// measure. `MISSED` is the number of bytes that a restarted follower must catch up on.
     pub(super) command: &'static str,
     pub(super) unit: Unit,
     pub(super) figure: fn(&Value) -> Option<f64>,

@@ -27,7 +27,8 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     }
     found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs client`");
 
-    // A node that turns this client away may well be the leader.
+    // Do not report a missing leader if a node has refused this client's connection, because that
+    // node may be the leader.
     let is_turned_away = cluster.refused.is_some() || !cluster.busy.is_empty();
     if cluster.status.leader.is_none() && !is_turned_away {
         no_leader(&cluster.status.nodes, found);
@@ -106,7 +107,8 @@ fn consumers(cluster: &ClusterFacts, found: &mut Found) {
     }
 }
 
-/// The recovery point may be this much older than two intervals of uploads.
+/// The bucket counts as lagging if its recovery point is older than two upload intervals plus this
+/// margin.
 const BUCKET_SLACK_MS: u64 = 30_000;
 
 fn bucket(cluster: &ClusterFacts, found: &mut Found) {
@@ -195,7 +197,8 @@ fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
 /// space of dropped and trimmed streams. Silent if nearly all of the log is live.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
-    // The leader reports a record once any stream was dropped, even if that space is free again.
+    // Skip the finding if less than an eighth of the log could be freed. The leader reports its
+    // oldest needed record after any stream was dropped, even if that stream's space is free again.
     if log_bytes.saturating_sub(*stream_bytes) < log_bytes / 8 {
         return;
     }
@@ -354,12 +357,12 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     }
     match (text_of(node, FIRST_CERTIFICATE_EXPIRES), text_of(node, CERTIFICATE_WARNING)) {
         (Some(first), Some(warning)) => {
-            // Times in this format sort as text.
+            // Both times are in RFC 3339 format, so they can be compared as strings.
             let now = UnixTime(i64::try_from(now_ms / 1000).unwrap_or(i64::MAX)).to_string();
             found.add(if first < &*now { Level::Error } else { Level::Warning }, "certificate", name, warning, RENEW);
         }
         (Some(_), None) => {}
-        // Nodes of earlier versions do not judge their certificates.
+        // Nodes of earlier versions send no certificate warning, so check the expiry date here.
         (None, _) => {
             let certificate = format!("the certificate of {}", node.name);
             found.certificate(

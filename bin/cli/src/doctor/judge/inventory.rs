@@ -1,4 +1,5 @@
-//! Findings about snapshots and states with too few copies.
+//! Findings about snapshots, of applications or of the embedded state machine, that too few members
+//! have.
 
 use graven_protocol::inventory::Shortfall;
 

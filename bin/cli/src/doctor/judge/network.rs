@@ -70,5 +70,6 @@ fn leader_zones(voters: &[&NodeStatus], found: &mut Found) {
     }
 }
 
-/// A round trip that causes a warning: the longest supported one, and a margin for queues.
+/// The round-trip time that causes a warning: the longest that graven supports, plus a margin for
+/// queueing.
 const LONG_ROUND_TRIP_MS: u64 = 1000;

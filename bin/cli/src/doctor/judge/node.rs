@@ -13,7 +13,8 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Foun
     let health = &node.health;
 
     if let Some(place) = &health.place {
-        // Under retention, a node writes far more than it keeps.
+        // Cap the estimated growth at the size of the node's log and archive. When retention
+        // deletes old records, a node writes far more than it keeps.
         let archived = number(status, "archive_bytes").unwrap_or(0);
         let kept = status.bytes.map_or(u64::MAX, |log| log + archived);
         found.place(name, place, Some(Growth { bytes: health.written_bytes.min(kept), ms: health.uptime_ms }));
@@ -49,7 +50,8 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Foun
         found.add(Level::Warning, "socket_buffers", Some(name), what, advice);
     }
 
-    // Older nodes count all elections since their start, including planned transfers.
+    // Older nodes report only their total elections since startup, including planned leadership
+    // transfers. For those nodes, use the average per hour.
     let hours = health.uptime_ms.div_ceil(3_600_000).max(1);
     let elections = number(status, RECENT_ELECTIONS).unwrap_or(health.elections / hours);
     if elections >= ELECTIONS_MIN {
@@ -147,5 +149,6 @@ fn number(status: &NodeStatus, field: &str) -> Option<u64> {
 /// A node that wins this many elections within an hour causes a warning. A cluster's first start
 /// plus a single crash stay below this threshold.
 const ELECTIONS_MIN: u64 = 3;
-/// The age of an unsynced write at which `/readyz` fails too.
+/// A disk is reported as stalled if a write has waited this long to be synced. The node's `/readyz`
+/// fails at the same threshold.
 const STALLED_MS: u64 = 5000;

@@ -1,11 +1,12 @@
-//! Findings about the tables that all callers share.
+//! Findings about nearly full replicated tables (keys, locks and so on), which all clients share.
 
 use graven_protocol::tables::TableUsage;
 
 use super::{Found, Level};
 
-/// Warns of a table that is three quarters full, because it then refuses callers that exceed their
-/// share. Skips tables that evict idle rows, which are full in normal use.
+/// Warns of each replicated table that is at least three quarters full. Such a table refuses
+/// additions from clients that exceed their quota. Skips tables that evict idle rows, because those
+/// are full in normal use.
 pub(super) fn judge(tables: &[TableUsage], found: &mut Found) {
     for TableUsage { name, used, limit, evicts } in tables {
         if *evicts || *used < limit / 4 * 3 {

@@ -22,7 +22,7 @@ const HAS_COMPACTION: u8 = 4;
 const HAS_REMOVALS: u8 = 8;
 /// Checkpoint flag: the number of records of the newest append is known.
 const HAS_NEWEST_COUNT: u8 = 16;
-/// Checkpoint flag: the stream's mark tells where in the log its trimmed records ended.
+/// Checkpoint flag: the encoding includes the log offset at which the stream's trimmed records end.
 const HAS_TRIMMED_END: u8 = 32;
 const KNOWN_EXTENSIONS: u8 = HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS | HAS_NEWEST_COUNT | HAS_TRIMMED_END;
 

@@ -31,8 +31,9 @@ pub(crate) struct StreamAppend<'a> {
     meta: &'a [u8],
     /// See [`StreamHead::highest_timestamp`].
     highest_ms: Option<i64>,
-    /// Whether the header has a [`StreamHead::previous_count`]. Only then does the stream keep this
-    /// append's count, so that older software can read the checkpoints of lower feature levels.
+    /// Whether the header has a [`StreamHead::previous_count`]. Only then does the stream store
+    /// this append's number of records. At lower feature levels it must not, so that older software
+    /// can read the checkpoints.
     is_counted: bool,
 }
 
@@ -56,7 +57,7 @@ impl<'a> StreamAppend<'a> {
         })
     }
 
-    /// The highest timestamp of the append's records, which are in `group`.
+    /// The highest record timestamp of this append. `group` holds the append's records.
     fn highest_in(&self, group: &Group, now_ms: u64) -> i64 {
         let mut highest = Clock::Producer.timestamp_of(self.meta, now_ms);
         if self.count > 1 {

@@ -22,7 +22,8 @@ pub(crate) struct Schedules {
     /// For each hidden stream with waiting scheduled records: the earliest due time, and the
     /// stream's id.
     waiting: SharedSet<(u64, u64)>,
-    /// The same streams, by the place of their oldest record in the log.
+    /// For each hidden stream with waiting scheduled records: the log position of its oldest
+    /// record, and the stream's id.
     by_place: SharedSet<(LogPosition, u64)>,
 }
 
@@ -70,12 +71,13 @@ impl Streams {
         self.waiting_from((0, 0))
     }
 
-    /// Like [`Streams::waiting`], from a due time and an id on.
+    /// Like [`Streams::waiting`], but starts at `first`, a pair of due time and stream id.
     pub(crate) fn waiting_from(&self, first: (u64, u64)) -> impl Iterator<Item = &Arc<Stream>> {
         self.summary.schedules.waiting.range_from(&first).filter_map(|(_, id)| self.latest(*id))
     }
 
-    /// The one of [`Streams::waiting`] whose records begin earliest in the log.
+    /// The hidden stream whose oldest record is earliest in the log, among those with waiting
+    /// records ([`Streams::waiting`]).
     pub(crate) fn oldest_waiting(&self) -> Option<&Arc<Stream>> {
         self.latest(self.summary.schedules.by_place.first()?.1)
     }

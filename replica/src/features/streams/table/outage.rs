@@ -13,7 +13,8 @@ use crate::features::streams::partitions::expiring_partitions;
 impl Streams {
     /// Postpones the expiry of each stream with a time to live by `ms` milliseconds.
     pub(super) fn exclude_idle_time(&mut self, index: Index, ms: u64, now_ms: u64) {
-        // An idle leader logs the time as an outage of no length.
+        // An outage of length 0 changes nothing. An idle leader writes such an entry only to put a
+        // timestamp into the log.
         if ms == 0 {
             return;
         }
@@ -24,9 +25,10 @@ impl Streams {
         }
     }
 
-    /// Applies the second entry of an outage, which covers what [`Streams::exclude_idle_time`] does
-    /// not: replays, and the other partitions of topics with a time to live. A topic's expiry
-    /// compares the last use of all its partitions.
+    /// Extends by `ms` the timeouts that [`Streams::exclude_idle_time`] leaves out after an outage:
+    /// the time for which already read records are kept, and the time to live of a topic's
+    /// partitions 1 and up. Those partitions matter because a topic's expiry depends on the last
+    /// use of all its partitions.
     pub(super) fn extend_replays(&mut self, index: Index, ms: u64, now_ms: u64) {
         for id in Vec::from_iter(self.summary.replays.iter().map(|(_, id)| *id)) {
             self.update(index, id, |row| row.extend_replays(ms, now_ms));
@@ -36,7 +38,8 @@ impl Streams {
         }
     }
 
-    /// The streams that `part` covers; none if no outage could affect any stream.
+    /// The streams in the range of the outage part `part`. Empty if no stream has a timeout that an
+    /// outage could affect.
     pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = &'a Arc<Stream>> {
         let has_timeouts = !self.summary.ending.is_empty() || !self.summary.replays.is_empty();
         let first = part.first_stream().filter(|_| has_timeouts);
@@ -44,7 +47,8 @@ impl Streams {
         later.take_while(|(id, _)| part.ends_after(&Position::Stream(**id))).map(|(_, row)| row)
     }
 
-    /// Does the work of both entries of an outage, for the streams that `part` covers.
+    /// Applies an outage to the streams in the range of `part`: postpones their expiry, and extends
+    /// the time for which they keep already read records.
     pub(super) fn exclude_part(&mut self, index: Index, part: &OutagePart) {
         for row in Vec::from_iter(self.rows_in(part).cloned()) {
             if row.replay_end_ms().is_some() {

@@ -53,7 +53,8 @@ impl<D: Disk> Archiver<D> {
         Timing { log_bytes: timing.log_bytes.min((space / 3).max(self.segment_bytes)), drops_files: true, ..timing }
     }
 
-    /// The uploaded files that are older than the newest `local_bytes`.
+    /// The uploaded files that need not stay on the disk: those that are not among the newest
+    /// `local_bytes` bytes of the archive.
     pub(super) fn cold_files(&self, list: &FileList) -> BTreeSet<FileId> {
         let mut cold = BTreeSet::new();
         let mut newer_bytes = 0;
@@ -86,7 +87,8 @@ impl<D: Disk> Archiver<D> {
         self.placement.is_some_and(|placement| archive.findings.names(placement.cluster, Name::Archive(file.id)))
     }
 
-    /// Evicts some cold files, or else fetches one file that is not cold any more.
+    /// Evicts some of the `cold` files, which need not stay on the disk. If there is none to evict,
+    /// fetches back one evicted file that is not in `cold`.
     pub(super) fn place(
         &mut self,
         task: &ArchiveTask,
@@ -140,18 +142,20 @@ impl<D: Disk> Archiver<D> {
 
         assert_eq!(self.indexes.get(&file.id), Some(&true), "the index of {key} is not durable");
         assert!(!has_copy || self.is_at_home(list, file), "{key} is not in this cluster's folder");
-        // Power fails here: both files exist, and the next start repeats the eviction.
+        // After a power failure here, both the index and the whole file exist, and the next start
+        // repeats the eviction.
         self.remove_whole(|id| *id == file.id).map_err(Unfetched::Disk)?;
         self.records.reopen(file.id);
         Ok(true)
     }
 
-    /// Fetches a whole file from the bucket, if it leaves room for the log and the reserve.
+    /// Fetches a whole file from the bucket, if enough disk space remains for the log and the
+    /// reserve files.
     fn maybe_warm(&mut self, task: &ArchiveTask, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
         let list = task.archive.list();
         let mut spare = SPARE_SEGMENTS * self.segment_bytes;
-        // Without `local_bytes`, a fetched file is never dropped, and a restored archive may exceed
-        // the disk. So leave room for the log to grow.
+        // If `local_bytes` sets no limit, a fetched file is never evicted, and a restored archive
+        // may be larger than the disk. So leave room for the log to grow.
         if self.placement.is_some_and(|placement| placement.local_bytes == u64::MAX) {
             spare += task.timing.log_bytes.saturating_sub(self.records.log().stats().bytes).min(list.bytes());
         }

@@ -55,7 +55,7 @@ const RECOUNTS_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     pass: Option<Pass>,
-    /// When the last compaction pass began and ended, and the usual start of the next pass.
+    /// When the last compaction pass began and ended, and when the next regular pass is due.
     began_ms: u64,
     ended_ms: u64,
     next_ms: u64,

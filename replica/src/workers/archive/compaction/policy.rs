@@ -80,8 +80,8 @@ impl<'a> Policies<'a> {
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset from which no append of a compacted stream begins in the main class. Their
-    /// later appends are all archived in the compacted class.
+    /// The log offset at which the compacted streams have all switched file class. Their appends
+    /// from this offset on are archived in files of the compacted class, not of the main class.
     pub(super) fn main_class_end(&self) -> LogOffset {
         let last_append = self.by_stream.values().filter_map(|policy| policy.stream.compacted_since().offset()).max();
         last_append.map_or(LogOffset::ZERO, LogOffset::next)

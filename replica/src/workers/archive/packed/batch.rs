@@ -249,7 +249,8 @@ impl ArchivedBatch {
         let batch =
             ArchivedBatch { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
 
-        // Readers build frames from these numbers.
+        // Validate the decoded offsets, index, term and counts, because readers build frames from
+        // them.
         let is_valid = log_offset.0.max(number.0).checked_add(count)? <= MAX_INDEX
             && (1..=MAX_INDEX).contains(&index.0)
             && term > 0

@@ -177,7 +177,7 @@ impl Row {
     }
 }
 
-/// The lower of two links or times, of which zero means none.
+/// The minimum of two log positions or timestamps, ignoring a zero, which means "none".
 fn lowest<T: Ord + Default>(one: T, other: T) -> T {
     if one == T::default() || other == T::default() { one.max(other) } else { one.min(other) }
 }

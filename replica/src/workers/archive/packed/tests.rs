@@ -14,7 +14,7 @@ use crate::workers::bucket::listing::Listing;
 use crate::workers::bucket::objects::Base;
 use crate::workers::bucket::restore::LogWalk;
 
-/// Up to five changed bytes in one of several parts, which may also be truncated.
+/// A mutation of one part of a file or object: up to five changed bytes, and possibly a truncation.
 #[derive(Debug)]
 struct Change {
     part: Index,
@@ -33,7 +33,7 @@ impl Change {
     }
 }
 
-/// With `GRAVEN_LONG=1`, there are a hundred times as many cases.
+/// Calls `read` with 1,000 random mutations, or with 100,000 if `GRAVEN_LONG=1` is set.
 fn for_changes(read: &dyn Fn(&Change)) {
     let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 100_000 } else { 1000 };
     let config = Config { cases, failure_persistence: None, ..Config::default() };
@@ -77,7 +77,7 @@ fn changed(file: &ArchiveFile, bytes: &[u8], change: &Change) -> Option<PackedFi
 
 #[test]
 fn randomly_changed_packed_files_are_decoded_or_refused() {
-    // A block of the stream `filler` has little but payload.
+    // Skip the files of the stream `filler`: their blocks are nearly all payload.
     for (file, bytes) in Golden::load().files().into_iter().filter(|(file, _)| file.first_offset < LogOffset(9)) {
         for_changes(&|change| {
             let Some(file) = changed(&file, &bytes, change) else { return };

@@ -1,16 +1,19 @@
-//! Finds a log offset in each stream of a set, and decides whether a trim has passed it there.
+//! Finds a reader's next record in each stream of a set, given the reader's log offset. Also
+//! decides whether records of the stream were trimmed before the reader got them.
 //!
 //! A reader has lost records of a stream exactly if the stream's last trimmed record was at or
-//! after the reader's log offset. That record may be deleted, so its log offset comes from:
+//! after the reader's log offset. That record may already be deleted, so its log offset is derived
+//! from the data that remains:
 //!
 //! | stream | source |
 //! |---|---|
-//! | keeps no record | its row: the position and the size of the newest append |
-//! | keeps records | the first kept append: the position and the size of the previous one |
-//! | is compacted | its mark, because the previous append may be compacted instead of trimmed |
+//! | keeps no record | the stream table, which has the position and size of the newest append |
+//! | keeps records | the first kept append, which has the previous append's position and size |
+//! | is compacted | the stream's `Mark`: the previous append may be compacted, not trimmed |
 //!
-//! The size is unknown for an append from before feature level 14, or of more than 65,535 records.
-//! Such an append counts as unread unless the log shows that it ends before the reader's offset.
+//! An append's size is unknown if it was written before feature level 14, or has more than 65,535
+//! records. Such an append counts as unread unless the log shows that it ends before the reader's
+//! offset.
 
 use std::sync::Arc;
 
@@ -22,24 +25,26 @@ use crate::workers::streams::directory::Entries;
 use crate::workers::streams::part::{Before, Found, Start};
 use crate::workers::streams::reader::StreamCursor;
 
-/// A reader's log offset.
+/// A reader's position in a set of streams: a log offset, with cached lookups around that offset.
 pub(super) struct Position {
     log_offset: LogOffset,
     horizon: LogOffset,
-    /// A lower bound of the log offset at which the entry with the reader's next record begins.
+    /// A lower bound of the first log offset of the entry that contains the reader's next record.
     entry_begins: LogOffset,
-    /// Looked up lazily, because that may decode a block of every stream in an archive file.
+    /// The append that contains the record at `log_offset`. Looked up lazily, because the lookup
+    /// may decode a block of every stream in an archive file.
     within: Option<Within>,
 }
 
-/// The append to a stream that contains the record at a [`Position`].
+/// Which append to a stream, if any, contains the record at the reader's log offset ([`Position`]).
 #[derive(Clone, Copy)]
 enum Within {
-    /// The append at this log position.
+    /// The record is in the append at this log position.
     Append(LogPosition),
-    /// No append that begins before the position.
+    /// The record is not in any append that begins before the reader's log offset.
     Nothing,
-    /// Any earlier append, because the records at and just before the position are deleted.
+    /// The record may be in any append that begins before the reader's log offset. The log cannot
+    /// tell which, because the record and its predecessor are deleted.
     Unknown,
 }
 
@@ -63,8 +68,8 @@ impl Position {
         Ok(Position { log_offset, horizon, entry_begins, within: None })
     }
 
-    /// Opens a cursor at the reader's next record in one stream. Also returns the records that the
-    /// reader has lost there.
+    /// Opens a cursor at the reader's next record in one stream. Also returns a `Loss` if records
+    /// of that stream were trimmed before the reader got them.
     pub(super) fn open(
         &mut self,
         entries: &mut Entries<'_>,
@@ -79,7 +84,9 @@ impl Position {
             Misses::Nothing => false,
             Misses::FromFloor => true,
             Misses::FromPosition => {
-                // Beyond the stream's own first offset, only a trim of the log removes records.
+                // The log offset at which the trimmed records end. If the cursor is beyond the
+                // stream's first offset, only a trim of the log can have removed the records in
+                // between.
                 let trimmed_end =
                     if to > stream.first_offset() { Some(entries.first_offset) } else { stream.trimmed_end() };
                 trimmed_end.is_none_or(|end| end > self.log_offset) && self.may_precede(entries, stream, found)?
@@ -88,8 +95,8 @@ impl Position {
         Ok((cursor, is_lost.then(|| Loss { stream: stream.info.name.clone(), to })))
     }
 
-    /// Whether the record before `found` may be at or after this position. Without `found`, the
-    /// stream's last record is checked.
+    /// Whether the stream's record just before `found` may lie at or after the reader's log offset.
+    /// If `found` is `None`, checks the stream's last record instead.
     fn may_precede(
         &mut self,
         entries: &mut Entries<'_>,
@@ -103,7 +110,8 @@ impl Position {
             Before::Append(place) => place,
         };
 
-        // The append has no more records than the stream had at its end.
+        // The size of the append at `place` is unknown. It is at most the number of records that
+        // the stream had after that append.
         let count_max = found.map_or(stream.next_offset(), |found| found.next).since(StreamOffset::ZERO);
         if place.offset_or_zero().saturating_add(count_max) <= self.log_offset {
             return Ok(false);
@@ -136,13 +144,15 @@ impl Within {
             return Ok(append.map_or(Within::Nothing, |append| Within::Append(append.place)));
         }
 
-        // Appends that a trim has passed are deleted whole, so one that is left has ended here.
+        // The record at `log_offset` is deleted. Trimmed appends are deleted whole, so if the
+        // previous record still exists, its append ends before `log_offset`.
         Ok(if directory(log_offset.saturating_sub(1))?.is_some() { Within::Nothing } else { Within::Unknown })
     }
 }
 
-/// Whether one of `streams` may have had the record at `log_offset`, which is before `horizon`.
-/// Meant for a record that the streams do not return, because it may be trimmed or compacted.
+/// Whether the record at `log_offset` may have belonged to one of `streams`. `log_offset` must be
+/// before `horizon`. Use this for a record that reading the streams does not return: a trim or
+/// compaction may have removed it.
 ///
 /// # Errors
 /// The log cannot be read.

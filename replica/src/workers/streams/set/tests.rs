@@ -7,7 +7,8 @@ use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::testing::{START, TestNode};
 use crate::workers::archive::reader::RecordReader;
 
-/// A record's log offset, stream and stream offset. Its payload is the log offset.
+/// A record's log offset, stream name and stream offset. In these tests, each record's payload
+/// contains its log offset.
 type Seen = (LogOffset, String, StreamOffset);
 
 struct Log {
@@ -20,7 +21,7 @@ struct Log {
 const NAMES: [&str; 4] = ["a", "b", "c", "other"];
 
 impl Log {
-    /// 30 entries with up to seven appends each, of up to three records.
+    /// Creates a log of 30 entries. Each entry has up to seven appends of up to three records each.
     fn new() -> Log {
         let disk = SimDisk::new(1);
         let node = TestNode::start(&disk, 1, START);
