@@ -2,19 +2,19 @@
 //! that may use it.
 //!
 //! The constants stand in the order of the table in `docs/operate/upgrade.md`. Each group of
-//! constants begins with a `// Table:` comment that quotes the table's name for the feature. A test
+//! constants begins with a comment that quotes the table's name for the feature. A test
 //! compares these comments with the table.
 
 /// The highest cluster feature level that this software supports.
 pub const FEATURE_LEVEL: u32 = 14;
 
-// Table: cursors of the log
+// The manual calls this feature: cursors of the log
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub const NAMES_LEVEL: u32 = 2;
 /// The lowest feature level at which every node can decode a follower's status report.
 pub const REPORTS_LEVEL: u32 = 2;
 
-// Table: shorter checkpoints
+// The manual calls this feature: shorter checkpoints
 /// The lowest feature level at which all members can read checkpoints with delta-encoded sessions.
 pub const DELTAS_LEVEL: u32 = 3;
 
@@ -22,59 +22,59 @@ pub const DELTAS_LEVEL: u32 = 3;
 /// The lowest feature level at which a leader reports which nodes store each snapshot.
 pub const HOLDERS_LEVEL: u32 = 3;
 
-// Table: `graven fence set`
+// The manual calls this feature: `graven fence set`
 /// The lowest feature level at which a client may explicitly set the minimum fencing token for
 /// appends.
 pub const FENCE_LEVEL: u32 = 4;
 
-// Table: tokens
+// The manual calls this feature: tokens
 /// The lowest feature level at which all nodes support access tokens.
 pub const TOKENS_LEVEL: u32 = 5;
 
-// Table: idempotency keys
+// The manual calls this feature: idempotency keys
 /// The lowest feature level at which all nodes support idempotency keys.
 pub const IDEMPOTENCY_KEYS_LEVEL: u32 = 5;
 
-// Table: appends over HTTP through followers
+// The manual calls this feature: appends over HTTP through followers
 /// The lowest cluster feature level at which every node accepts appends forwarded by another node.
 pub const FORWARD_LEVEL: u32 = 5;
 
-// Table: keys
+// The manual calls this feature: keys
 /// The lowest cluster feature level at which nodes serve the key-value store.
 pub const KEYS_LEVEL: u32 = 5;
 
-// Table: locks and elections
+// The manual calls this feature: locks and elections
 /// The lowest feature level at which nodes support locks.
 pub const LOCKS_LEVEL: u32 = 6;
 
-// Table: streams
+// The manual calls this feature: streams
 /// The lowest feature level at which nodes support streams.
 pub const STREAMS_LEVEL: u32 = 6;
 
-// Table: calls of embedded programs
+// The manual calls this feature: calls of embedded programs
 /// The lowest cluster feature level at which clients can call the application that embeds the
 /// nodes.
 pub const CALLS_LEVEL: u32 = 6;
 
-// Table: retention and cursors of streams
+// The manual calls this feature: retention and cursors of streams
 /// The lowest feature level at which a stream can have its own retention and first offset.
 pub const STREAM_RETENTION_LEVEL: u32 = 7;
 
-// Table: work queues
+// The manual calls this feature: work queues
 /// The lowest feature level at which streams have cursors, the stored read positions on which work
 /// queues are built.
 pub const WORK_LEVEL: u32 = 7;
 
-// Table: restricted callers
+// The manual calls this feature: restricted callers
 /// The lowest feature level at which all nodes enforce scopes, which restrict an access token or a
 /// session to certain streams, keys and locks.
 pub const SCOPES_LEVEL: u32 = 7;
 
-// Table: shares
+// The manual calls this feature: shares
 /// The lowest cluster feature level at which table rows store their owner, for per-client quotas.
 pub const SHARES_LEVEL: u32 = 7;
 
-// Table: outages do not count for `--ttl`
+// The manual calls this feature: outages do not count for `--ttl`
 /// The lowest feature level at which all nodes understand the log entries that postpone the expiry
 /// of streams and idempotency keys by the length of an outage.
 pub const IDLE_TIME_LEVEL: u32 = 7;
@@ -83,55 +83,55 @@ pub const IDLE_TIME_LEVEL: u32 = 7;
 /// The lowest feature level at which nodes accept requests of the generic type `Operation`.
 pub const OPERATIONS_LEVEL: u32 = 7;
 
-// Table: Kafka clients
+// The manual calls this feature: Kafka clients
 /// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
 pub const KAFKA_LEVEL: u32 = 8;
 
-// Table: audit log, receipts
+// The manual calls this feature: audit log, receipts
 /// The lowest feature level at which a cluster has an audit log and issues signed receipts for
 /// appends.
 pub const AUDIT_LEVEL: u32 = 8;
 
-// Table: an uncompressed archive
+// The manual calls this feature: an uncompressed archive
 /// The lowest feature level at which the log may be archived.
 pub const ARCHIVE_LEVEL: u32 = 8;
 
-// Table: reading topics and prefixes
+// The manual calls this feature: reading topics and prefixes
 /// The lowest feature level at which a node serves subscriptions to sets of streams.
 pub const STREAM_SETS_LEVEL: u32 = 9;
 
-// Table: headers above 64 KiB
+// The manual calls this feature: headers above 64 KiB
 /// The lowest feature level at which a record's metadata may exceed
 /// [`MAX_META_BYTES`](graven_frame::MAX_META_BYTES).
 pub const LARGE_META_LEVEL: u32 = 9;
 
-// Table: prefixes with `*`
+// The manual calls this feature: prefixes with `*`
 /// The lowest feature level at which all nodes can decode an access token's scope that ends with
 /// the wildcard `*`.
 pub const WILDCARDS_LEVEL: u32 = 9;
 
-// Table: HTTP offsets that name their stream
+// The manual calls this feature: HTTP offsets that name their stream
 /// The lowest feature level at which the read positions given to HTTP clients include the stream's
 /// id. Every node must understand such a position first, because a client may resume at any node.
 pub const STREAM_POSITIONS_LEVEL: u32 = 9;
 
-// Table: one Kafka group name for several callers
+// The manual calls this feature: one Kafka group name for several callers
 /// The lowest feature level at which several teams can use the same Kafka consumer group name. Each
 /// client with a restricted scope is a team, and all other clients form one team.
 pub const TEAMS_LEVEL: u32 = 9;
 
-// Table: removal of lost archive files
+// The manual calls this feature: removal of lost archive files
 /// The lowest feature level at which the archive table records which files contain only stream
 /// records.
 pub const STREAM_FILES_LEVEL: u32 = 9;
 
-// Table: a separate last attempt in queues
+// The manual calls this feature: a separate last attempt in queues
 /// The lowest feature level at which all nodes understand three commands of work queues: to retry a
 /// failing record in isolation, to take a cursor over from a consumer group, and to end the leases
 /// of workers.
 pub const ISOLATION_LEVEL: u32 = 9;
 
-// Table: outages do not count for Kafka groups
+// The manual calls this feature: outages do not count for Kafka groups
 /// The lowest feature level at which all nodes understand the log entries that postpone the expiry
 /// of consumer groups, replays and workers' leases by the length of an outage.
 pub const OUTAGE_LEVEL: u32 = 9;
@@ -144,48 +144,48 @@ pub const FAIR_EVENTS_LEVEL: u32 = 9;
 /// see [`StreamHead::highest_timestamp`](crate::streams::StreamHead::highest_timestamp).
 pub const RECORD_TIME_LEVEL: u32 = 9;
 
-// Table: transactions
+// The manual calls this feature: transactions
 /// The lowest feature level at which all nodes can read the log entries of transactions. Such an
 /// entry has a section with commands.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
 
-// Table: ordered queues
+// The manual calls this feature: ordered queues
 /// The lowest feature level at which queues can be [ordered](crate::topic_work::TakeOrdered).
 pub const ORDERED_LEVEL: u32 = 10;
 
-// Table: scheduled records
+// The manual calls this feature: scheduled records
 /// The lowest feature level at which a cluster has scheduled records.
 pub const SCHEDULED_LEVEL: u32 = 10;
 
-// Table: the compressed archive
+// The manual calls this feature: the compressed archive
 /// The lowest feature level at which the archive's files are compressed, live records are archived
 /// regularly, and streams are compacted.
 pub const PACKED_LEVEL: u32 = 11;
 
-// Table: uploads to a bucket
+// The manual calls this feature: uploads to a bucket
 /// The lowest feature level at which the leader writes to a bucket.
 pub const BUCKET_LEVEL: u32 = 12;
 
-// Table: refusing appends before disks are full
+// The manual calls this feature: refusing appends before disks are full
 /// The lowest feature level at which followers report their free space, and at which the leader
 /// refuses new data before a disk is full.
 pub const SPACE_LEVEL: u32 = 13;
 
-// Table: replays that notice compaction
+// The manual calls this feature: replays that notice compaction
 /// The lowest feature level at which streams record how far they are compacted.
 pub const COMPACTED_LEVEL: u32 = 13;
 
-// Table: findings that outlast elections
+// The manual calls this feature: findings that outlast elections
 /// The lowest feature level at which the leader replicates its findings: the list of objects in the
 /// bucket that are missing, damaged or refused.
 pub const FINDINGS_LEVEL: u32 = 13;
 
-// Table: append sessions over HTTP
+// The manual calls this feature: append sessions over HTTP
 /// The lowest feature level at which each client has a quota of append sessions, and at which the
 /// HTTP API offers append sessions.
 pub const SHARED_SESSIONS_LEVEL: u32 = 13;
 
-// Table: offsets of Durable Streams that detect a restore
+// The manual calls this feature: offsets of Durable Streams that detect a restore
 /// The lowest feature level at which each restore or recovery gives the log a new history id. The
 /// id lets a node recognise read positions from before the restore, whose offsets may have been
 /// reused.
@@ -199,41 +199,41 @@ pub const RESTORED_PRODUCERS_LEVEL: u32 = 13;
 /// an offset beyond the stream's end.
 pub const STALE_COMMITS_LEVEL: u32 = 13;
 
-// Table: outside authorities
+// The manual calls this feature: outside authorities
 /// The lowest feature level at which all nodes accept an external certificate authority, and store
 /// its certificate [`Chain`](crate::receipts::Chain)s.
 pub const OUTSIDE_AUTHORITY_LEVEL: u32 = 14;
 
-// Table: session ids that are not reused
+// The manual calls this feature: session ids that are not reused
 /// The lowest feature level at which session ids are random.
 pub const RANDOM_IDS_LEVEL: u32 = 14;
 
-// Table: watches of keys that resume
+// The manual calls this feature: watches of keys that resume
 /// The lowest feature level at which checkpoints contain the recent changes of keys.
 pub const KEY_HISTORY_LEVEL: u32 = 14;
 
-// Table: no stream created by a refused append
+// The manual calls this feature: no stream created by a refused append
 /// The lowest feature level at which every leader knows
 /// [`CreateForAppend`](crate::first_append::CreateForAppend).
 pub const FIRST_APPEND_LEVEL: u32 = 14;
 
-// Table: readers of topics that resume
+// The manual calls this feature: readers of topics that resume
 /// The lowest feature level at which each stream records the log offset at which its trimmed
 /// records ended; see [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count).
 pub const TRIMMED_END_LEVEL: u32 = 14;
 
-// Table: machines with their own store
+// The manual calls this feature: machines with their own store
 /// The lowest feature level at which an embedded state machine with its own durable store takes no
 /// periodic snapshots. Its snapshots are then written on demand, and an older node cannot request
 /// one.
 pub const STORES_LEVEL: u32 = 14;
 
-// Table: elections without a pause
+// The manual calls this feature: elections without a pause
 /// The lowest feature level at which an outage may be logged in several entries. Each entry
 /// postpones the expiry of some of the streams, consumer groups and workers' leases.
 pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 
-// Table: the end of uploads of snapshots
+// The manual calls this feature: the end of uploads of snapshots
 /// The lowest feature level at which the upload of a named snapshot can be withdrawn.
 pub const WITHDRAWAL_LEVEL: u32 = 14;
 
@@ -250,7 +250,7 @@ mod tests {
 
     /// The constants that follow one `//` comment in this file.
     struct Group<'a> {
-        /// The text after `// Table:`, which quotes the manual; `None` if the manual's table omits
+        /// The feature's name, quoted from the manual; `None` if the manual's table omits
         /// these constants.
         words: Option<&'a str>,
         levels: Vec<u32>,
@@ -260,7 +260,8 @@ mod tests {
         let mut groups = Vec::new();
         for line in include_str!("levels.rs").lines() {
             if line.starts_with("// ") {
-                groups.push(Group { words: line.strip_prefix("// Table: "), levels: Vec::new() });
+                groups
+                    .push(Group { words: line.strip_prefix("// The manual calls this feature: "), levels: Vec::new() });
             } else if line.starts_with("pub const ")
                 && let Some(group) = groups.last_mut()
             {

@@ -56,8 +56,8 @@ pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<J
 /// Calls `run` until it returns without a panic, or the node stops. `report` gets the problem to
 /// show during each pause.
 ///
-/// This suits work that rebuilds its state from the replica and the disk, and that only a leader
-/// does. A bug in such work would otherwise end one leader after the other.
+/// This suits work that rebuilds its state from the replica and the disk, and of which the
+/// leader does most. A bug in such work would otherwise end one leader after the other.
 fn restart_after_panics(stopped: &watch::Receiver<bool>, report: impl Fn(String), mut run: impl FnMut()) {
     let mut backoff = Backoff::new(RESTART_PAUSE_MIN, RESTART_PAUSE_MAX);
     while !*stopped.borrow() && catch_unwind(AssertUnwindSafe(&mut run)).is_err() {
