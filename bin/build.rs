@@ -16,9 +16,9 @@ fn main() {
     };
 
     let reflog = git.join("logs/HEAD");
-    // Let cargo watch a git file that does not change with commits, because each change would cause
-    // a rebuild. If the sources are moved out of the checkout, that file is missing, and cargo
-    // reruns this script.
+    // Make cargo rerun this script if the sources are moved out of the git checkout. To that end,
+    // watch a git file, which is missing after such a move. The file must not change with commits,
+    // or each commit would cause a rebuild.
     let Some(lasting) =
         ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|file| file.exists())
     else {

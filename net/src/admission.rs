@@ -295,8 +295,8 @@ mod tests {
     fn one_source_cannot_use_up_the_rate_of_others() {
         let (admission, start) = (admission(1000, 8, 40), Instant::now());
         let begun = |now| matches!(admission.decide(at(1), true, now), Decision::Accept(_));
-        // One host gets half of the burst of 40, or a quarter if both of its hashes select the same
-        // token bucket.
+        // The total burst is 40 handshakes. Each host is hashed to two token buckets with a quarter
+        // of that each. So a host gets 20, or 10 if it is hashed to the same bucket twice.
         let at_once = (0..100).filter(|_| begun(start)).count();
         assert!(at_once == 20 || at_once == 10, "{at_once}");
         assert!(matches!(admission.decide(at(1), false, start), Decision::Retry));

@@ -129,10 +129,9 @@ impl Future for FairTask {
         }
 
         if needs_permit {
-            // Schedule the release of the permit. `permit` is a waker that releases the permit when
-            // woken. `yield_now` wakes it after all other ready tasks have run and the socket was
-            // polled. This is done before the task is polled, so that a panic cannot leak the
-            // permit.
+            // Schedule the release of the permit, with a waker that releases it when woken.
+            // `yield_now` wakes that waker after all other ready tasks have run and the socket was
+            // polled. Do this before polling the task, so that a panic cannot leak the permit.
             let permit = Waker::from(self.schedule.clone());
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&permit));
         }

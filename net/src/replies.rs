@@ -10,9 +10,9 @@ use quinn::RecvStream;
 
 use crate::wire::{self, ReadMessageError};
 
-/// Sends a call or an operation. Returns the node's `CallReply`, and the answer bytes that follow
-/// the reply. The caller has already written the stream's first byte, its
-/// [`StreamKind`](graven_protocol::StreamKind).
+/// Sends a request to a node (an operation) or to its application (a call). Returns the
+/// `CallReply`, which says how the request ended, and the bytes of the result. The caller has
+/// already written the stream's first byte, its [`StreamKind`](graven_protocol::StreamKind).
 ///
 /// # Errors
 /// The stream was lost, or the reply is malformed. The node may have executed the request.

@@ -395,9 +395,9 @@ const ACK_EVERY: u32 = 10;
 /// retransmission of a lost final packet. With 2 ms, every small append got its own
 /// acknowledgement, which cost a packet, a timer and two wake-ups.
 const BULK_ACK_DELAY: Duration = Duration::from_millis(8);
-/// Maximum time for which a client delays its acknowledgements. It is short because on a bad
-/// network fewer than [`ACK_EVERY`] packets may be in flight, and then every round trip includes
-/// this delay.
+/// Maximum time for which a client delays its QUIC ACKs. An ACK is sent after [`ACK_EVERY`]
+/// packets, or after this delay. On a bad network fewer packets may be in flight, and then every
+/// ACK waits for the whole delay. So the delay is short.
 const CLIENT_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// The bandwidth-delay product of a path in bytes, at most [`WINDOW_BYTES_MAX`].

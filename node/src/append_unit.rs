@@ -17,16 +17,16 @@ use crate::refused::client_error;
 /// The results of several appends that were submitted together, in the order of the appends.
 pub type AppendResults = Vec<Result<Ack, Failure>>;
 
-/// Collects the replica's answers to a unit. They are sent when the last reference is dropped. An
-/// append without an answer by then has an unknown outcome.
+/// Collects the results of appends that one caller has submitted together. The results are sent
+/// when the last reference is dropped. An append without a result by then has an unknown outcome.
 #[derive(Debug)]
 pub(crate) struct Unit {
     answers: Mutex<Answers>,
     reply: Option<UnitReply>,
     limits: CallerLimits,
     caller: Arc<str>,
-    /// The bytes of the unit's appends, as charged to three budgets: those of the caller's ports,
-    /// of the caller, and of the node.
+    /// The memory reserved for these appends. It counts against three limits: the caller's limit
+    /// for HTTP and Kafka appends, the caller's total limit, and the node's limit.
     charges: Option<[byte_budget::Charge; 3]>,
 }
 
@@ -38,8 +38,8 @@ struct Answers {
 }
 
 impl Unit {
-    /// Creates a unit. `forbidden` lists the appends that were refused before submission, each with
-    /// its position in the unit and its error.
+    /// Creates the result collector for appends that are submitted together. `forbidden` lists the
+    /// position and error of each append that was refused before submission.
     pub(crate) fn new(
         reply: UnitReply,
         limits: CallerLimits,
@@ -58,9 +58,10 @@ impl Unit {
 
     /// Creates the handle through which the append at `position` is answered.
     ///
-    /// `refusal` is set if this node has refused the append, and submits only a placeholder so that
-    /// the replica can recognise a retry. If the replica rejects the placeholder with a conflict,
-    /// the caller gets `refusal` instead.
+    /// `refusal` is set if this node has refused the append. The append may be a retry of a stored
+    /// one, which must still succeed. So the node submits a placeholder, which the replica
+    /// acknowledges if it is a retry, and otherwise rejects with a conflict. The caller gets
+    /// `refusal` in place of that conflict.
     pub(crate) fn slot(self: &Arc<Unit>, client: u64, position: usize, refusal: Option<Failure>) -> Slot {
         Slot { unit: Arc::clone(self), client, position, refusal: refusal.map(Box::new) }
     }
@@ -96,8 +97,8 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Stores the replica's answer to this append, and returns the unit. The unit sends its results
-    /// only when its last reference is dropped.
+    /// Stores the replica's answer to this append. Returns the reference to the shared result
+    /// collector, which sends all results when its last reference is dropped.
     pub(crate) fn fill(self, answer: Result<Ack, Rejection>) -> Arc<Unit> {
         let mut answers = lock(&self.unit.answers);
         let result = match answer {

@@ -88,7 +88,8 @@ pub(crate) async fn look<T: Send + 'static>(
     seen.await.map_err(|_| stopping())
 }
 
-/// Like [`look`], but runs `compute` on the tables thread, so that it may scan whole tables.
+/// Runs `compute` on the replicated tables (keys, locks, cursors and so on). Unlike [`look`], it
+/// runs on a separate thread and does not delay heartbeats, so it may scan whole tables.
 ///
 /// # Errors
 /// The node is stopping.

@@ -64,9 +64,9 @@ pub struct NodeConfig {
     pub archive: ArchiveSection,
     pub bucket: Option<BucketSection>,
     pub snapshot: SnapshotSection,
-    /// `snapshot.keep_bytes`: how many bytes of log an embedded node retains before its state
-    /// machine's newest saved state. `None` stands for 64M, or a quarter of `snapshot.bytes` if
-    /// that is less.
+    /// `snapshot.keep_bytes`: how many bytes of log an embedded node retains although its state
+    /// machine has already saved their effect. `None` stands for 64M, or a quarter of
+    /// `snapshot.bytes` if that is less.
     pub snapshot_keep_bytes: Option<u64>,
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.

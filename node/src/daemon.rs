@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::errors::{Fatal, StartError};
 use super::metrics::Counter;
 
-/// Settings for running a node in the foreground that do not come from its configuration file.
+/// Options for running a node in the foreground. They are not part of the configuration file.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Options {

@@ -44,7 +44,8 @@ pub(crate) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<Index>) {
     (frames, Some(index))
 }
 
-/// Sends the scrubber the indexes of entries that a reader found damaged.
+/// A channel on which readers report damaged log entries, by index. The receiver is the scrubber,
+/// which repairs the entries.
 #[derive(Debug, Clone)]
 pub(crate) struct DamageReports(mpsc::Sender<Index>);
 

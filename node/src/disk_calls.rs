@@ -96,7 +96,8 @@ impl Waiter {
 }
 
 /// Releases this thread's permit for disk reads early, so that waiting for the bucket does not
-/// delay other disk reads. Returns the thread's kind.
+/// delay other disk reads. The returned `Waiter` decides how long this thread may wait for the
+/// bucket.
 pub(crate) fn release_permit() -> Waiter {
     drop(PERMIT.take());
     WAITER.get()

@@ -250,8 +250,9 @@ impl NodeHandle {
         *self.context.log.history.borrow()
     }
 
-    /// The time at which this log diverged from the history with the id `history`: all earlier
-    /// records are in both. Returns 0 if this log does not descend from that history.
+    /// Each restore or recovery begins a new *history* of the log, with a new id. Returns the time
+    /// at which this log diverged from the earlier history `history`: all older records are in
+    /// both. Returns 0 if this log never had that history.
     pub fn shared_before_ms(&self, history: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(ask::look(&self.context.log, move |replica| replica.histories().shared_before_ms(history)))
     }

@@ -38,9 +38,9 @@ pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     StatesKept { newest: offset(own.last()), oldest }
 }
 
-/// Lowers the snapshot offsets in `states` by the equivalent of `keep_bytes` of log. The replica
-/// trims and deletes the log up to the returned offsets, so `keep_bytes` of log remain for
-/// followers and subscribers.
+/// Lowers the offsets in `states`, so that `keep_bytes` of log before the state machine's newest
+/// snapshot are kept for followers and subscribers. The replica trims and deletes the log up to the
+/// returned offsets.
 pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64) -> StatesKept {
     let front = LogOffset(reader.base().next_offset);
     let points = entry_before(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
@@ -48,8 +48,8 @@ pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64)
 
     let end_bytes = points.last().map_or(0, |point| point.bytes);
     let tail = points.iter().rfind(|point| end_bytes.saturating_sub(point.bytes) >= keep_bytes);
-    // Do not go back beyond the log's first offset, however short the log is. The replica must
-    // still see that the log continues from the snapshot.
+    // Do not lower `newest` below the log's first offset, however short the log is. The replica
+    // would take that for a gap between the snapshot and the log.
     let newest = tail.map_or(front, |point| LogOffset(point.next_offset).max(front)).min(states.newest);
     StatesKept { newest, oldest: states.oldest.min(newest) }
 }

@@ -44,8 +44,9 @@ pub(crate) struct MovedPeers(Vec<MovedPeer>);
 #[derive(Debug, Clone)]
 struct MovedPeer {
     to: Peer,
-    // The member's addresses as the log had them at startup.
+    /// The member's address for peers, as the log had it at startup.
     old_peer_address: String,
+    /// The member's address for clients, as the log had it at startup.
     old_client_address: String,
 }
 

@@ -79,9 +79,9 @@ impl Statement {
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
     }
 
-    /// Computes the `Statement` for the records that a receipt names, from the log entry `frame`;
-    /// see [`LogCopy::compare`]. Returns `None` if compaction may have removed some of these
-    /// records, and `Some(None)` if the entry is complete but has no such append.
+    /// Computes what a receipt for `count` records at `log_offset` should say, from the log entry
+    /// `frame`; see [`LogCopy::compare`]. Returns `None` if compaction may have removed some of
+    /// these records. Returns `Some(None)` if the entry is complete but has no such append.
     pub fn about(frame: &Frame, log_offset: LogOffset, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)
@@ -102,8 +102,11 @@ impl Statement {
 }
 
 impl LogCopy<'_> {
-    /// Checks a receipt against this log copy. `entry` holds the receipt contents computed from the
-    /// log entry at the receipt's index, or `None` if the log copy lacks that entry.
+    /// Checks a receipt, a signed statement that an append is in the log, against this log copy.
+    ///
+    /// `entry` is what the receipt should say, according to the log entry at the receipt's index.
+    /// It is `None` if this copy lacks that entry, and `Some(None)` if the entry has no such
+    /// append.
     pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
         let index = Index(receipt.index);
         let (last_index, last_term, last_ms) = self.last;

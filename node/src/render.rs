@@ -149,8 +149,8 @@ pub struct Preview(pub usize);
 impl Preview {
     pub const WHOLE: Preview = Preview(usize::MAX);
 
-    /// Encodes the beginning of `bytes`: as text if the whole input is UTF-8, otherwise in base64.
-    /// Text is cut at a character boundary.
+    /// Encodes `bytes`, cut to at most `self.0` bytes. Returns text if the whole input is UTF-8,
+    /// and base64 otherwise. Text is cut at a character boundary.
     fn encode(self, bytes: &[u8]) -> Result<&str, String> {
         match std::str::from_utf8(bytes) {
             Ok(text) => {

@@ -1,7 +1,8 @@
 //! Schedules roll calls. In a roll call, a thread checks that the node's files still exist.
 //!
-//! A change of voters relies on the members' reports of which files they have. So a deletion must
-//! be noticed quickly, and a roll call follows every change of the data directory.
+//! Before it changes the voters, the leader checks that the cluster keeps its snapshots and archive
+//! files. It relies on each member's report of its files. A deleted file must therefore be noticed
+//! quickly, so a roll call follows every change of the data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};

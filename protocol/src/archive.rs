@@ -71,10 +71,12 @@ pub struct ArchiveProgress {
     pub front: u64,
     /// Sequence number of the archiving pass that wrote the newest archive file.
     pub step: u64,
-    /// A counter that grows while the leader works on the archive.
+    /// A counter that grows while the leader works on the archive, even in failed attempts. A
+    /// client compares two replies to see whether the leader is still working.
     pub work: u64,
-    /// The total size of the archive files. `raw_bytes` is the uncompressed size of their records.
+    /// The total size of the archive files.
     pub bytes: u64,
+    /// The uncompressed size of the records in the archive files.
     pub raw_bytes: u64,
     /// What the leader is waiting for before it can continue archiving, as a noun phrase.
     pub waits_for: Option<String>,
@@ -174,8 +176,9 @@ impl Operation for DescribeLocalCompacted {
 /// How far compaction has got. Both offsets only grow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compacted {
-    /// Compaction may have removed older records in favour of records before this offset. A reader
-    /// that stops before this offset may therefore miss a key.
+    /// A record before this offset may have caused compaction to remove older records with its key.
+    /// A reader that stops earlier may miss a key: the old record is gone, and the reader does not
+    /// reach the new one.
     pub end: u64,
     /// The offset after the highest tombstone that compaction has removed. A reader that resumes
     /// before this offset may miss the deletion of a key.
@@ -190,7 +193,9 @@ impl Compacted {
     }
 
     /// Decides whether a replay (a read of a compacted stream from its start) must continue beyond
-    /// the offset `end`. `moves` counts how often the replay's end has been extended already.
+    /// the offset `end`. It must if compaction may have removed a key's record in favour of one at
+    /// or after `end`. `moves` counts how often the replay's end has been extended already.
+    ///
     /// Returns the new end, or `None` if the replay has seen the value that every key had at `end`.
     ///
     /// # Errors
@@ -234,15 +239,16 @@ impl Operation for DescribeTombstones {
 pub struct RemovedTombstones {
     /// The offset after the highest removed tombstone.
     pub end: u64,
-    /// A counter that grows whenever tombstones are removed. `end` alone would not show every
-    /// removal, because a tombstone at a higher offset may already have been removed from another
-    /// stream.
+    /// A counter that grows whenever tombstones are removed. The field `end` does not always grow
+    /// then: in a set of streams it is the maximum over all streams, so a removal at a lower offset
+    /// leaves it unchanged.
     pub version: u64,
 }
 
 impl RemovedTombstones {
-    /// Checks that a reader can continue at the offset `next` without missing a tombstone. Only
-    /// removals since the report `earlier` count; the reader must be unaffected by older ones.
+    /// Checks that a reader can continue at the offset `next` without missing a tombstone.
+    /// `earlier` is a summary that the reader got before, and only removals since then are checked.
+    /// The caller must already know that older removals do not affect the reader.
     ///
     /// # Errors
     /// `conflict`, if a tombstone at or after `next` may have been removed since.

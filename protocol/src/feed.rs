@@ -46,7 +46,7 @@ pub enum Start {
         name: String,
         /// The stream's id, which distinguishes it from earlier streams with the same name.
         id: u64,
-        /// Where to start. Offsets count the stream's records, not the log's.
+        /// Where to start. An offset here is an offset within the stream, not a log offset.
         start: StreamStart,
     },
     /// A position in a set of streams. Use `Client::subscribe_topic` or `Client::subscribe_prefix`

@@ -69,8 +69,9 @@ pub struct FirstAppend {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Identity {
-    /// There is nothing to check in advance: either retries are not recognised, or the client uses
-    /// a session that it replaces on expiry.
+    /// The leader has nothing to check before it creates the stream. Either the append has no
+    /// protection against retries, or it uses a session that the client replaces on expiry. An
+    /// expired session is then no reason to refuse the new stream.
     #[default]
     Unchecked,
     /// The append has an idempotency key. Such keys are per stream, so a new stream has never seen

@@ -27,14 +27,14 @@ pub struct Shortfall {
     pub item: String,
     /// The number of running voters that have a copy.
     pub copies: u64,
-    /// The number of all voters.
+    /// The number of voters in the cluster, whether they are running or not.
     pub voters: u64,
     /// Whether no running member has a copy, not even a learner.
     pub is_lost: bool,
     /// The names of the running members, learners included, that report having no copy.
     pub lacking: Vec<String>,
-    /// Whether the missing file is a checkpoint that the leader must send to a follower. For a
-    /// checkpoint, the copies on other members are not counted.
+    /// Whether the missing file is a checkpoint that the leader must send to a follower. Only the
+    /// leader's own copy matters then, so `copies` is 0 even if other members have the checkpoint.
     pub is_checkpoint: bool,
 }
 

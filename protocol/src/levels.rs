@@ -18,7 +18,7 @@ pub const REPORTS_LEVEL: u32 = 2;
 /// The lowest feature level at which all members can read checkpoints with delta-encoded sessions.
 pub const DELTAS_LEVEL: u32 = 3;
 
-// Not in the table.
+// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which a leader reports which nodes store each snapshot.
 pub const HOLDERS_LEVEL: u32 = 3;
 
@@ -52,8 +52,8 @@ pub const LOCKS_LEVEL: u32 = 6;
 pub const STREAMS_LEVEL: u32 = 6;
 
 // The manual calls this feature: calls of embedded programs
-/// The lowest cluster feature level at which clients can call the application that embeds the
-/// nodes.
+/// The lowest feature level at which clients can send requests (calls) to an application that runs
+/// the nodes inside its own processes.
 pub const CALLS_LEVEL: u32 = 6;
 
 // The manual calls this feature: retention and cursors of streams
@@ -79,7 +79,7 @@ pub const SHARES_LEVEL: u32 = 7;
 /// of streams and idempotency keys by the length of an outage.
 pub const IDLE_TIME_LEVEL: u32 = 7;
 
-// Not in the table.
+// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which nodes accept requests of the generic type `Operation`.
 pub const OPERATIONS_LEVEL: u32 = 7;
 
@@ -122,21 +122,23 @@ pub const TEAMS_LEVEL: u32 = 9;
 
 // The manual calls this feature: removal of lost archive files
 /// The lowest feature level at which the archive table records which files contain only stream
-/// records.
+/// records. The stream table shows whether such a file is still needed, so an unneeded one can be
+/// removed from the archive even if it is lost or unreadable.
 pub const STREAM_FILES_LEVEL: u32 = 9;
 
 // The manual calls this feature: a separate last attempt in queues
-/// The lowest feature level at which all nodes understand three commands of work queues: to retry a
-/// failing record in isolation, to take a cursor over from a consumer group, and to end the leases
-/// of workers.
+/// The lowest feature level at which all nodes understand three commands of work queues. One gives
+/// a failing record its last attempt in isolation. One takes a cursor over from a consumer group.
+/// One ends the leases of workers.
 pub const ISOLATION_LEVEL: u32 = 9;
 
 // The manual calls this feature: outages do not count for Kafka groups
-/// The lowest feature level at which all nodes understand the log entries that postpone the expiry
-/// of consumer groups, replays and workers' leases by the length of an outage.
+/// The lowest feature level at which the time of an outage does not count towards the expiry of
+/// consumer groups, of workers' leases, or of records kept by `--keep-read`. All nodes then
+/// understand the log entries that postpone these expiries.
 pub const OUTAGE_LEVEL: u32 = 9;
 
-// Not in the table.
+// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which the audit log has a quota for each client. It needs a kind of
 /// audit event that older nodes do not understand.
 pub const FAIR_EVENTS_LEVEL: u32 = 9;
@@ -172,7 +174,8 @@ pub const BUCKET_LEVEL: u32 = 12;
 pub const SPACE_LEVEL: u32 = 13;
 
 // The manual calls this feature: replays that notice compaction
-/// The lowest feature level at which streams record how far they are compacted.
+/// The lowest feature level at which streams record how far they are compacted. A reader of a whole
+/// compacted stream can then detect that compaction has overtaken it.
 pub const COMPACTED_LEVEL: u32 = 13;
 
 // The manual calls this feature: findings that outlast elections
@@ -191,12 +194,12 @@ pub const SHARED_SESSIONS_LEVEL: u32 = 13;
 /// reused.
 pub const HISTORIES_LEVEL: u32 = 13;
 
-// Not in the table.
+// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which a Kafka producer's sequence numbers may have a gap after a
 /// restore. The producer cannot resend acknowledged batches that the restore has lost.
 pub const RESTORED_PRODUCERS_LEVEL: u32 = 13;
-/// The lowest feature level at which a consumer group's cursor stays in place if the group commits
-/// an offset beyond the stream's end.
+/// The lowest feature level at which a consumer group's cursor does not move when the group commits
+/// an offset beyond the stream's end. Below this level, the cursor moves to the end.
 pub const STALE_COMMITS_LEVEL: u32 = 13;
 
 // The manual calls this feature: outside authorities
@@ -213,31 +216,35 @@ pub const RANDOM_IDS_LEVEL: u32 = 14;
 pub const KEY_HISTORY_LEVEL: u32 = 14;
 
 // The manual calls this feature: no stream created by a refused append
-/// The lowest feature level at which every leader knows
+/// The lowest feature level at which a stream is created for its first append only if that append
+/// passes the leader's checks. Clients request this with
 /// [`CreateForAppend`](crate::first_append::CreateForAppend).
 pub const FIRST_APPEND_LEVEL: u32 = 14;
 
 // The manual calls this feature: readers of topics that resume
 /// The lowest feature level at which each stream records the log offset at which its trimmed
-/// records ended; see [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count).
+/// records ended; see [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count). A
+/// reader of a topic can then resume right after a trimmed append.
 pub const TRIMMED_END_LEVEL: u32 = 14;
 
 // The manual calls this feature: machines with their own store
 /// The lowest feature level at which an embedded state machine with its own durable store takes no
-/// periodic snapshots. Its snapshots are then written on demand, and an older node cannot request
-/// one.
+/// periodic snapshots. It writes a snapshot only when another node requests one. Older nodes cannot
+/// send that request, so they depend on the periodic snapshots.
 pub const STORES_LEVEL: u32 = 14;
 
 // The manual calls this feature: elections without a pause
-/// The lowest feature level at which an outage may be logged in several entries. Each entry
-/// postpones the expiry of some of the streams, consumer groups and workers' leases.
+/// The lowest feature level at which the leader may split its work after an outage over several log
+/// entries. Outages do not count towards expiry, so each entry postpones the expiry of some of the
+/// streams, consumer groups and workers' leases.
 pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 
 // The manual calls this feature: the end of uploads of snapshots
-/// The lowest feature level at which the upload of a named snapshot can be withdrawn.
+/// The lowest feature level at which the unfinished upload of a named snapshot can be withdrawn,
+/// for example because the leader that received it is gone.
 pub const WITHDRAWAL_LEVEL: u32 = 14;
 
-// Not in the table.
+// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which a Kafka consumer group keeps its generation number after its
 /// last member has left.
 pub const LAST_GENERATION_LEVEL: u32 = 14;

@@ -86,7 +86,7 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
 /// A session id has two parts, and this is the bit position at which the upper part starts. The
-/// upper part is a tag that identifies a client with a restricted scope, and is 0 for other
-/// clients. The lower part is random. Below feature level 14, it is instead the index of the log
-/// entry that opened the session.
+/// upper part is a tag of the client; before [`levels::SHARED_SESSIONS_LEVEL`] it is 0 unless the
+/// client is restricted. The lower part is random. Below feature level 14, it is instead the index
+/// of the log entry that opened the session.
 pub const SESSION_TAG_SHIFT: u32 = 44;

@@ -62,7 +62,7 @@ pub struct NewMember {
 pub enum MemberRole {
     /// Receives the log and has no vote.
     Learner,
-    /// Receives the log and votes.
+    /// Receives the log and has a vote.
     Voter,
     /// Becomes a voter in the current membership change.
     Joining,

@@ -35,8 +35,9 @@ pub enum Reason {
         /// The sequence number that the producer must use next.
         expected: u64,
     },
-    /// The refusal is ambiguous: it means a duplicate or a gap, or that a leader of release 0.1.4
-    /// or earlier has no room for another stream. [`Reason::from_stored`] tells which.
+    /// The refusal is ambiguous. The producer's sequence number may be a duplicate, or may leave a
+    /// gap. Or a leader of release 0.1.4 or earlier may have no room for another stream.
+    /// [`Reason::from_stored`] tells which.
     SequenceOrFull,
     /// A Kafka producer's batch is a duplicate. The original was stored so long ago that the leader
     /// has forgotten its offset.
@@ -73,8 +74,8 @@ pub enum Numbering {
 }
 
 impl Numbering {
-    /// The `Numbering` of a request in the HTTP protocol Durable Streams, which may name a
-    /// producer.
+    /// Returns `Numbering::Producer` if a request names a `producer`, and `Numbering::None`
+    /// otherwise. This is for requests in the HTTP protocol Durable Streams.
     #[must_use]
     pub fn of(producer: Option<&Producer>) -> Numbering {
         producer.map_or(Numbering::None, |producer| Numbering::Producer { sequence: producer.sequence })
@@ -101,8 +102,8 @@ impl Failure {
             (Numbering::Producer { sequence }, Some(last_sequence)) if last_sequence >= sequence => {
                 Reason::Duplicate { last_sequence }
             }
-            // A Kafka batch never creates a stream, so its `limit` cannot mean that the table of
-            // streams is full.
+            // Here the failure's detail `limit` is the expected sequence number. For a Kafka batch
+            // it cannot be the size of a full table of streams, because a batch creates no stream.
             (Numbering::Producer { .. } | Numbering::Kafka, Some(expected)) => Reason::Gap { expected },
             (Numbering::Kafka, None) if self.number("next_offset").is_some() => Reason::StoredBatch,
             (Numbering::None, Some(_)) => Reason::TableFull,

@@ -49,7 +49,9 @@ pub struct SpaceUse {
     /// of the kind `others`, which sums up the unlisted items.
     pub holds: Vec<Hold>,
     /// Compacted topics whose `max.compaction.lag.ms` is below the node's setting `archive.after`.
-    /// They shorten how far back a point-in-time restore reaches. The list may be incomplete.
+    /// The whole log is then archived earlier. That shortens how far back a point-in-time
+    /// restore from a backup directory reaches, because it can stop only after the archived
+    /// records. The list may be incomplete.
     pub hurried_topics: Vec<String>,
 }
 

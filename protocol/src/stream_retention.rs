@@ -144,9 +144,11 @@ impl Operation for DescribeLocalStream {
     type Reply = Option<StreamDetails>;
 }
 
-/// Asks the leader for the oldest record that is still needed, which keeps the log from being
-/// trimmed further. The reply is `None` if that record is unknown or archived, or if there is no
-/// space to reclaim from deleted or trimmed streams.
+/// Asks the leader why the log is not trimmed further. The reply describes the oldest record that
+/// retention still keeps.
+///
+/// The reply is `None` if that record is unknown or archived. It is also `None` if no stream was
+/// dropped or trimmed, because no disk space then waits to be freed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeFront;
 

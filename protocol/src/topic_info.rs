@@ -32,8 +32,8 @@ pub struct PartitionInfo {
     pub next_offset: u64,
     /// The size of all records that were ever appended.
     pub bytes: u64,
-    /// The size of the records that were not trimmed from this partition. A trim of the whole log
-    /// does not lower this number.
+    /// The size of the partition's records, less those trimmed from the partition itself. Records
+    /// that only a trim of the whole log has removed are still counted.
     pub kept_bytes: u64,
 }
 
@@ -72,8 +72,8 @@ pub struct TopicInfo {
     pub partitions: u32,
     /// The number of records that were ever appended.
     pub appended: u64,
-    /// The number of records that were not trimmed from the topic's partitions. A trim of the whole
-    /// log does not lower this number.
+    /// The number of the topic's records, less those trimmed from its partitions. Records that only
+    /// a trim of the whole log has removed are still counted.
     pub kept_records: u64,
     /// The total size of the topic's untrimmed records.
     pub kept_bytes: u64,

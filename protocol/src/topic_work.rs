@@ -170,8 +170,8 @@ impl Operation for TakeOrdered {
 pub struct TakenFromTopic {
     /// The partition from which the records were taken; 0 if no records were taken.
     pub partition: u32,
-    /// The records taken. `is_drained` is set only if every partition is closed and all its records
-    /// are acknowledged.
+    /// The records taken. `taken.is_drained` is set only if every partition is closed and all its
+    /// records are acknowledged.
     pub taken: Taken,
     /// Whether the work queue has too many unfinished records. It then delivers no new records
     /// until some are finished.

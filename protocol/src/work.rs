@@ -208,8 +208,8 @@ pub struct TakeWork {
 impl Operation for TakeWork {
     const NAME: &'static str = "work.take";
     const ROLE: Role = Role::Append;
-    // If `Terms::take` is 0 and the reply is lost, the taken records are redelivered only after
-    // their lease expires.
+    // A retry is safe even if the request has no sequence number (`Terms::take` is 0). Such a retry
+    // takes other records. Those in the lost reply are redelivered after their lease expires.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = Taken;
 }

@@ -38,9 +38,10 @@ pub(crate) struct SpaceWatch {
     next_attempt: Tick,
 }
 
-/// How long a follower may be silent before the leader counts its disk as full. This applies only
-/// while some node's disk is full. A longer wait would give clients timeouts instead of clear
-/// refusals. A shorter wait would mistake late heartbeat replies on a busy machine for silence.
+/// How long a follower may be silent before the leader stops counting on that follower's free
+/// space. This applies only while some node's disk is full. A longer wait would give clients
+/// timeouts instead of clear refusals. A shorter wait would mistake late heartbeat replies on a
+/// busy machine for silence.
 const SILENT_US: u64 = 1_000_000;
 /// How long a leader with a full disk tries to transfer leadership before it refuses appends. Long
 /// enough for a follower to catch up, and shorter than the timeouts of most clients.

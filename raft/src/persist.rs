@@ -22,8 +22,8 @@ pub(crate) struct Pending {
     pub(crate) started: Tick,
 }
 
-/// Records which alarms were raised and which actions were taken during the current disk stall. It
-/// is reset when a disk write completes again.
+/// The alarms raised and the actions taken during the current disk stall. They are reset when a
+/// disk write completes again.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DiskWatch {
     stalled: bool,

@@ -91,8 +91,11 @@ impl Core {
     /// Ignored if `to` is not a follower.
     ///
     /// `bytes` is the bandwidth-delay product of the connection, which only the driver can measure.
-    /// The window is never smaller than [`crate::Config::window_bytes`]. If the product exceeds the
-    /// maximum size of one append, the follower may also catch up without a rate limit.
+    /// The window is never smaller than [`crate::Config::window_bytes`].
+    ///
+    /// A follower that is catching up is normally limited to one append in flight. That limit is
+    /// lifted if `bytes` exceeds the maximum size of one append, because the connection would be
+    /// mostly idle.
     pub fn set_window(&mut self, to: NodeId, bytes: u64) {
         if let Some(at) = self.follower_at(to) {
             self.progress[at].window_bytes = bytes.max(self.config.window_bytes);

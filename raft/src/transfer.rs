@@ -56,8 +56,8 @@ impl Core {
     }
 
     /// Extends the deadline of a leadership transfer to at least four round trips from now. Called
-    /// after each commit, because the entries in flight take a long time on a slow link. The
-    /// extensions cannot go on forever, because a transfer blocks new proposals.
+    /// after each commit, because the entries in flight take a long time on a slow link. No cap is
+    /// needed: a transfer blocks new proposals, so the commits come to an end.
     pub(crate) fn extend_transfer(&mut self) {
         if let Some(mut transfer) = self.transfer.take() {
             transfer.deadline = transfer.deadline.max(self.now.after(4 * self.round_trip_us(transfer.to)));

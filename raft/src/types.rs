@@ -139,8 +139,8 @@ pub enum EntryKind {
     /// Sets the members of the cluster. The new membership is in force as soon as the entry is in
     /// the log.
     Membership,
-    /// A trim of the log, or another command that a node with a full disk may write to its reserved
-    /// space.
+    /// A trim of the log. This kind also marks other commands that may be written on a full disk,
+    /// into the space that each node reserves for that case.
     Trim,
     /// Opens or closes a client session, which deduplicates retried appends.
     Session,

@@ -74,7 +74,8 @@ impl Background {
 }
 
 impl Replica {
-    /// Leaves all further jobs to the host, which must take them with [`Replica::poll_job`].
+    /// Stops the replica from running its background jobs itself. After this call, the caller must
+    /// take each job with [`Replica::poll_job`] and run it.
     pub fn use_background(&mut self) {
         self.ctx.background.is_hosted = true;
     }

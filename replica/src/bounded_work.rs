@@ -1,4 +1,5 @@
-//! Tests that the work for one input does not grow with the tables.
+//! Tests that the work for one input to the replica, such as a request or a message, does not grow
+//! with the size of the replicated tables.
 //!
 //! Each input is tried with small and with large tables. Its [`Work`] is counted, so the result
 //! does not depend on the machine. With `GRAVEN_LONG=1` the large tables are at their limits, and
@@ -45,8 +46,8 @@ fn an_outage_in_parts_reaches_every_row_although_the_leader_changes() {
     let stopped = node.now;
     node.stop();
 
-    // Restart after a five-hour outage. The leader logs such an outage in several parts, and is
-    // stopped after the first part.
+    // Restart after five hours of downtime. The leader must postpone the expiry of all rows by that
+    // time, which takes several log entries. Stop it after the first entry.
     let later = Now { wall_ms: stopped.wall_ms + 5 * HOUR_MS, ..stopped };
     let mut node = TestNode::open_without_writes(&disk, later);
     while node.replica.tables.outages.visible().unfinished_since().is_none() {
@@ -170,8 +171,8 @@ fn work_of_inputs(rows: Rows) -> Vec<(&'static str, Work)> {
     work
 }
 
-/// Measures the inputs that produce reports or lists. Their results are used and freed on other
-/// threads, so that work is not counted.
+/// Measures the replica's work for calls that return a report or a list. Using and freeing the
+/// result is not counted, because other threads do that.
 fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     let view = node.input(|replica, _| replica.table_view());
     submit(node, [put(1)]);
@@ -192,7 +193,7 @@ fn report(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode
     note("a round of scheduled records", node);
 }
 
-/// Measures the inputs that free space: retention, trims and archiving.
+/// Measures the replica's work for retention, trims and archiving, which all reclaim disk space.
 fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     node.input(|replica, now| replica.due_streams(now, RequestId(1), 16));
     node.settle();
@@ -222,7 +223,8 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
     note("a trim", node);
 }
 
-/// Measures the inputs that remove many rows from the tables.
+/// Measures the replica's work when many table rows are removed at once: a stream with many cursors
+/// is dropped, and all leases expire.
 fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut TestNode)) {
     submit(node, [StreamCommand::Drop(1)]);
     while node.replica.stream_cursors().has_dropped() {
@@ -242,8 +244,8 @@ fn remove_rows(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Tes
 }
 
 fn finish_outage(node: &mut TestNode) {
-    // With full tables, the leader needs about 200 entries to log an outage, and writes one per
-    // tick.
+    // After downtime, the leader postpones expiry times for one range of rows per log entry, and
+    // writes one entry per tick. Full tables need about 200 entries.
     for _ in 0..1000 {
         node.pass(0);
     }

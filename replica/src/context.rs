@@ -38,9 +38,9 @@ pub(crate) struct Context {
     /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
     /// serves no requests and does not vote.
     pub(crate) diverged: bool,
-    /// Set if the operator has marked this node's files as an older copy, until the entries that
-    /// begin a new history of the log are visible. The node serves no requests meanwhile, because
-    /// it would reissue fencing tokens and ids from the lost end of the log.
+    /// Set if the operator has marked this node's files as an older copy of the log. The node then
+    /// serves no requests, because it would reissue fencing tokens and ids from the lost end of the
+    /// log. Cleared once the entries that record the restore are committed and readable here.
     pub(crate) cold_copy: Option<ColdCopy>,
     pub(crate) effects: VecDeque<Effect>,
     pub(crate) background: Background,

@@ -127,8 +127,8 @@ pub struct Fetch {
 pub struct Compare {
     /// The index at which this node's log differs from the leader's.
     pub index: Index,
-    /// The leader whose entry differs from this node's entry. The host need not ask this leader for
-    /// its entry.
+    /// The leader, whose entry differs from this node's entry. Only the other members need to be
+    /// asked for their entries.
     pub leader: NodeId,
     /// Whether this is a retry, because too few members answered the previous comparison of log
     /// entries. The host then pauses before asking again.

@@ -1,5 +1,5 @@
-//! The restores and recoveries that this log has gone through. A return to a cold copy counts as a
-//! restore.
+//! The restores and recoveries that this log has gone through. Restarting all nodes from an older
+//! copy of their directories (a *cold copy*) counts as a restore.
 //!
 //! Each restore or recovery begins a new *history*: the log may have lost its end, so offsets that
 //! readers have seen can be reused for other records. A history is identified by the timestamp of
@@ -17,29 +17,32 @@ pub use graven_protocol::levels::HISTORIES_LEVEL;
 
 pub use self::cold_copy::ColdCopy;
 
-/// Maximum number of remembered histories. Beyond that, the oldest are forgotten, except for the
-/// history of the first restore.
+/// Maximum number of restores and recoveries that are remembered. Beyond that, the oldest are
+/// forgotten, except for the very first.
 pub(crate) const HISTORIES_MAX: usize = 64;
 
-/// The histories that restores and recoveries have begun, oldest first.
+/// The timestamps of this log's restores and recoveries, oldest first. Each timestamp is the id of
+/// a *history*: the part of the log from one restore or recovery to the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histories(Vec<u64>);
 
 impl Histories {
-    /// The history to which new records belong.
+    /// The id of the current history: the timestamp of the last restore or recovery, or 0 if there
+    /// was none.
     #[must_use]
     pub fn current(&self) -> u64 {
         self.0.last().copied().unwrap_or(0)
     }
 
-    /// The time at which this log diverged from `history`: all earlier records are in both. Returns
-    /// 0 if this log does not descend from `history`, for example if that is another restore of the
-    /// same backup.
+    /// The time before which this log has the same records as a log whose last restore or recovery
+    /// was at the timestamp `history`. Returns 0 if this log does not descend from that log, for
+    /// example if the two were restored separately from the same backup.
     #[must_use]
     pub fn shared_before_ms(&self, history: u64) -> u64 {
         let next = match self.0.binary_search(&history) {
-            // `history` is the oldest in a full list, so the history that followed it may have been
-            // forgotten. Return the time at which `history` began, which is a safe lower bound.
+            // A full list keeps its first restore but forgets the ones right after it, so the time
+            // of the second restore may be unknown. Return the time of the first instead, because
+            // too early a time is safe.
             Ok(0) if self.0.len() == HISTORIES_MAX => return history,
             Ok(at) => at + 1,
             Err(_) if history == 0 => 0,
@@ -50,7 +53,7 @@ impl Histories {
 }
 
 impl Table for Histories {
-    /// The timestamp of the membership entry that begins a new history.
+    /// The timestamp of the membership entry that marks a restore or recovery.
     type Command = u64;
     const KIND: Kind = Kind::Membership;
     const SECTION: Option<u32> = Some(13);
@@ -92,8 +95,9 @@ impl Table for Histories {
 }
 
 impl Replica {
-    /// The histories of this node's log, including uncommitted ones. That is safe, because no
-    /// record of a new history is visible before the entry that begins it is committed.
+    /// The restores and recoveries in this node's log, including uncommitted ones. Including them
+    /// is safe, because no later record is visible before the entry that marks the restore is
+    /// committed.
     #[must_use]
     pub fn histories(&self) -> &Histories {
         self.tables.histories.latest()

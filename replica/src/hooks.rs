@@ -1,5 +1,6 @@
-//! What the replicated log asks of the features, and tells them, besides their
-//! [tables](crate::tables::table::Table) and [commands](crate::commands::queue::Command).
+//! Hooks through which the replicated log calls the features built on it, such as streams, keys and
+//! locks. Features also plug in through their [tables](crate::tables::table::Table) and
+//! [commands](crate::commands::queue::Command), which have traits of their own.
 //!
 //! Each trait has one implementation, in `features/list`, so all calls are static.
 
@@ -14,12 +15,13 @@ use crate::histories::ColdCopy;
 use crate::log_view::Mark;
 use crate::offsets::{LogOffset, StreamOffset};
 
-/// Questions about the features' entries and tables.
+/// The log's queries about entries and tables that belong to features such as streams, keys and
+/// locks.
 pub(crate) trait TableHooks {
     /// Maximum size of an archive file, into which a part of the log is copied.
     const FILE_BYTES_MAX: u64;
-    /// The size of each log entry that holds a part of the [pending copies](Self::owed_bytes) of
-    /// staged or scheduled records.
+    /// Staged and scheduled records are stored first, and [copied](Self::owed_bytes) to the end of
+    /// the log later. This is the size of each log entry of such a copy.
     const COPY_BYTES: u64;
 
     /// Extracts the table commands from a transaction's log entry, each as a frame of its own.
@@ -33,8 +35,9 @@ pub(crate) trait TableHooks {
     /// The stream offset of `first`, the first record of an append; `None` if the append goes to no
     /// stream, so that the client knows the record by its log offset.
     fn own_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<StreamOffset>;
-    /// Whether `body` is a feature's command rather than a trim of the log. Both use the entry kind
-    /// that may be written to a full disk's reserved space.
+    /// Whether `body` is some other command than a trim of the log, such as a change of streams.
+    /// Trims share the entry kind `Kind::RESERVE_COMMAND` with the other commands that may be
+    /// logged on a full disk.
     fn is_feature_command(body: &[u8]) -> bool;
     /// The feature level that the append `group` needs; `None` if `level` is high enough.
     fn missing_level(group: &Group, level: u32) -> Option<u32>;
@@ -75,9 +78,11 @@ pub(crate) struct KeptFiles {
     pub(crate) files: u64,
 }
 
-/// The features' part in validating the appends of one entry.
+/// The validation rules that features such as streams and Kafka producers add for the appends of
+/// one log entry.
 pub(crate) trait AppendRules {
-    /// What the features have decoded from an append.
+    /// The data that `resolve` decodes from an append for the later checks, such as its stream
+    /// header and its Kafka producer.
     type Route<'a>;
 
     /// Looks up the stream, if any, that an append goes to. `first` is the append's first record,
@@ -119,10 +124,12 @@ pub(crate) trait AppendRules {
 /// The destination of an append.
 pub(crate) struct Target<R> {
     /// The offset that the first record would get: a stream offset for an append to a stream, else
-    /// a log offset. The append's expected offset and the answer to the client are of that kind.
+    /// a log offset. The offset that the client expects, and the one in the answer, are counted in
+    /// the same way.
     pub(crate) offset: u64,
-    /// Whether the append lacks a stream name, or has a name that does not match its stream id. The
-    /// answer must then reveal nothing about the stream with that id.
+    /// Whether the append's stream name is missing or wrong. An append to a stream carries both the
+    /// stream's id and its name. If they do not match, the answer must reveal nothing about the
+    /// stream with that id, such as its length.
     pub(crate) is_misnamed: bool,
     pub(crate) route: R,
 }
@@ -130,7 +137,7 @@ pub(crate) struct Target<R> {
 /// The points at which the replica lets the features act.
 pub(crate) trait ReplicaHooks {
     fn on_tick(&mut self, now: Tick);
-    /// The latest time at which a feature needs a tick.
+    /// The time by which `on_tick` must next be called: the earliest deadline of any feature.
     fn feature_deadline(&self) -> Option<Tick>;
 
     fn on_elected(&mut self);
@@ -145,7 +152,8 @@ pub(crate) trait ReplicaHooks {
     fn on_truncated(&mut self);
     /// A checkpoint that ends at `base` has replaced the tables.
     fn on_replaced(&mut self, base: Mark);
-    /// The entries up to `index` are about to become visible; their commands are still pending.
+    /// Called just before the entries up to `index` become visible to readers. Their commands are
+    /// not yet applied to the tables that readers see.
     fn before_visible(&mut self, now: Tick, index: Index);
     /// Called once the entries announced by [`ReplicaHooks::before_visible`] are visible to
     /// readers.
@@ -159,7 +167,7 @@ pub(crate) trait ReplicaHooks {
     /// cluster's current time.
     fn on_disks_full(&mut self, time_ms: u64);
     /// Proposes the entries that must precede the clients' requests in the next disk write, such as
-    /// the record of an outage. Returns their size in bytes.
+    /// an entry that says how long the cluster was down. Returns their size in bytes.
     fn propose_first(&mut self, now: Now, time_ms: u64) -> usize;
     /// Whether queued commands may be proposed now.
     fn takes_commands(&self) -> bool;
@@ -168,7 +176,8 @@ pub(crate) trait ReplicaHooks {
     /// Proposes a request that cannot share a log entry with others, such as a transaction. Returns
     /// the entry's size in bytes; 0 if no entry was proposed.
     fn propose_alone(&mut self, now: Now, time_ms: u64, request: RequestId, entry: OwnEntry) -> usize;
-    /// Proposes at most one entry on a feature's own initiative. Returns whether it has.
+    /// Proposes at most one entry that no client has requested, for example to trim the log or to
+    /// abort transactions. Returns whether an entry was proposed.
     fn propose_for_features(&mut self, now: Now) -> bool;
     /// Undoes the appends of the entry `index` in the tables, after the Raft core has refused that
     /// entry.
@@ -177,12 +186,12 @@ pub(crate) trait ReplicaHooks {
     /// Builds the entries to log after the cluster has gone back to the cold copy `copy`. They
     /// remove the members of consumer groups, and revoke access tokens unless `copy` keeps them.
     fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry>;
-    /// Called after this leader has proposed the entry that begins a new history of the log,
-    /// following a return to a cold copy.
+    /// Called when the cluster was restarted from an older copy of its files, after this leader has
+    /// proposed the entry that logs this as a restore.
     fn on_new_history(&mut self);
 
-    /// The number of renewals of locks' leases that wait for a heartbeat round to confirm this
-    /// leader.
+    /// The number of lock renewals that are waiting until a heartbeat round confirms that this node
+    /// still leads.
     fn waiting_for_rounds(&self) -> usize;
     /// The number of unfinished tasks for named snapshots and their files.
     fn file_tasks(&self) -> usize;

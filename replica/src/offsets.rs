@@ -26,7 +26,7 @@ pub struct StreamOffset(pub u64);
 pub struct LogPosition(pub u64);
 
 impl LogPosition {
-    /// The link to no append.
+    /// The null position, which refers to no append.
     pub const NONE: LogPosition = LogPosition(0);
     /// A position after every append.
     pub const MAX: LogPosition = LogPosition(u64::MAX);
@@ -49,13 +49,13 @@ impl LogPosition {
         LogOffset(self.0.saturating_sub(1))
     }
 
-    /// Whether this links to no append.
+    /// Whether this is the null position, `NONE`.
     #[must_use]
     pub const fn is_none(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether this links to an append.
+    /// Whether this position refers to an append, and so is not `NONE`.
     #[must_use]
     pub const fn is_some(self) -> bool {
         self.0 != 0

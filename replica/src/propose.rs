@@ -66,8 +66,9 @@ impl Replica {
         match self.ctx.no_room() {
             None => {}
             Some(Rejection::DiskFull) => {
-                // Refuse the queued requests because the disk is full, but send the refusals only
-                // once the entries already in the log are committed.
+                // The disk is full, so refuse the queued requests. Treat the refusals like the
+                // answers to other queued requests that log nothing: send them once the current log
+                // is committed and this node is confirmed as the leader.
                 let refused =
                     self.proposals.drain_without_room().map(|request| (request, Err(Rejection::DiskFull))).collect();
                 self.ctx.hold(now, self.ctx.log.last().index, refused);

@@ -541,9 +541,9 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes at most one log entry on the leader's own initiative. The entry completes a joint
-    /// membership, begins a history, raises the feature level, or belongs to a feature. Returns
-    /// whether an entry was proposed.
+    /// Proposes at most one log entry that no client has requested. The entry completes a joint
+    /// membership, logs a restart from an older copy of the nodes' files, raises the feature level,
+    /// or does background work such as a trim. Returns whether an entry was proposed.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };

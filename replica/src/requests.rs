@@ -63,8 +63,8 @@ impl Replica {
     /// Answers an append with an idempotency key while the disk is full. If an earlier attempt is
     /// in the log, the client gets the result of that attempt instead of a refusal.
     pub(crate) fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
-        // Check the expiry of the idempotency key against the log's last timestamp, which does not
-        // advance while the disk is full.
+        // Use the log's last timestamp as the current time. It stands still while the disk is full,
+        // so no idempotency key expires meanwhile.
         let now_ms = self.ctx.log.last().timestamp_ms;
         match self.sessions.validate_at(header, u64::MAX, now_ms) {
             Verdict::Duplicate(placed) if placed.index > self.ctx.log.readable().index => Err(Rejection::KeyUndecided),
@@ -134,8 +134,9 @@ impl Replica {
         self.request_change(now, request, change, OnLoss::Refuse);
     }
 
-    /// Like [`Replica::change_members`], but does not wait for snapshots, states and archive files
-    /// that no running member has.
+    /// Like [`Replica::change_members`], but proceeds even if data is lost. New voters must
+    /// normally first fetch all snapshots, all archive files and the state of an embedded state
+    /// machine. This method does not wait for any of these that no running member has.
     pub fn change_members_allowing_loss(&mut self, now: Now, request: RequestId, change: &MemberChange) {
         self.request_change(now, request, change, OnLoss::Proceed);
     }
@@ -248,9 +249,9 @@ impl Replica {
         command.enqueue(self.proposals.commands.of::<C>(), request, by)
     }
 
-    /// Keeps the entries after the index `after` until they are uploaded to the bucket. The hold
-    /// gives way if the disk is full, or if it would keep more than `checkpoints_max` checkpoints
-    /// from being deleted.
+    /// Keeps the entries after the index `after` until they are uploaded to the bucket. They are
+    /// deleted anyway if the disk stays out of room, or if the entries that are kept only for the
+    /// upload span more than `checkpoints_max` checkpoints.
     pub fn hold_log(&mut self, now: Now, after: Index, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
         self.settle(now);

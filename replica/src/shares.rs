@@ -59,8 +59,9 @@ impl Submitter {
         Submitter { name, owner, may_consume: true }
     }
 
-    /// Marks the caller as read-only: it may not write, and its access rights do not grant it any
-    /// particular cursor.
+    /// Marks the caller as read-only: it may not write, and its access rights do not list cursors
+    /// that it may use. In a stream that deletes records once they are read, such a caller may move
+    /// only its own cursors.
     #[must_use]
     pub fn read_only(self) -> Submitter {
         Submitter { may_consume: false, ..self }

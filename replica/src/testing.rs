@@ -41,7 +41,8 @@ pub(crate) struct TestNode {
 /// The cost of an input.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Work {
-    /// Allocations, frees, allocated kilobytes and visited rows. They do not depend on the machine.
+    /// The sum of allocations, frees, allocated kilobytes and visited rows. Unlike processor time,
+    /// it does not depend on the machine.
     pub(crate) steps: u64,
     pub(crate) processor_time: Duration,
 }

@@ -86,9 +86,10 @@ pub fn renew_released<D: Disk>(disk: &D, base: &LogBase) -> Result<(), Checkpoin
     }
 }
 
-/// Creates and preallocates the file `released` if it is missing, so that the log can later be
-/// compacted on a full disk. Does nothing if the disk is already full; call this function again
-/// later.
+/// Creates and preallocates the file `released` if it is missing. Compaction must write to this
+/// file how far it deletes the log, and must work on a full disk too.
+///
+/// Does nothing if the disk is already full; call this function again later.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], except for a full disk.
@@ -142,7 +143,8 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
     Ok(())
 }
 
-/// One of the two copies of the compaction record in the file `released`.
+/// The content of one block of the file `released`. Each of the two blocks says how far the log was
+/// compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Block {
     Nothing,

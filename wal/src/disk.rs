@@ -667,9 +667,9 @@ impl DiskFile for RealFile {
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::NotFound.into()),
             // The file was removed after it was opened, and may have been truncated since.
             _ if self.file.metadata()?.nlink() == 0 => Err(io::ErrorKind::NotFound.into()),
-            // Succeed even if `flock` is not supported. The shared lock only keeps a removed file
-            // from being truncated during a read, and truncation needs an exclusive lock, which
-            // would fail too.
+            // Succeed even if `flock` is not supported. The shared lock only stops `give_back`,
+            // which truncates a removed file to free its space. Without `flock`, `give_back` cannot
+            // get its exclusive lock, and truncates nothing.
             _ => Ok(()),
         }
     }

@@ -348,7 +348,8 @@ pub enum AppendError {
     /// could not be read to verify the hash chain. Nothing was written.
     #[error("entry {index} cannot be read to continue from it: {cause}")]
     Unreadable {
-        /// Index of the unreadable entry, one below the first entry of the batch.
+        /// Index of the unreadable entry. It directly precedes the first entry to append, whose
+        /// chain hash must continue from it.
         index: u64,
         /// Why the read failed; in an `Arc` to keep this error cheap to clone.
         cause: Arc<ReadError>,

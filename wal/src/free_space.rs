@@ -75,10 +75,11 @@ impl FreeSpace {
         FreeSpace { largest_segment: Some(bytes), ..self }
     }
 
-    /// Whether a leader should accept a new frame of `frame_len` bytes. Stricter than
-    /// [`FreeSpace::reserve`]: an oversized frame is refused if spare segments would have to be
-    /// deleted to make space for it. The spare segments are the safety margin for entries in
-    /// flight.
+    /// Whether a leader should accept a new frame of `frame_len` bytes.
+    ///
+    /// Stricter than [`FreeSpace::reserve`] for a frame that exceeds a normal segment. Such a frame
+    /// needs a larger segment, and is refused if the disk has room for that only after deleting
+    /// spare segments. The spare segments are the safety margin for entries in flight.
     #[must_use]
     pub fn admits(mut self, frame_len: usize) -> bool {
         self.largest_segment.is_none_or(|largest| least_capacity(frame_len) <= largest) && self.reserve(frame_len)

@@ -465,9 +465,9 @@ impl LogIndex {
     /// Whether recovery could still tell where the log begins if the first `at` segments were
     /// deleted.
     ///
-    /// Recovery learns the start from a reset record, or from the first segment's header block. The
-    /// header block names the log's last entry at the time when the segment was begun, and is
-    /// outdated if that entry was overwritten later.
+    /// Recovery learns the start from a reset record, or from the first segment's header block.
+    /// That block names the last entry before the segment. So the result is false if the named
+    /// entry was overwritten later, and no remaining segment has a reset record.
     fn can_begin_at(&self, at: usize) -> bool {
         let rest = &self.segments[at..];
         let first_remaining = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);

@@ -57,7 +57,7 @@ pub struct Wal<D: Disk> {
 /// The in-memory copy of a segment that has been sealed.
 pub(crate) struct RetiredMirror {
     pub(crate) mirror: Mirror,
-    /// Weak reference to the in-memory copy, which shows whether readers still use it.
+    /// Weak reference to the buffer of `mirror`, which shows whether readers still use the buffer.
     pub(crate) lease: Lease,
     pub(crate) written: u64,
 }
@@ -373,7 +373,8 @@ impl<D: Disk> Wal<D> {
     pub fn check_in_place(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         let id = self.active.view.id;
-        // Ignore an error of this check: on a failing file system, the next write fails too.
+        // If `is_unlinked` fails, assume that the file is in place. On a failing file system, the
+        // next write reports the error.
         if self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
             let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
             return Err(self.close_for(Failure::at("check", id, 0)(cause)));
@@ -414,9 +415,9 @@ impl<D: Disk> Wal<D> {
         Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
     }
 
-    /// Whether the space preallocated for entries in flight is too small, while no allocation has
-    /// failed yet, so that [`Wal::free_space`] still reports no limit. The next [`Wal::prepare`]
-    /// then allocates more, or finds the disk full.
+    /// Whether too little space is preallocated for entries in flight, although no allocation has
+    /// failed yet. In this state, [`Wal::free_space`] still reports no limit. The next
+    /// [`Wal::prepare`] allocates more, or finds the disk full.
     #[must_use]
     pub fn lacks_margin(&self) -> bool {
         self.pool.wants_space() && !self.pool.no_space() && self.allocated_space().is_full()

@@ -40,8 +40,8 @@ pub(crate) struct Surveyed {
     /// Whether the file holds records that carry the file's segment id. Recovery searches for
     /// records only if the header block is missing, damaged or left over from another segment.
     pub(crate) records: RecordsIn,
-    /// The end position of the first write into the file, which may be torn; 0 if the search for
-    /// records found none.
+    /// The end position of the records found in a file without a valid header block; 0 if none were
+    /// found. If a crash tore the first write into the file, recovery erases up to here.
     pub(crate) used_to: u64,
 }
 
@@ -272,8 +272,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
         };
 
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;
-        // A segment must have had a durable header block if it is the log's first segment, or if a
-        // later segment is in use.
+        // The log's first segment was certainly in use, and so was any segment that precedes one in
+        // use. Their header blocks were once durable, so an invalid one is damage.
         let begun_later = at == 0 || last_begun.is_some_and(|last| last > at);
         let position = if in_line { Position::InLine } else { Position::AfterGap };
         segment_verdict(FoundSegment { opening, position, begun_later, records: segment.records })
@@ -432,8 +432,9 @@ fn settle<D: Disk>(
     Ok((wal, recovered))
 }
 
-/// Erases a torn write, repairs hard states with one damaged copy, and writes the bytes again that
-/// are not known to be synced. The caller must sync `file`, the log's last segment.
+/// Repairs the end of the log's last segment, `file`. Erases a torn write. Restores a hard state's
+/// damaged copy from its intact copy. Rewrites all bytes that may not be synced. The caller must
+/// sync the file.
 fn rewrite_tail<D: Disk>(
     disk: &D,
     file: &D::File,

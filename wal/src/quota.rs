@@ -22,14 +22,14 @@ const PROBE: &str = "space.probe";
 /// this margin. A nearly full file system may refuse an allocation that is somewhat smaller than
 /// its free space.
 const TOLERANCE_BYTES: u64 = 16 << 20;
-/// Under a quota, the space reserved for entries in flight shrinks by this amount, which is half of
-/// the reserve.
+/// The log preallocates about 16 MiB for entries in flight. When it hits a disk quota, it gives up
+/// this much of that space, so that callers can finish their work and free more.
 const SURRENDERED_BYTES: u64 = 8 << 20;
 /// Number of free-space measurements between two probes for a raised quota. On a node with little
 /// space, that many measurements take five seconds.
 const PROBE_EVERY: u32 = 50;
-/// The log probes for a raised quota only while at most this much of the quota is free, because a
-/// probe must allocate more than the free amount.
+/// The log tests whether a quota was raised by allocating more than the quota has left. To keep
+/// that allocation small, the test runs only while at most this many bytes are left.
 const PROBED_FREE_BYTES_MAX: u64 = 1 << 30;
 /// Average number of files whose size is read per free-space measurement. A directory with more
 /// files is listed only once in several measurements.
@@ -50,9 +50,9 @@ pub(crate) struct QuotaWatch {
     found: Option<Quota>,
     /// Total size of the files in the data directory that are not segments.
     other_bytes: u64,
-    /// Number of free-space measurements left until `other_bytes` is refreshed. `until_probe`
-    /// counts down likewise to the next probe for a raised quota.
+    /// Number of free-space measurements left until `other_bytes` is refreshed.
     until_listing: usize,
+    /// Number of free-space measurements left until the next test of whether the quota was raised.
     until_probe: u32,
 }
 
@@ -88,7 +88,8 @@ impl<D: Disk> Wal<D> {
         Ok(Some(reported.min(allowed)))
     }
 
-    /// Bytes by which a quota reduces the space reserved for entries in flight; 0 without a quota.
+    /// How much of the space preallocated for entries in flight the log has given up, to leave
+    /// callers some room under a disk quota; 0 without a quota.
     pub(crate) fn surrendered_bytes(&self) -> u64 {
         if self.quota.found.is_some() { SURRENDERED_BYTES } else { 0 }
     }

@@ -31,7 +31,8 @@ pub(crate) enum AtBoundary {
 pub(crate) enum Link {
     /// The entry directly follows the last recovered entry.
     Next,
-    /// The entry overwrites a suffix of the log that is not known to be committed.
+    /// The entry follows a recovered entry that is not the last one. So it replaces the entries
+    /// after that one, none of which is known to be committed.
     Earlier,
     /// The entry would overwrite an entry that is known to be committed.
     Settled,
@@ -169,7 +170,8 @@ pub(crate) enum RecordsIn {
     /// The file has records, but all of them were written before the file's first sync. They may be
     /// a torn first write.
     Unproven,
-    /// A record was written after the file's first sync, so the header block had been durable.
+    /// A record shows that the file was synced, including its header block. So the invalid header
+    /// block is damage, not a torn write.
     Proven,
 }
 

@@ -96,7 +96,7 @@ pub struct Place {
     pub segment: SegmentId,
     /// Position of the first damaged byte in the segment's file.
     pub from: u64,
-    /// End of the damaged range, exclusive; at most `from` if the whole file is missing.
+    /// End of the damaged range, exclusive. An empty range means that the whole file is missing.
     pub to: u64,
 }
 
@@ -157,8 +157,8 @@ impl std::fmt::Display for Hole {
 /// data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// A footer or segment header names the last missing entry; the last fetched entry must equal
-    /// the named entry.
+    /// The intact data is a footer or a segment header, which describes the last missing entry. The
+    /// last fetched entry must have the same index, term, chain hash and other fields.
     Base(LogBase),
     /// Header of the first intact entry after the damage. That entry must follow from the last
     /// fetched entry.
@@ -539,8 +539,8 @@ struct Found {
 /// The working state of a repair: the damage found, and the progress of the replacement segments.
 struct RepairState<D: Disk> {
     holes: Vec<Hole>,
-    /// Maps each element of `holes` to the position in `gaps` of its missing entries; `None` if the
-    /// hole lost no entries.
+    /// For each damage report in `holes`: the position in `gaps` of the range of entries to fetch.
+    /// `None` if the damage destroyed no entries.
     gap_of: Vec<Option<usize>>,
     gaps: Vec<Filling>,
     /// One builder for each group of segments that must be replaced together.

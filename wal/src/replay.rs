@@ -420,8 +420,9 @@ impl Replay {
         scanner: &mut Scanner<'_, D::File>,
         index: u64,
     ) -> Result<Option<LogBase>, OpenError> {
-        // Search the sparse index before falling back to the log's base (the entry before its first
-        // entry). An unanchored entry may have overwritten the base.
+        // Search the replayed entries first, and only then use the base (the entry just before the
+        // log's first entry). A replayed entry may have the base's index, if a later leader
+        // overwrote the log from a position in a deleted segment.
         let Some(lookup) = self.index.locate(index) else {
             return Ok((index == self.index.base.index).then_some(self.index.base));
         };

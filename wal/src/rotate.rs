@@ -295,8 +295,9 @@ impl<D: Disk> Wal<D> {
     /// buffer unless readers still borrow from it.
     fn take_mirror(&mut self, capacity: u64) -> io::Result<Mirror> {
         if let Some(RetiredMirror { mut mirror, lease, written }) = self.retired.take() {
-            // The lease is a weak reference to the buffer, and would make `is_unborrowed` fail.
-            // Keep the lease only if readers still hold strong references to the buffer.
+            // `lease` is a weak reference that shows whether readers still use the buffer. If they
+            // do, keep it, to count the buffer as held until they finish. Otherwise drop it here,
+            // because any weak reference makes `is_unborrowed` return false.
             let lease_of_borrowed = (lease.strong_count() > 1).then_some(lease);
             if lease_of_borrowed.is_none() && mirror.capacity() == capacity && mirror.is_unborrowed() {
                 return Ok(mirror);

@@ -228,9 +228,9 @@ fn place_of<D: Disk>(
         }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
-        // Truncate the log at the entry whose chain hash does not match. That does not help for an
-        // entry from before the start of the log (`unanchored`), because replay has already applied
-        // the entries after it.
+        // Truncate the log at the entry whose chain hash does not match. The exception is an
+        // `unanchored` entry, whose predecessor was in a deleted segment. Replay has continued past
+        // that entry, so `replay` does not describe the log as it would be after the truncation.
         OpenError::WrongChain { segment, at, .. } if replay.unanchored.is_none() => Some((segment.0, *at)),
         _ => None,
     })

@@ -105,8 +105,9 @@ impl RestOfFile {
     /// The end position of the bytes that recovery must erase, for a torn write that began at `at`.
     pub(crate) fn cut_to(&self, at: u64) -> u64 {
         if self.stale {
-            // In a reused file, nonzero bytes may be old data. Count as torn only this segment's
-            // records and the block in which the write began.
+            // In a reused file, nonzero bytes may be old data. So erase only up to the end of this
+            // segment's records, or of the disk block in which the torn write began, whichever is
+            // later.
             self.ours_to.max((at + BOUNDARY).next_multiple_of(TWIN_BLOCK)).min(self.used_to.max(at))
         } else {
             self.used_to
@@ -364,7 +365,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     /// Finds the first valid record after `at` and before `to`, ignoring the segment's trailer. A
-    /// lone second copy of a hard state counts as a record.
+    /// hard state is stored as two copies. An intact second copy counts as a record even if the
+    /// first copy is damaged.
     pub(crate) fn next_good(&mut self, at: u64, to: u64) -> io::Result<Option<NextGood>> {
         let mut next = at + BOUNDARY;
         while next < to {
@@ -409,7 +411,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     /// Searches a file that has lost its header block for records that carry the file's segment id.
-    /// Also returns the end of the bytes to erase, in case those records are a torn first write.
+    /// Also returns the position at which those records end. If a crash tore the first write into
+    /// the file, recovery erases up to that position.
     pub(crate) fn records(&mut self) -> io::Result<(RecordsIn, u64)> {
         let whole = self.len;
         let start = OPENING_BYTES.min(whole);

@@ -476,8 +476,9 @@ impl Run {
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
 
         if let Some(ReceiptSource { client, stream }) = &self.receipts {
-            // If a receipt cannot be fetched or printed, report the outcome *unknown* instead of
-            // *refused*, because later batches may be stored too.
+            // If a receipt cannot be fetched or printed, report the outcome as *unknown*. *Refused*
+            // would say that no further records were stored, but later batches may have been sent
+            // already.
             let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
             for first in (ack.first..=ack.last).step_by(RECEIPT_RECORDS_MAX as usize) {
                 let count = (ack.last - first + 1).min(RECEIPT_RECORDS_MAX.into());

@@ -30,9 +30,9 @@ enum Action {
     Now,
 }
 
-/// How long to wait for the other nodes to switch to the new archive files, and how often to poll
-/// them.
+/// How long to wait for the other nodes to switch to the new archive files.
 const FOLLOWERS_WAIT: Duration = Duration::from_secs(3);
+/// How often the nodes are asked whether they have switched to the new archive files.
 const FOLLOWERS_POLL: Duration = Duration::from_millis(25);
 
 impl Archive {
@@ -40,7 +40,8 @@ impl Archive {
         let Action::Now = self.action;
         context::with_client(global, async |client| {
             let ArchiveProgress { front, step, bytes, raw_bytes, .. } = archive_now(&client, global).await?;
-            // Best effort: a lagging node still serves the records from its old files.
+            // Wait briefly for all nodes to use the new archive files. A timeout is harmless,
+            // because a lagging node serves the same records from its old files.
             let _ = tokio::time::timeout(FOLLOWERS_WAIT, until_in_use(&client, step)).await;
             let value = json!({"front": front, "bytes": bytes, "raw_bytes": raw_bytes});
             let raw = human_size(raw_bytes);

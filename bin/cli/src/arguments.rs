@@ -27,8 +27,8 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
     }
 
     let mut forms = vec![Escape::BeginsCommand];
-    // `--` usually precedes a program to run. In `key put KEY -- VALUE` it only ends the options,
-    // so that interpretation is tried too.
+    // `--` has two possible meanings. Usually a program to run follows it, but in
+    // `key put KEY -- VALUE` it only ends the options. Try to parse with each meaning.
     forms.extend(arguments.iter().any(|argument| argument == "--").then_some(Escape::EndsOptions));
     for escape in forms {
         match with_dashes(arguments, escape) {
@@ -91,8 +91,9 @@ fn allow_dashes(command: Command, escape: Escape) -> Command {
         if arg.is_last_set() && escape == Escape::EndsOptions {
             return arg.last(false).trailing_var_arg(true);
         }
-        // Make the positional arguments required. If `--` only ends the options, clap could not
-        // tell an optional argument from the name of the program to run.
+        // This subcommand runs a program, and in this parse no `--` marks where the program's name
+        // begins. Make all positional arguments required, or clap could not tell an optional
+        // argument from that name.
         if arg.is_positional() && needs_program && escape == Escape::EndsOptions {
             arg = arg.required(true);
         }

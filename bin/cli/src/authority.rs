@@ -365,8 +365,9 @@ impl Replace {
         let is_of_second =
             |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
         let mut nodes: Vec<String> = homes.filter(is_of_second).map(|home| quoted(&home)).collect();
-        // If the old CA is external, this command cannot reissue the admin's certificate. List that
-        // certificate for the user to renew, unless the old CA has signed it.
+        // Cancelling returns to the old CA, so the admin needs a certificate from the old CA. If
+        // that CA is external, this command cannot issue one, and the user must renew the
+        // certificate.
         let admin = self.dir.join("client.crt");
         if first.authority().is_none() && self.has_admin() && !is_signed(&admin, &self.ca()) {
             nodes.push(quoted(&admin));

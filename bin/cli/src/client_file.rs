@@ -32,8 +32,9 @@ pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], glob
     let is_swap = has_swapped_addresses(&in_file, &endpoints);
     let line = endpoints_line(endpoints);
     if is_swap {
-        // Leave the file unchanged, because the members' swapped addresses may be a mistake. The
-        // leader would then correct the membership, but nothing would correct a rewritten file.
+        // One member has taken another member's old address, which may be a mistake. Leave the file
+        // unchanged: the leader corrects such a mistake in the membership, but nothing would
+        // correct it in this file.
         note(global, format_args!("if the nodes have swapped addresses, {} should say {line}", file.display()));
         return Ok(());
     }
@@ -78,7 +79,8 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let mut wanted: toml::Table = text.parse().map_err(io::Error::other)?;
     wanted.extend(line.parse::<toml::Table>().map_err(io::Error::other)?);
 
-    // Edit the text first. If that gives other settings than wanted, generate the whole file anew.
+    // Try to replace only the `endpoints` line. If the edited text does not parse to the wanted
+    // settings, generate the whole file anew.
     let replaced = |old: &str| format!("{}\n", if old.trim_start().starts_with("endpoints") { line } else { old });
     let edited: String = text.lines().map(replaced).collect();
     let is_correct = edited.parse::<toml::Table>().is_ok_and(|table| table == wanted);

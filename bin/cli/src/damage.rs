@@ -354,9 +354,11 @@ impl Checked {
 }
 
 /// The archive files that the log refers to but that are not in `stored`; `None` if the log cannot
-/// be replayed. A node keeps replaced archive files until it has fetched their replacements. So
-/// nothing counts as missing if an earlier set of files is complete and covers everything before
-/// the log's start.
+/// be replayed.
+///
+/// After the list of archive files changes, a node keeps using the old files until it has fetched
+/// the new ones. So nothing counts as missing if the node has all files of an earlier list, and
+/// they cover every record before the log's start.
 fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId>) -> Option<Vec<FileId>> {
     let mut usable = graven_snapshot::stored(disk).ok()?.into_iter().filter(|index| *index >= log.base.index);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok())?;

@@ -61,8 +61,9 @@ impl Delivered {
         lock(&self.progress)
     }
 
-    /// Maximum size of one write to stdout. Writes to a pipe must be atomic: a blocked, partial
-    /// write would put bytes in the pipe that are not counted yet.
+    /// Maximum size of one write to stdout. Writes to a pipe must be atomic. Otherwise the pipe
+    /// could hold bytes that were not yet reported to `wrote`, and the progress of stdout's reader
+    /// would be underestimated.
     pub(crate) fn write_bytes_max(&self) -> usize {
         if self.pipe.is_some() { PIPE_BUF } else { usize::MAX }
     }

@@ -55,8 +55,8 @@ impl NodeSpace {
         let free_bytes = number(node, QUOTA_FREE_BYTES).into_iter().chain(node.disk_free_bytes).min();
         let room_bytes = number(node, ROOM_BYTES).min(free_bytes);
 
-        // The reserved space is the free space minus the room for new data. It includes space for
-        // allocating the next segment: as many bytes as the node has used of its current segment.
+        // The reserved space is the free space minus the room for new data. Part of it is saved up
+        // for the next segment file. That part grows with each byte written to the current segment.
         let set_aside = free_bytes.zip(room_bytes).map(|(free, room)| free - room);
         let owed_bytes = if room_bytes == Some(0) { number(node, OWED_BYTES).max(set_aside) } else { set_aside };
         NodeSpace { name: node.name.clone(), size_bytes, free_bytes, owed_bytes, room_bytes, quota_bytes }
@@ -101,7 +101,7 @@ pub(crate) fn problem(node: &NodeStatus) -> Option<String> {
 }
 
 /// The line of `graven status` that gives the earliest time to which a new backup could be
-/// restored; `None` while nothing is archived.
+/// restored. Archiving moves that time forward; `None` while nothing is archived.
 pub(crate) fn describe_reach(leader: &NodeStatus) -> Option<String> {
     let earliest = UnixTime(number(leader, RESTORE_EARLIEST_MS)?.div_ceil(1000).cast_signed());
     Some(format!("restore --until reaches back to {earliest} in a new backup"))

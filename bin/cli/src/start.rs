@@ -124,8 +124,8 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
 /// directory, where `graven init` and `graven dev` put it.
 struct Replacement {
     commands: [String; 3],
-    /// Whether the commands contain the placeholder `DIR`, because the directory with the
-    /// certificate authority was not found.
+    /// Whether the directory with the certificate authority was not found. The shell commands in
+    /// `commands` then have the placeholder `DIR` instead of its path.
     needs_dir: bool,
     /// The required location of the new node's directory if this node runs as a systemd service;
     /// otherwise `None`. The directory must belong to the service's user.
@@ -138,8 +138,9 @@ impl Replacement {
     }
 
     fn on_host(config: &NodeConfig, has_systemd: bool) -> Replacement {
-        // Prefers the certificate authority that `graven recover` created, if any. After a
-        // recovery, the authority beside the node's directory belongs to the old cluster.
+        // Find the directory that contains `ca/`. Normally it is the parent of the node's
+        // directory. If `graven recover` has created a new CA, use that one: the original CA
+        // belongs to the old cluster.
         let recovered = config.file.parent().and_then(newest_place);
         let beside = || config.file.parent().and_then(Path::parent).map(Path::to_owned);
         let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());

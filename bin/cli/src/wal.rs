@@ -1,8 +1,8 @@
 //! `graven wal`: inspects, verifies and repairs the log in a data directory.
 //!
-//! Only `repair --accept-data-loss` modifies files. Otherwise the log is scanned through
-//! [`ReadOnlyDisk`], which refuses every write and shows a progress bar. The exception is the entry
-//! list of `inspect --entries`, which is read directly, without a progress bar.
+//! Only `repair --accept-data-loss` modifies files. The other commands scan the log through
+//! [`ReadOnlyDisk`], which refuses every write and shows a progress bar. `inspect --entries` also
+//! reads the list of entries directly from the disk, without a progress bar.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

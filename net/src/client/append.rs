@@ -185,8 +185,9 @@ impl Inner {
         }
 
         match self.append_together(&self.of_streams, batch.copy(), conditions).await {
-            // The refusal may belong to an earlier append to another stream, whose failure closed
-            // the shared session. Retry this append on its own, to learn its real result.
+            // Appends to different named streams share one session, and one refused append fails
+            // all later ones. So this refusal may be meant for an earlier append. Retry this append
+            // on its own, to learn its real result.
             Err(failure) if is_log_condition(failure.code) && failure.outcome == Outcome::Refused => {
                 self.append_alone(batch, conditions).await
             }

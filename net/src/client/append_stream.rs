@@ -297,7 +297,8 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
             return;
         }
 
-        // Keep waiting for the outstanding answers as long as that delays no unsent append.
+        // If there is nothing new to send, keep waiting for the outstanding answers. Sending is
+        // paused during this wait, so new appends would be delayed.
         if !sessions.has_work() {
             continue;
         }

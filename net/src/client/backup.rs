@@ -138,8 +138,8 @@ impl BackupStream {
 
         match begun {
             Ok((head, _)) if head.cluster == self.head.cluster => {
-                // The backup's last index never decreases. A node that could not confirm its commit
-                // index with a majority may report a shorter log than the backup already has.
+                // Only ever move the backup's end forward. A node may report a shorter log than the
+                // backup already has, if it could not confirm its commit index with a majority.
                 if head.last > self.head.last {
                     self.head =
                         BackupHead { first: self.head.first, checkpoint_bytes: self.head.checkpoint_bytes, ..head };

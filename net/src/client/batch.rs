@@ -39,8 +39,8 @@ impl Batch {
     /// Whether any record's metadata exceeds 64 KiB, counting the stream header that is added to
     /// the first record.
     pub(super) fn has_large_meta(&self, head_bytes: impl FnOnce() -> usize) -> bool {
-        // The stream header has at most about a kilobyte, so its size is computed only if the
-        // metadata is near the limit.
+        // The stream header counts as metadata of the first record. It adds about a kilobyte at
+        // most, so its size is computed only if that record's metadata is already large.
         self.largest_meta > MAX_META_BYTES
             || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
     }

@@ -1,5 +1,5 @@
-//! Sends operations (named requests) to nodes, and calls to the application that embeds the nodes.
-//! Both use the same framing.
+//! Sends two kinds of request, which use the same framing. An *operation* is a named request to a
+//! node. A *call* is a request to the application that embeds the nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -156,9 +156,9 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
         let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
         if link.feature_level < needed_level {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
-            // An operation fails with `usage`, because `unavailable` would be retried until the
-            // timeout. The caller may have a fallback for old nodes, and should get to use it at
-            // once.
+            // The node is too old for this request. For an operation (a request to the node
+            // itself), return `usage`, because `unavailable` would be retried until the timeout.
+            // The caller can then use its fallback for old nodes at once.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }

@@ -196,8 +196,8 @@ mod tests {
             at(place).join("c.key").canonicalize().ok()
         };
         assert_eq!(found(), None);
-        // Another cluster's `ca.crt` next to the symbolic link must not make the link's directory
-        // win.
+        // A stray `ca.crt` next to the symbolic link may be another cluster's. That file alone must
+        // not make the client look for its key in the link's directory.
         std::fs::write(at("user/ca.crt"), "").unwrap();
         for place in ["cluster", "system", "user"] {
             let key = put(place);

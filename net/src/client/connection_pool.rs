@@ -144,7 +144,7 @@ impl ConnectionPool {
         });
     }
 
-    /// Records that the client has needed QUIC, or has appended. That decides whether later dials
+    /// Remembers that the client has needed QUIC, or has appended. That decides whether later dials
     /// prefer TCP.
     pub(super) fn expect(&self, need: Need) {
         match need {
@@ -159,8 +159,8 @@ impl ConnectionPool {
         need != Need::Quic && may_append && self.route.is_network()
     }
 
-    /// The failure of the last dial of `node`. Ignored (`None`) if only QUIC has failed so far and
-    /// a dial for `need` would try TCP, which may still work.
+    /// Why the last dial of `node` failed. `need` says which transports the caller can use. Returns
+    /// `None` if only QUIC has failed so far and this caller would dial TCP, which may still work.
     pub(super) fn failure_for<'a>(&self, node: &'a Node, need: Need) -> Option<&'a Failure> {
         node.failure.as_ref().filter(|_| node.has_tcp_failed_too || !self.prefers_tcp(need))
     }
@@ -412,8 +412,8 @@ fn open_endpoint() -> Result<quinn::Endpoint, Failure> {
 
 /// Records a failed dial of `node`, which starts a backoff.
 fn record_failed_dial(node: &mut Node, failure: &Failure, transports: Transports) {
-    // The TCP backoff is reset, so that the next dial may try TCP: the node is either down or
-    // unreachable over QUIC.
+    // Let the next dial try TCP again. The TCP backoff is meant for a node that is reachable over
+    // QUIC, and this node is not.
     node.tcp_backoff = TcpBackoff::default();
     node.has_tcp_failed_too |= transports == Transports::TcpOrQuic;
 

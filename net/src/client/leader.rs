@@ -127,8 +127,9 @@ impl ConnectionPool {
         }
     }
 
-    /// Like [`ConnectionPool::superseded`], but sends no liveness probes. The caller must check
-    /// that the node is alive.
+    /// Resolves when a node other than the node of `link` is known to be the leader. Unlike
+    /// [`ConnectionPool::superseded`], this sends no liveness probes, so the caller must check that
+    /// the node of `link` is alive.
     pub(super) async fn other_leader(&self, link: &Link) {
         let mut views = self.view();
         // The wait fails only if the pool is dropped, which cannot happen while `self` is borrowed.

@@ -212,8 +212,9 @@ impl Client {
         Client::lazy(config)?.connected().await
     }
 
-    /// Like [`Client::connect`], for a program that is not about to append, and so would have no
-    /// use for a TCP connection. Public only for the `graven` command.
+    /// Like [`Client::connect`], but connects over QUIC at once. Use it in a program that is not
+    /// about to append, because the client prefers TCP only for appends. Public only for the
+    /// `graven` command.
     #[doc(hidden)]
     pub async fn connect_over_quic(config: ClientConfig) -> Result<Client, ConnectError> {
         let pool = ConnectionPool::new(&config, None)?;

@@ -55,8 +55,8 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         let Ok(Some(at)) = timeout(ALTERNATIVES_TIMEOUT, first_true(probes)).await else {
             return if is_closed { Finding::Closed } else { Finding::Silent };
         };
-        // If the other node was slow to answer, the network or this host is slow. So the node that
-        // was probed first also gets more time to answer.
+        // One of the `alternatives` has answered. If that took long, the network or this host is
+        // slow, so give the node at `address` more time to answer too.
         if !is_closed {
             sleep(2 * begun.elapsed()).await;
         }

@@ -123,8 +123,8 @@ impl Record {
     }
 
     fn fields(&self) -> RecordFields<'_> {
-        // Skips the named stream's header. Embedded state machines read records with that header
-        // still in the metadata of an append's first record.
+        // Skip the stream header, if the metadata begins with one. The first record of an append to
+        // a named stream has this header, and it is not stripped for embedded state machines.
         let head_bytes = StreamHeadRef::decode(&self.meta).map_or(0, |head| head.len);
         RecordFields::of(&self.meta[head_bytes..])
     }

@@ -1,9 +1,13 @@
-//! Consistency checks for subscriptions to compacted streams. Taken together, the last value that a
-//! subscriber reads for each key must be a state that the streams had at some time.
+//! Consistency checks for subscriptions to compacted streams. A subscriber that keeps the last
+//! value of each key must end up with a state that the streams really had at some time. Compaction
+//! during the read could break this in two ways.
 //!
-//! A node fails a subscription if it removes a tombstone that it has not sent. The client checks
-//! for tombstones that were removed while it was reconnecting. It also extends the subscription's
-//! end offset if compaction has replaced records by ones beyond that offset.
+//! First, compaction may remove a tombstone before the subscriber has read it. The subscription
+//! must then fail. The node detects this while the client is connected, and the client checks for
+//! it after each reconnect.
+//!
+//! Second, compaction may replace a record by a newer one beyond the subscription's end offset. The
+//! client then extends that end offset.
 
 use std::sync::{Arc, Weak};
 
@@ -24,8 +28,8 @@ pub(super) struct Replay {
     /// How far compaction had got when the subscription began; `None` if no stream was compacted
     /// then.
     at_start: Option<Compacted>,
-    /// The removed tombstones that a node reported at the last check. The next check looks only at
-    /// removals since this baseline.
+    /// How far the node had got with removing tombstones when it was last asked. `check_tombstones`
+    /// looks only at the removals since then.
     checked: RemovedTombstones,
     /// The subscription's first connection. Cleared once another node serves the subscription.
     sole_link: Weak<Link>,
@@ -33,8 +37,9 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// Prepares the checks for a subscription; `None` if `options` ask for none. With `moving_end`,
-    /// an unset `options.until` is set to the current end offset.
+    /// Prepares to check a subscription for records that it misses because of compaction. Returns
+    /// `None` if `options` ask for no such checks. If `options.moving_end` is set, `options.until`
+    /// defaults to the current end offset.
     pub(super) async fn begin(client: Client, options: &mut SubscribeOptions) -> Result<Option<Replay>, RequestError> {
         if !options.moving_end && !options.check_tombstones {
             return Ok(None);
@@ -70,9 +75,11 @@ impl Replay {
         }))
     }
 
-    /// Records which tombstones the node of `link` has already removed, as the baseline for later
-    /// checks. Call this before first subscribing. The baseline must come from the node that is
-    /// read: a lagging node may still have values whose tombstones the leader has removed.
+    /// Asks the node of `link` how far it has got with removing tombstones. `check_tombstones`
+    /// later compares with this baseline. Call this before first subscribing.
+    ///
+    /// The baseline must come from the node that is read: a lagging node may still have values
+    /// whose tombstones the leader has removed.
     pub(super) async fn take_baseline(&mut self, link: &Arc<Link>) -> Result<(), Failure> {
         self.sole_link = Arc::downgrade(link);
         if self.at_start.is_some() {
@@ -91,21 +98,22 @@ impl Replay {
         let removed = self.removed_at(node).await?;
         removed.check_since(self.checked, next)?;
 
-        // The new baseline may be lower than the old one, if the subscription has moved to a
-        // lagging node.
+        // The next check looks only at tombstones removed after this report. The report may show
+        // fewer removals than the previous one, if the subscription has moved to a lagging node.
         self.checked = removed;
         Ok(())
     }
 
-    /// Decides whether a subscription that has reached the offset `end` must read further, because
-    /// of compaction. `node` is the node that served it.
+    /// Decides whether a subscription that has reached the offset `end` must read further. It must
+    /// if compaction may have replaced a record by a newer one beyond `end`, because it would miss
+    /// that key. `node` is the node that served the subscription.
     pub(super) async fn at_end(&mut self, node: &str, end: u64) -> Result<AtEnd, Failure> {
         // For an uncompacted stream, the three waits below must add up to less than the client's
         // timeout, after which the subscriber may give up.
         let patience = self.client.inner.pool.timeout / 4;
         let local = timeout(patience, compacted_at(&self.client, node, &self.source)).await;
-        // A node of an earlier version reports every stream as uncompacted. That answer is ignored
-        // if a stream was compacted when the subscription began.
+        // A node of an earlier version always answers that no stream is compacted. Ignore such an
+        // answer if compaction was already on when the subscription began.
         let local = local.ok().and_then(Result::ok).filter(|local| local.is_some() || self.at_start.is_none());
         let seems_plain = self.at_start.is_none() && self.moves == 0 && local.flatten().is_none();
 
@@ -132,7 +140,8 @@ impl Replay {
         self.client.inner.pool.link_to(node).await.is_ok_and(|link| Arc::ptr_eq(&link, &first))
     }
 
-    /// The offset after the highest tombstone that is known to be removed.
+    /// The offset after the last tombstone that compaction is known to have removed. A reader that
+    /// resumes before this offset may miss a deletion.
     pub(super) fn tombstones_end(&self) -> Option<u64> {
         self.at_start.map(|at_start| at_start.tombstones_end.max(self.checked.end))
     }
@@ -145,15 +154,16 @@ impl Replay {
 /// What a subscription does when it reaches its end offset.
 pub(super) enum AtEnd {
     Finish,
-    /// Finish, but warn the user: the streams were not compacted at the start, and no leader has
-    /// confirmed that this is still so.
+    /// Finish, but warn the user that keys may be missing. Compaction was off when the subscription
+    /// began, but no leader has confirmed that it is still off.
     FinishUnconfirmed,
     ContinueTo(u64),
 }
 
 impl Client {
-    /// Fails if `stream` cannot be a work queue. Call this before creating the queue's cursor,
-    /// which would hold back tombstones. Public only for the `graven` command.
+    /// Fails if `stream` is compacted, and so cannot be a work queue. Call this before creating the
+    /// queue's cursor: a leftover cursor would keep compaction from removing tombstones. Public
+    /// only for the `graven` command.
     #[doc(hidden)]
     pub async fn check_work_queue(&self, stream: &str) -> Result<(), RequestError> {
         match default_if_unknown(self.run(&DescribeCompacted::Stream(stream.to_owned())).await)? {

@@ -122,6 +122,7 @@ const PROBE_DELAY: Duration = Duration::from_millis(20);
 /// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
 /// node names it as leader. Also the interval between such probes.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
-/// Minimum and maximum delay between liveness probes while no node answers.
+/// Minimum delay between liveness probes while no node answers.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Maximum delay between liveness probes while no node answers.
 const BACKOFF_MAX: Duration = Duration::from_millis(300);

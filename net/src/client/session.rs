@@ -126,8 +126,9 @@ impl<'a> Conditions<'a> {
     }
 }
 
-/// Whether `code` means that a condition of the append failed, such as its expected offset. Nodes
-/// check conditions only after looking for a duplicate, so such an append is certainly not stored.
+/// Whether `code` means that a condition of the append failed, such as its expected offset. Such an
+/// append is certainly not stored. Had an earlier attempt stored it, the node would have
+/// acknowledged it as a duplicate before checking the conditions.
 pub(super) fn is_log_condition(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
 }
@@ -144,7 +145,7 @@ struct InFlight {
 }
 
 impl InFlight {
-    /// Whether a node may have this append, from the current stream or from an earlier stream.
+    /// Whether a node may have received this append, in the current attempt or in an earlier one.
     fn may_have_arrived(&self) -> bool {
         self.sent || self.maybe_stored
     }
@@ -368,7 +369,8 @@ impl Session {
         let mut state = lock(&self.state);
         let Some(oldest) = state.in_flight.front() else { return };
 
-        // A large append shows no progress until all of it has reached a majority.
+        // Allow more time for a large append that was sent. It shows no progress until all of it
+        // has reached a majority.
         let sent_bytes = if oldest.may_have_arrived() { oldest.group.body().len() } else { 0 };
         let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
         if now.duration_since(state.progress) < timeout {
@@ -572,9 +574,10 @@ impl State {
         (at < self.in_flight.len()).then_some(at)
     }
 
-    /// Records that the node stored neither the append `in_flight[at]` nor any later append. If an
-    /// earlier attempt may have stored `in_flight[at]`, the outcome of the later appends remains
-    /// unknown.
+    /// Marks `in_flight[at]` and all later appends as not stored by the current attempt.
+    ///
+    /// If an earlier attempt may have stored `in_flight[at]`, the later appends may have been
+    /// stored after it. They are then not marked, and their outcome remains unknown.
     fn mark_not_stored(&mut self, at: usize) {
         let was_never_stored = !self.in_flight[at].maybe_stored;
         self.in_flight[at].sent = false;

@@ -1,15 +1,18 @@
 //! Decides when a client opens its standby connection. That is a connection to a second node, from
 //! which the client learns the next leader if the first node fails.
 //!
-//! Until then, the client sends liveness probes to its only node while it waits for an answer. A
-//! probe costs a fiftieth of a handshake.
+//! Without a standby connection, the client is connected to only one node. It sends liveness probes
+//! to that node while it waits for an answer. A probe costs a fiftieth of a handshake.
+//!
+//! A *doubt* is a wait or a retry for which the client finds no cause. For example, the node
+//! answers a probe, but has not answered the request.
 //!
 //! | observation | the standby is dialled |
 //! |---|---|
 //! | none | after about [`DELAY`] |
 //! | the node does not answer a probe, and another node does | at once |
-//! | *doubts*: unexplained waits and retries | after [`doubts_allowed`] of them |
-//! | the node's port is closed, and no other node answers | not earlier |
+//! | doubts | after [`doubts_allowed`] of them |
+//! | the node's port is closed, and no other node answers | after the usual delay |
 //!
 //! Counting doubts detects a hung leader whose port still answers probes. It also stops an idle
 //! reader from probing forever.
@@ -68,8 +71,9 @@ impl Standby {
         lock(&self.state).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
     }
 
-    /// Whether to send a liveness probe now. True if it is not yet time to dial the standby
-    /// connection, and no probe was sent recently.
+    /// Whether to send a liveness probe now. Probes are needed only until the client dials a second
+    /// node (the standby connection). Returns `false` once that dial is due, or if a probe was sent
+    /// recently.
     fn begin_probe(&self) -> bool {
         let mut state = lock(&self.state);
         let now = Instant::now();
@@ -101,9 +105,11 @@ impl ConnectionPool {
         }
     }
 
-    /// Sends a liveness probe to the node of `link` if no other node is connected. Dials the
-    /// standby connection if only another node answers. Returns `true` if the probe does not
-    /// explain the wait: the node answers it, or all nodes are silent.
+    /// Tries to find out why the node of `link` has not answered a request yet. Returns `true` if
+    /// the cause stays unknown: that node answers a liveness probe, or no node does.
+    ///
+    /// Probes only if no other node is connected. If that node does not answer its probe, the other
+    /// nodes are probed too. If one of them answers, the standby connection is dialled.
     pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
         if link.is_forwarded || !self.route.is_network() || !self.standby.begin_probe() {
             return false;
@@ -140,9 +146,10 @@ impl ConnectionPool {
     }
 }
 
-/// The number of doubts (unexplained waits and retries) after which the standby connection is
-/// dialled. That many doubts take 1 to 3 s with an idle, nearby node, and longer with a busy node.
-/// The number is random, so that a node's clients do not all dial at once.
+/// How many waits and retries without a known cause (*doubts*) the client tolerates before it dials
+/// a second node. The client reaches this number in 1 to 3 s if its node is idle and nearby, and
+/// later if the node is busy. The number is random, so that a node's clients do not all dial at
+/// once.
 pub(super) fn doubts_allowed() -> u32 {
     rand::random_range(10..30)
 }

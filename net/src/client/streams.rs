@@ -53,8 +53,9 @@ pub(super) struct StreamMark {
 }
 
 impl StreamMark {
-    /// Validates an append to a named stream. The append may have a fencing token only if that is a
-    /// lock's token, and its first record must have room for the stream header.
+    /// Validates an append to a named stream. A fencing token must come from a lock, and not be one
+    /// that the client chose. The batch must also have room for the stream header, which is stored
+    /// in the first record's metadata.
     pub(super) fn check(&self, batch: &Batch, options: AppendOptions) -> Result<(), Failure> {
         if matches!(Fence::decode(options.fence), Fence::Token(_) | Fence::Stream(_)) {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";

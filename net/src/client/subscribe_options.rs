@@ -24,13 +24,14 @@ pub struct SubscribeOptions {
     /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
     /// Trims of the whole log are still reported as trimmed.
     pub skip_gaps: bool,
-    /// End at `until` (by default the current end offset), but read further if compaction has
-    /// meanwhile replaced records by later ones. Fails with `conflict` if the end would move a
-    /// fourth time. Implies `check_tombstones`.
+    /// Read up to `until` (by default the current end offset), and further if a key would otherwise
+    /// be missed. That happens if compaction replaces a record by a newer one beyond `until`. The
+    /// read is extended at most three times, and fails with `conflict` if that is not enough.
+    /// Implies `check_tombstones`.
     ///
-    /// After a lost connection, a leader must confirm the end. If no leader answers, the read of a
-    /// compacted stream fails, and the read of an uncompacted stream ends with a
-    /// [notice](Subscription::take_notices).
+    /// After a lost connection, a leader must confirm that the read need not be extended. If no
+    /// leader answers, the read of a compacted stream fails, and the read of an uncompacted stream
+    /// ends with a [notice](Subscription::take_notices).
     pub moving_end: bool,
     /// Fail with `conflict` if compaction removes an unread tombstone while the subscription
     /// reconnects. Also makes [`Subscription::tombstones_end`] available. Opening the subscription

@@ -44,8 +44,8 @@ use crate::transport::CATCH_UP_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Item {
-    /// Records with consecutive offsets, directly after those of the previous item. In a
-    /// subscription to a topic or a prefix, the log may have other records between two items.
+    /// Records with consecutive offsets. They directly follow the records of the previous item,
+    /// except in a subscription to a topic or a prefix, which skips the log's other records.
     Records(Records),
     /// The records `from..to` were deleted by a trim of the log or of their streams, or by
     /// compaction. The next record has the offset `to`.
@@ -111,9 +111,10 @@ impl Subscription {
         self.stream_id
     }
 
-    /// The offset after the last tombstone that compaction had removed when the subscription began.
-    /// A reader that resumes before this offset may keep a deleted key, and should read from the
-    /// start. `None` if no stream is compacted, or without [`SubscribeOptions::check_tombstones`].
+    /// The offset after the last tombstone that compaction has removed. The value is determined
+    /// once, when the subscription begins. A reader that resumes before this offset may keep a
+    /// deleted key, and should read from the start. `None` if no stream is compacted, or without
+    /// [`SubscribeOptions::check_tombstones`].
     #[must_use]
     pub fn tombstones_end(&self) -> Option<u64> {
         self.tombstones_end
@@ -343,8 +344,8 @@ impl SubscriptionTask {
 
             let next = self.next_offset();
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
-            // The message for the user is dropped if too many earlier messages are unread. The
-            // last slot is reserved for the notice of an unconfirmed end.
+            // Drop this message for the user if too many earlier ones are unread. The channel's
+            // last slot is kept for the warning of `maybe_move_end` that keys may be missing.
             if out.notices.capacity() > 1 {
                 let _ = out.notices.try_send(notice);
             }
@@ -352,8 +353,9 @@ impl SubscriptionTask {
     }
 
     /// Decides whether to read beyond `until`, if [`SubscribeOptions::moving_end`] is set.
-    /// Compaction may have removed a key's record in favour of one after `until`, and stopping
-    /// would miss that key. Returns a reader for the added range; `None` if the read is complete.
+    /// Compaction may have replaced a key's record by a newer one beyond `until`. A read that ends
+    /// at `until` would then miss that key. Returns a reader for the added range; `None` if the
+    /// read is complete.
     async fn maybe_move_end(&mut self, node: &str, out: &Out) -> Result<Option<Reader>, Failure> {
         let Some(end) = self.options.until.filter(|_| self.options.moving_end) else { return Ok(None) };
         let Some(replay) = &mut self.replay else { return Ok(None) };
@@ -369,8 +371,8 @@ impl SubscriptionTask {
         };
 
         if self.position.has_gaps {
-            // The position is reset to the old end: the node may have reported progress beyond that
-            // offset, without sending the records there.
+            // Resume at `end`, the previous value of `until`. The node may have reported progress
+            // beyond `end`, but it has sent no records from `end` on.
             self.position.next = Some(end);
         }
         self.options.until = Some(next_end);
@@ -401,7 +403,7 @@ impl SubscriptionTask {
         }
     }
 
-    /// Records that the log of `node` is damaged at the current position, so that another node is
+    /// Stops using `node`, whose log is damaged at the current position, so that another node is
     /// tried. Returns `failure` as an error if the user selected this node, or if the node has
     /// reported the damage before.
     fn exclude_damaged(&mut self, node: &str, failure: Failure) -> Result<String, Failure> {
@@ -446,8 +448,8 @@ impl SubscriptionTask {
         Ok(reader)
     }
 
-    /// Subscribes at the current position over `link`. If tombstones are checked, fails if
-    /// compaction has meanwhile removed an unread tombstone.
+    /// Subscribes at the current position over `link`. With the option `check_tombstones`, fails if
+    /// compaction has meanwhile removed a tombstone that was not read yet.
     async fn open_reader(&mut self, link: Arc<Link>) -> Result<(Reader, u64), End> {
         if !self.begun
             && let Some(replay) = &mut self.replay

@@ -350,8 +350,8 @@ const HEARTBEAT_AFTER: Duration = Duration::from_secs(1);
 /// How long the node may stay silent after the client has sent an append or a request. Four round
 /// trips are added.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long the node may stay silent while no answer is awaited. Silence is counted from one tick
-/// after the last frame, so the total equals QUIC's idle timeout.
+/// How long the node may stay silent while no answer is awaited. The client starts counting up to
+/// one `TICK` after the last frame, so this is one `TICK` less than QUIC's idle timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Maximum size of a reply frame. The largest is the reply to an operation: a length prefix, a
 /// `CallReply`, and the operation's result.

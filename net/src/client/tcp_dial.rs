@@ -51,9 +51,9 @@ enum TcpError {
 /// Connects to the node and exchanges the hello messages, over TCP or else over QUIC.
 ///
 /// # Errors
-/// If both transports fail, returns QUIC's error, because only QUIC reports why a node refused.
-/// Also, another program that listens on the TCP port must not look like a node with a bad
-/// certificate.
+/// If both transports fail, returns QUIC's error, for two reasons. Only QUIC reports why a node
+/// refused. And TCP's error can mislead: another program on the TCP port would look like a node
+/// with a bad certificate.
 pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let mut backoff = Backoff::new(BACKOFF_MIN, DIAL_TIMEOUT);
@@ -73,9 +73,9 @@ pub(super) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, D
             Some(Err(cause)) => return greet_over_quic(target).await.map_err(|error| with_cause(error, cause)),
         }
 
-        // Both ports are closed, so the node is down, and only TCP is retried. A pending QUIC dial
-        // would win as soon as the node is back, and the client would then need a second handshake
-        // for TCP.
+        // The TCP and UDP ports are both closed, so the node is down. Retry only TCP. A QUIC dial
+        // would connect first when the node is back, but appends prefer TCP, so the client would
+        // need a second handshake.
         if Instant::now() >= deadline {
             let waited = DIAL_TIMEOUT.as_millis();
             return Err(DialError::Other(format!("no answer from {} within {waited} ms", target.socket)));
@@ -215,8 +215,8 @@ async fn begin_handshake(target: &Target, socket: TcpStream) -> io::Result<Conne
     Ok(handshake)
 }
 
-/// Delay between TCP's SYN and a liveness probe over UDP. If the probe is answered before the SYN,
-/// TCP counts as blocked.
+/// How long after TCP's SYN a liveness probe is sent over UDP. If the node answers the probe while
+/// the SYN is still unanswered, TCP counts as blocked.
 const HEAD_START: Duration = Duration::from_millis(25);
 /// How long a TCP dial waits for a response before QUIC is dialled too. The value is from RFC 8305
 /// ("Happy Eyeballs").

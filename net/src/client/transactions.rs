@@ -34,7 +34,8 @@ const IN_FLIGHT_MAX: usize = 32;
 #[must_use]
 pub struct Transaction {
     lines: Vec<(u32, Line)>,
-    /// The numbers of the lines whose records must still be divided among partitions.
+    /// The entries of `lines` that append to a topic, by their numbers. Their records must still be
+    /// divided among the topic's partitions.
     topic_lines: BTreeSet<u32>,
     /// The error caused by adding an invalid change or condition. It is returned when the caller
     /// tries to commit the transaction.
@@ -249,8 +250,8 @@ impl Inner {
             match line {
                 Line::Stream { name, records, .. } if topic_lines.contains(&number) && records.len_bytes() > 0 => {
                     if !counts.contains_key(&name) {
-                        // A missing topic is not an error here: the leader reports it when it gets
-                        // the transaction, with the line number.
+                        // A missing topic is not an error here. The leader reports it later, and
+                        // says which append of the transaction names that topic.
                         let found = self.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await?;
                         counts.insert(name.clone(), found.map_or(1, |topic| topic.count));
                     }

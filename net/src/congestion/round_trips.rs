@@ -57,8 +57,8 @@ impl RoundTrips {
         self.base = base;
     }
 
-    /// The minimum round-trip time of the last complete period and the current period. `None`
-    /// unless it is far enough above the baseline to indicate a queue.
+    /// The shortest recent round trip, if it is far enough above the baseline to indicate a queue.
+    /// Recent means in the current measurement period or in the one before.
     pub(super) fn queued(&self) -> Option<Duration> {
         let current = self.period.as_ref().map_or(Duration::MAX, |period| period.shortest);
         let shortest = self.recent?.min(current);

@@ -39,9 +39,9 @@ pub(super) struct TolerantCubic {
 #[derive(Debug, Clone)]
 struct Trial {
     reductions: u32,
-    /// The longest round trip seen at any reduction of this trial. `shortest` is the minimum of all
-    /// samples since the trial's first reduction.
+    /// The longest round trip seen at any of these reductions of the congestion window.
     longest: Duration,
+    /// The shortest round trip of all samples since the first of these reductions.
     shortest: Duration,
 }
 

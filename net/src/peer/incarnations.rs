@@ -124,9 +124,10 @@ struct Process {
 }
 
 /// Whether the connecting process `boot` can be accepted at once, without checking if another
-/// process with the same node id is alive. That is the case if the new process is at the member's
-/// address, or if all other processes in `known` have ended. A process counts as ended if the new
-/// process uses its address.
+/// process with the same node id is alive. That is so in three cases:
+/// - this node has itself dialled the process;
+/// - the process connects from `member_address`, which the membership lists for the node id;
+/// - all other processes in `known` had the same `address`, and so must have ended.
 fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member_address: Option<SocketAddr>) -> bool {
     let is_dialled = known.iter().any(|process| process.dialled && process.boot == boot);
     let has_ended = |other: u64| known.iter().any(|process| process.boot == other && process.address == address);

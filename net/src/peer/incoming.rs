@@ -195,9 +195,10 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     let mut older = accepted.remove(hello.from, hello.lane).map(Box::new);
     let mut oldest = older.as_mut().and_then(|older| older.predecessor.take());
 
-    // When a peer reconnects with renewed certificates, its old connection stays open, because
-    // messages and forwarded streams are still in flight on it. If the peer has abandoned an
-    // earlier attempt to reconnect, the connection still in use is `oldest`, not `older`.
+    // When a peer reconnects with renewed certificates, keep its old connection open, because
+    // messages and forwarded streams are still in flight on it. Usually that is `older`, the peer's
+    // previous connection. But `older` may be an abandoned attempt to reconnect, and then the peer
+    // still uses `oldest`, the connection before it.
     let is_in_use = |other: &mut Box<Accepted>| {
         other.boot == hello.boot && other.not_after < not_after && other.connection.close_reason().is_none()
     };

@@ -58,8 +58,8 @@ pub(super) struct OtherAddress {
 pub(super) enum AddressSource {
     /// An operator configured the address. It is dialled before the address in the membership.
     Operator,
-    /// This node dialled another node at this address, and the peer answered instead. The address
-    /// is tried after the address in the membership.
+    /// The peer answered at this address when this node was trying to reach a different node. The
+    /// address is tried after the address in the membership.
     Answer,
     /// The peer announced the address itself. Behind a NAT the address may work for some nodes
     /// only, so it is dialled only after the address in the membership has failed.

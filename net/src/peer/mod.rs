@@ -217,8 +217,8 @@ impl PeerPlane {
     /// membership. An operator sets this address for a node that has moved.
     pub fn set_address(&self, node: NodeId, address: String) {
         if let Ok(peer) = self.context.peer(node) {
-            // A dummy value will do: `set_other_address` needs the address in the membership only
-            // if the new address is not from an operator.
+            // A dummy value will do: `set_other_address` ignores this argument for
+            // `AddressSource::Operator`.
             let in_membership = "";
             peer.set_other_address(in_membership, OtherAddress { address, source: AddressSource::Operator });
         }
@@ -274,9 +274,9 @@ impl PeerPlane {
     /// why.
     pub async fn close_for_good(self, reason: &str) {
         self.context.endpoint.close(CLOSE_STOPPED, shorten(reason));
-        // Wait until the close frames have been sent. A connection reports only its first close
-        // reason, and `self.close()` would give an ordinary reason instead of "stopped
-        // permanently".
+        // Wait until the close frames have been sent. The endpoint closes its connections
+        // asynchronously, and a connection keeps the first close reason that it gets. Without the
+        // wait, the ordinary reason of `self.close()` could get there first.
         let _silent_peers = timeout(CLOSE_WAIT, self.context.endpoint.wait_idle()).await;
         self.close().await;
     }

@@ -331,8 +331,9 @@ async fn superseded(
                 }
             }
 
-            // The peer still answers at its old address, but not at the new one. If that persists,
-            // report the old address, so that the membership is corrected.
+            // The peer still answers at its old address, but not at the new one in the membership.
+            // If that persists, the new address is probably wrong. Report the working address in an
+            // event, so that the membership is corrected.
             if connection.stats().udp_rx.datagrams > received {
                 unanswered += 1;
                 if unanswered == MOVED_AFTER && lane == Lane::Control {
@@ -360,8 +361,8 @@ struct DownGuard<'a> {
 }
 
 impl DownGuard<'_> {
-    /// Marks the lane as down after its connection has ended. Returns whether both the control and
-    /// the append lane were up until then.
+    /// Marks this connection as down after it has ended. Returns whether both connections to the
+    /// peer (control and append) were up until then.
     fn down(mut self) -> bool {
         self.connection = None;
         self.peer.lane_down(self.lane)

@@ -218,8 +218,8 @@ mod tests {
         let queue = AppendQueue::default();
         queue.set_up(true);
         let push = |bytes| queue.push(NodeId(2), 1500, Append { head: Bytes::new(), frames: Vec::new(), bytes });
-        // Raft would send both of these appends even if its in-flight limit were only 1001 bytes,
-        // so the queue must accept both.
+        // The second append exceeds the limit of 1500 bytes, but must be accepted. Raft, too, sends
+        // one more append of any size while it is below its limit.
         push(1000).unwrap();
         push(1000).unwrap();
         assert!(matches!(push(1), Err(SendError::Full { queued: 2000, .. })));

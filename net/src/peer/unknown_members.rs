@@ -37,8 +37,8 @@ impl UnknownMembers {
     }
 
     /// Adds or updates a new member that this node's log does not list yet. Returns all nodes that
-    /// may connect now. Returns `None` if the log has already reached the node's id, or if there
-    /// are too many unlisted members.
+    /// may connect now. Returns `None` if there are too many unlisted members, or if `node` is not
+    /// new: a new member's id is higher than every node id in the log.
     pub(super) fn add(&mut self, node: NodeId, entry: RosterEntry) -> Option<Roster> {
         let is_full = self.entries.len() >= UNKNOWN_MEMBERS_MAX && !self.entries.contains_key(&node);
         if node <= self.members.newest || is_full {

@@ -1,4 +1,4 @@
-//! Writes the queued messages of a lane to its connection.
+//! Writes queued messages to one of the two connections (*lanes*) to a peer: control or append.
 
 use std::time::Duration;
 

@@ -216,7 +216,7 @@ impl Answers {
         self.ready.notify_one();
     }
 
-    /// Records that no more appends will arrive. [`Answers::next`] ends once all received appends
+    /// Signals that no more appends will arrive. [`Answers::next`] ends once all received appends
     /// are answered.
     pub(super) fn finish(&self) {
         lock(&self.state).complete = true;

@@ -77,8 +77,8 @@ impl AppendContext {
     /// Checks that the caller may append this batch of records, and that no record is too large.
     fn check(&self, group: &Group) -> Result<(), Failure> {
         self.caller.check_append(group)?;
-        // The session check is skipped on a `NumberedAppend` stream, because there the forwarding
-        // node, not the client, has filled in the session field.
+        // Check that the caller owns the append's session. A `NumberedAppend` stream needs no such
+        // check: the forwarding node sets the session there, so the client cannot name another's.
         if !self.is_numbered {
             self.caller.check_session(group.header().session.unwrap_or(0))?;
         }
@@ -270,19 +270,19 @@ pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Res
     if caller.scope.is_some() { service.check_quota(caller).await } else { Ok(()) }
 }
 
-/// Replaces an invalid append with a placeholder that the service can never store, because the
-/// placeholder's expected offset is unreachable.
+/// Refuses an invalid append with `failure`, unless the append is already stored. It may be stored
+/// if it is a retry, and an earlier version of graven accepted the first attempt.
 ///
-/// The append may be the retry of an append that an earlier version of graven accepted. The service
-/// checks for duplicates first, so it acknowledges such a retry. Otherwise the client gets
-/// `failure`.
+/// Only the service can tell, so this returns a placeholder to submit instead of the append. The
+/// service acknowledges the placeholder if it is a duplicate, and never stores it.
 pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
     (unstorable(group), reply.refuse_with(failure))
 }
 
-/// Builds a placeholder append that can never be stored, because its expected offset is
-/// unreachable. It has the session and sequence number of `group`. So the leader acknowledges it as
-/// a duplicate if `group` is already stored, and otherwise answers `conflict`.
+/// Builds a placeholder append that tests whether `group` is already stored. The placeholder has
+/// the session and sequence number of `group`, so the leader acknowledges it as a duplicate if
+/// `group` is stored. Otherwise the leader answers `conflict` and stores nothing, because the
+/// placeholder's expected offset is unreachable.
 #[must_use]
 pub fn unstorable(group: &Group) -> Group {
     let mut builder = GroupBuilder::new();
@@ -381,9 +381,11 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// A relayed append stream is ended if it waits this long for its client's memory budget. All
-/// streams from one follower share a receive window, which the waiting stream's unread bytes fill.
-/// That can block other clients, and also the streams that would free the budget.
+/// How long a relayed append stream may wait for its client's memory budget before it is ended.
+///
+/// All streams from one follower share a receive window, and a waiting stream fills that window
+/// with unread bytes. This can block the follower's other streams, even those that must make
+/// progress to free the budget.
 const RELAYED_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Minimum rate at which a client must send the bytes of an append: 512 kbit/s.
 const GROUP_BYTES_PER_SECOND: usize = 64 << 10;

@@ -24,11 +24,11 @@ pub struct CallerLimits {
 /// Permission to submit some appends. It is returned by [`CallerLimits::reserve_appends`].
 #[derive(Debug)]
 pub struct AppendPermit {
-    /// The caller's [number](CallerLimits::number).
+    /// The [number](CallerLimits::number) that identifies the caller on this node.
     pub number: u64,
-    /// Guards that count the appends' bytes against three memory limits: the caller's limit for
-    /// appends outside the listener, the caller's total limit, and the node's limit. Keep the
-    /// guards until the appends are answered.
+    /// Guards that count the appends' bytes against three memory limits. These are the caller's
+    /// limit for appends from other ports such as HTTP, the caller's total limit, and the node's
+    /// limit. Keep the guards until the appends are answered.
     pub charges: [Charge; 3],
     /// A permit that blocks the caller's later appends, to keep them in order. Keep it until the
     /// appends of this `AppendPermit` are submitted.

@@ -436,7 +436,8 @@ const REFUSALS_BURST: u32 = 16_384;
 /// limit, a client could send a hundred thousand more appends before being throttled.
 pub(super) const UNTRUSTED_GROUPS: usize = 16;
 /// While a client is throttled for refused appends, the node resumes reading its streams one at a
-/// time, this far apart. In one interval, the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
+/// time, this far apart. A resumed stream may send [`UNTRUSTED_GROUPS`] appends before it gets an
+/// answer. The interval is just long enough for the rate limit to allow that many refusals.
 const THROTTLED_READ_INTERVAL: Duration =
     Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
 /// The streams of a throttled client are resumed one after another. This is the maximum extra delay

@@ -275,8 +275,9 @@ const LONG_TRANSFER_BYTES: usize = 2 * CATCH_UP_BYTES;
 /// The receive window grows only if a client fills it within this time, or within two round trips.
 /// For the initial window, that corresponds to 650 kB/s.
 const FAST_READ: Duration = Duration::from_millis(100);
-/// If a QUIC stream is left unread for this long, the receive window grows to its maximum. That is
-/// rare: while there is a leader, appends do not wait this long.
+/// If the node leaves a QUIC stream unread for this long, the connection's receive window grows to
+/// its maximum. Otherwise the unread bytes could block the connection's other streams. Appends
+/// rarely wait this long, except while the cluster has no leader.
 const LONG_WAIT: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

@@ -216,9 +216,9 @@ pub(super) async fn relay<S: Service>(
 
     let mut kind = None;
     if caller.scope.is_some() {
-        // Restricted clients may not open a `NumberedAppend` stream. The leader does not check the
-        // session field of such appends, because it expects that a node has derived the field from
-        // the caller's name.
+        // Restricted clients may not open a `NumberedAppend` stream, because they could then append
+        // in another client's session. On such a stream the leader trusts the session field, which
+        // a node normally derives from the caller's name.
         kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
         if kind.is_none_or(|kind| kind == StreamKind::NumberedAppend as u8) {
             return;
@@ -525,8 +525,9 @@ const ACCEPTED: u8 = 1;
 /// How long a follower waits for the leader to accept a forwarded stream. Four round-trip times are
 /// added to this timeout.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The round-trip time assumed in the timeout for opening a relayed stream. A high estimate costs
-/// little, because a client stops waiting for the relay when it learns of a new leader.
+/// The assumed round-trip time between two nodes, for the timeout of opening a relayed stream. A
+/// long timeout does little harm: if the leader has failed, the client stops waiting as soon as it
+/// learns of the new leader.
 const RELAY_ROUND_TRIP: Duration = Duration::from_millis(400);
 /// How long this node waits for the answer to a request that it sent to another node. Eight
 /// round-trip times are added to this timeout.

@@ -88,8 +88,9 @@ fn creates_hidden(frame: &Frame) -> bool {
         return false;
     }
 
-    // Searches the entry's body for a zero byte followed by the name prefix of hidden streams. The
-    // zero byte is the high byte of the name's length, and names themselves contain no zero bytes.
+    // Instead of decoding the entry, search it for a stream name that begins with `HIDDEN_PREFIX`.
+    // A name directly follows its length, whose last byte is zero. Names contain no zero bytes, so
+    // a zero byte plus the prefix cannot match in the middle of a name.
     let body = frame.body().concat();
     let name = [&[0], HIDDEN_PREFIX.as_bytes()].concat();
     body.starts_with(&STREAMS_PREFIX) && body.windows(name.len()).any(|bytes| bytes == name)

@@ -425,9 +425,9 @@ async fn accept<S: Service>(
             }
         };
 
-        // Loopback clients get large datagrams only if the budget allows a large flow-control
-        // window. The minimum window holds just two or three such datagrams, so the sender would
-        // keep waiting for delayed ACKs.
+        // Loopback clients get large datagrams only if the node's memory budget for flow-control
+        // windows has room for a large window. The minimum window holds just two or three such
+        // datagrams, so the sender would keep waiting for delayed ACKs.
         let gets_large_datagrams = address.ip().to_canonical().is_loopback()
             && context.client_limits.has_window(context.receive_bytes.saturating_add(context.transfer_bytes));
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);

@@ -89,9 +89,9 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Writes `chunks`, which may keep a log segment's file in use. Resets the stream if the client
-/// stalls while readers keep deleted segments on the disk. The client subscribes again when it
-/// resumes reading.
+/// Writes `chunks` to a subscriber. Unsent chunks can keep a segment file on the disk even after it
+/// is deleted. So if the client stalls while any deleted file is still in use, the stream is reset.
+/// The client subscribes again when it resumes reading.
 async fn write_frames(
     service: &impl Service,
     send: &mut quinn::SendStream,

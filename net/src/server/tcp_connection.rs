@@ -330,6 +330,6 @@ async fn send_heartbeats(shared: &Shared) {
     }
 }
 
-/// Delay before a heartbeat is sent. A client may have to wait twice this long for one, and drops
-/// the connection after 1.5 s of silence.
+/// A heartbeat is sent after a whole interval of this length in which nothing else was sent. The
+/// silence can thus last up to two intervals. A client drops the connection after 1.5 s of silence.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);

@@ -1,8 +1,8 @@
 //! Accepts clients' TCP connections, and completes their handshakes.
 //!
 //! A connection carries [frames](super::tcp_connection). The connection of an older client carries
-//! only one append stream instead. TCP and QUIC connections share the per-client limits, except
-//! that the two kinds of connection are counted separately.
+//! only one append stream instead. A client's limits, such as its memory for appends, cover TCP and
+//! QUIC together. Only the number of connections is limited for each transport separately.
 
 use std::io;
 use std::net::SocketAddr;
@@ -272,7 +272,8 @@ async fn serve_client<S: Service>(parties: Arc<Parties<S>>, stream: TlsStream<Tc
 }
 
 /// How long the node waits for a client's `ClientHello` before it queues the TLS handshake anyway.
-/// A handshake cannot be evicted before it is queued.
+/// The wait must be limited, because a silent client holds a handshake slot that no other client
+/// can take over during this wait.
 const CLIENT_HELLO_WAIT: Duration = Duration::from_secs(1);
 /// Maximum size of a `ClientHello` that is inspected; enough for a post-quantum key share.
 const CLIENT_HELLO_BYTES_MAX: usize = 2048;

@@ -529,8 +529,8 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
         let what = format!("it is {encoding}, save it as UTF-8");
         return Err(TlsError::Parse { file: file.to_owned(), what });
     }
-    // Strip a UTF-8 byte order mark: the PEM parser would not recognise a `-----BEGIN` line that
-    // follows it.
+    // Strip a UTF-8 byte order mark. The PEM parser would not recognise a `-----BEGIN` line with
+    // that mark in front.
     Ok(separate_sections(without_mark(&bytes)))
 }
 

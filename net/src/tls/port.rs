@@ -63,8 +63,9 @@ impl PortTls {
     /// expiry of the caller's certificate, if the caller has presented one.
     #[must_use]
     pub fn drain(&self, caller: Option<UnixTime>) -> Drain {
-        // Ignore the port's certificate if it has already expired. A caller that has accepted it,
-        // such as a health check, does not verify certificates, and still needs its response.
+        // If the port's certificate has already expired, do not close the connection because of it.
+        // The caller evidently does not verify certificates. It may be a health check, which still
+        // needs its response.
         let own = Some(self.not_after).filter(|ends| *ends >= UnixTime::now());
         own.into_iter().chain(caller).min().map_or(Drain::NEVER, Drain::before)
     }
@@ -89,7 +90,7 @@ pub struct InUse {
 pub enum Purpose {
     /// The node's own chain.
     Node,
-    /// The chain of a port that has its own.
+    /// A separate certificate chain that this port presents instead of the node's chain.
     Port(Port),
     /// A trusted authority.
     Authority,
@@ -227,9 +228,9 @@ impl TlsIdentity {
             .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
         let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 
-        // Refuse a lone certificate whose issuer is an intermediate in the port's previous chain or
-        // in the node's chain: the file then lacks that intermediate. Any other issuer may be the
-        // root, which is unknown here.
+        // Detect a missing intermediate in a file with only one certificate. Refuse the file if the
+        // certificate's issuer is a known intermediate, from the port's previous chain or from the
+        // node's chain. Any other issuer may be the root, which is unknown here.
         let node = self.current();
         let mut intermediates = previous.iter().skip(1).chain(node.key.cert.iter().skip(1));
         let is_issuer = |known: &&CertificateDer<'_>| chain.iter().all(|leaf| chain::names_issuer(leaf, known));

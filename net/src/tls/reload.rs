@@ -8,7 +8,7 @@ use super::{Reload, TlsError};
 /// What the most recent reload found in a set of `N` files. Contents are compared, not timestamps,
 /// so it does not matter how a file or a symbolic link was replaced.
 pub(super) struct Seen<const N: usize> {
-    /// The latest contents, valid or not.
+    /// The contents of each file when it was last read, valid or not.
     contents: [Vec<u8>; N],
     /// Why the latest contents were rejected; `None` if they are in use.
     invalid: Option<String>,

@@ -112,8 +112,9 @@ pub(crate) fn sentence(reason: &str) -> String {
     if line.is_empty() { "certificate refused without a reason".to_owned() } else { line.to_owned() }
 }
 
-/// The prefix and suffix that rustls prints around the message of a custom verifier's error.
+/// The text that rustls prints before the message of a custom verifier's error.
 const WRAPPER_PREFIX: &str = "Other(OtherError(";
+/// The text that rustls prints after the message of a custom verifier's error.
 const WRAPPER_SUFFIX: &str = "))";
 /// Close reasons are truncated to this length. The limit is longer than this module's own messages,
 /// to leave room for messages from other software.

@@ -1,8 +1,9 @@
 //! Append sessions: `POST /v1/append-sessions`, and the parameters `session` and `sequence`.
 //!
-//! The leader recognises a retry by its sequence number alone. A caller may therefore reuse a
-//! number only if no attempt with that number can still arrive. The node never repeats an attempt
-//! whose outcome is unknown, so the caller knows of every attempt that can still arrive.
+//! The leader recognises a retry by its sequence number alone. So a caller may reuse a number for
+//! different records only if no earlier attempt with that number can still arrive. The node never
+//! repeats an attempt whose outcome is unknown, so the caller knows of every attempt that can still
+//! arrive.
 
 use graven_net::server::{ErrorCode, Failure, Request, Response as NodeResponse};
 use graven_node::handle::Admitted;
@@ -18,8 +19,8 @@ use super::body::{Body, json_response};
 use super::errors::HttpError;
 use super::query::Query;
 
-/// Opens a session. Its name includes the cluster's id, because a restored or recreated cluster
-/// gives the same session ids to other callers.
+/// Opens a session, and identifies it to the caller as `CLUSTER_ID-SESSION_ID`. The cluster's id is
+/// needed because a restored or recreated cluster gives the same session ids to other callers.
 pub(crate) async fn open(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     by.may_write()?;
     Query::of(parts)?.finish()?;

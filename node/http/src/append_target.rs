@@ -224,16 +224,16 @@ impl Target {
         }
     }
 
-    /// Makes one append for each part. Returns the acknowledgement of each partition.
+    /// Appends the request's records, with one append for each partition in `parts`. Returns the
+    /// acknowledgement of each partition.
     async fn append_parts(
         &self,
         by: &Admitted,
         request: &LogAppend<'_>,
         parts: &[Part],
     ) -> Result<Vec<(u32, Ack)>, HttpError> {
-        // With an idempotency key, send the first partition's records before the others. That
-        // append fails if the key was used for a different request, and then nothing must be
-        // stored.
+        // With an idempotency key, send the first partition's records before the others. If the key
+        // was used for a different request, that first append fails before any records are stored.
         let (first, others) = parts.split_at(usize::from(request.idempotency_key.is_some()));
         let mut stored = Vec::new();
         for parts in [first, others] {
@@ -344,9 +344,9 @@ async fn earlier_count(by: &Admitted, streams: &Streams, request: &LogAppend<'_>
 }
 
 /// Derives the idempotency key for one part of an append that is split across a topic's partitions.
-/// The key depends on the part's `position` among the parts, not on its partition. If partitions
-/// are added before a retry, the retry therefore has the same keys with different content, and is
-/// not stored twice. See [`earlier_count`].
+/// The key depends on the part's `position` among the parts, not on its partition. So a retry has
+/// the same keys even if partitions were added meanwhile. The leader refuses a known key with
+/// different content, so no record is stored twice. See [`earlier_count`].
 fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
     let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
     let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));

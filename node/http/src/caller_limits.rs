@@ -47,9 +47,9 @@ impl CallerLimits {
     pub(crate) fn admit(&self, peer: &Peer, caller: &Arc<str>, version: Version) -> Result<Option<Charge>, HttpError> {
         let CallerLimits { limit, cause, .. } = self;
 
-        // Refuse a connection beyond `http.connections` only on a port without authentication. With
-        // authentication, the per-caller limit below decides, so that unauthenticated connections
-        // cannot keep out a caller that is within its share.
+        // On a port without authentication, refuse every connection beyond `http.connections`. With
+        // authentication, only the per-caller limit below applies. Otherwise unauthenticated
+        // connections could use up `http.connections`, and keep legitimate callers out.
         if peer.is_beyond_limit && !self.has_names {
             return Err(closing(
                 format!("the node has reached its limit of {limit} HTTP connections ({cause})"),

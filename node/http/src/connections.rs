@@ -52,8 +52,8 @@ pub(crate) struct Peer {
     pub(crate) eviction: Arc<Notify>,
     pub(crate) unread: Allowance,
     unfinished: Unfinished,
-    /// The request origin that is written to the audit log for this connection's requests without
-    /// an access token.
+    /// The client's address and credential, for the audit log. If a request has an access token,
+    /// the token's digest is used instead of this credential.
     origin: Option<Origin>,
 }
 
@@ -123,8 +123,9 @@ pub(crate) fn connections_max(config: &HttpSection) -> usize {
     config.connections.min(usize::try_from(open_files::http_max(open_files::limit())).unwrap_or(usize::MAX))
 }
 
-/// Closes the oldest of the connections beyond `http.connections`, if there are too many of them.
-/// Otherwise idle connections could keep health checks out.
+/// Closes the oldest connection in `reserved` if there are more than `RESERVED_CONNECTIONS`. These
+/// are the extra connections that are accepted beyond `http.connections`. If they stayed open, idle
+/// connections could keep health checks out.
 async fn make_room(reserved: &mut VecDeque<task::JoinHandle<()>>) {
     reserved.retain(|serving| !serving.is_finished());
     if reserved.len() > RESERVED_CONNECTIONS
@@ -233,7 +234,8 @@ where
     };
     tokio::pin!(should_close);
 
-    // Once the connection takes no new requests, those in flight have until the drain ends.
+    // Shortly before a certificate expires, at `drain.closes`, the connection stops taking new
+    // requests. Requests in flight may continue until `drain.ends`.
     let mut takes_requests = true;
     let ended = loop {
         tokio::select! {
@@ -323,8 +325,8 @@ impl Drop for ActiveRequest {
 /// Number of extra connections accepted beyond `http.connections`, for health checks, metrics and
 /// session renewals.
 const RESERVED_CONNECTIONS: usize = 64;
-/// How long the oldest reserved connection may go on before it is closed to make room for a new
-/// one. The delay lets each reserved connection last long enough for one response.
+/// When all `RESERVED_CONNECTIONS` are in use, the oldest gets this much more time before it is
+/// closed to make room. The delay lets each of these connections last long enough for one response.
 const EVICTION_GRACE: Duration = Duration::from_millis(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Time limit for a TLS handshake, and for the answer to an HTTP/2 ping.

@@ -229,9 +229,9 @@ async fn claim_in_session(by: &Admitted, claim: LockClaim, wait: Duration) -> Re
         return Ok(response);
     };
 
-    // Check that the fencing token belongs to this lock. Every claim here has the number 1, so if
-    // the session has claimed another lock, the leader takes this claim for a retry and returns
-    // that lock's token.
+    // Check that the fencing token belongs to this lock. The leader recognises a retried claim by
+    // its session and its sequence number, which is always 1 over HTTP. So if the session has
+    // claimed another lock before, the leader returns that other lock's token.
     let holder = holder(by, &claim.lock).await.map_err(|error| error.after("the session may hold the lock"))?;
     if holder.is_none_or(|holder| holder.fence != fence) {
         renew(by, claim.lease).await?;

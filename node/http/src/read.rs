@@ -114,8 +114,8 @@ impl Range {
             return ReadPosition::After(id);
         }
 
-        // Compute a start that is relative to the log's end from `next`. The leader has confirmed
-        // `next` already, so this saves a second round trip.
+        // If the start is relative to the log's end, convert it to an offset here. The leader has
+        // already confirmed that the log ends at `next`, so this saves a second round trip.
         ReadPosition::At(match (&self.source, self.from) {
             (Source::Log, From::End) => StreamStart::Offset(next),
             (Source::Log, From::Last(count)) => {
@@ -162,8 +162,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         SubscribeRequest { start: Start::Beginning, until: limits.until, skip_trimmed: range.skips_trimmed, resume };
     let Opened { from, mut feed } = by.read(&source, range.position(node, next), &request).await?;
     if let ClientFeed::Set(feed) = &mut feed {
-        // Report the feed's position once per keep-alive interval. On an idle response that report
-        // replaces the keep-alive, and no other timer wakes the reader.
+        // Let the feed report its position only once per keep-alive interval. The report also
+        // serves as the keep-alive, so an idle reader wakes up only once per interval.
         feed.set_progress_interval(KEEP_ALIVE);
     }
 
@@ -188,8 +188,9 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let may_have_gaps = removed.is_some();
-    // Without `until`, compaction may extend the read's end (see `Replay`). This includes
-    // uncompacted streams, because compaction may be turned on during the read.
+    // Without `until`, the read goes further if compaction has replaced records by newer ones
+    // beyond its end (see `Replay`). Prepare for that even if the streams are not compacted,
+    // because compaction may be turned on during the read.
     let has_open_end = range.until.is_none();
     let replay =
         streams.filter(|_| has_open_end).map(|streams| Replay { by: by.clone(), streams, end: next, moves: 0 });
@@ -203,8 +204,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     } else if !range.is_live {
         (LINES, body(node, feed, Position::bare(from), limits, Format::Lines(range.preview), selection, replay))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
-        // Use the shared event buffer only if the client asked for no preview, because the shared
-        // events contain whole records.
+        // Use the buffer of encoded events that all live readers share. Its events contain whole
+        // records, so it cannot serve a client that asked for shortened ones (a preview).
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
@@ -473,8 +474,8 @@ impl ChunkSource for RangeBody {
             }
         }
 
-        // The event of a record has only an offset as its id. Send one more event whose id also
-        // contains the stream's id.
+        // Send an empty event with the id `OFFSET@STREAM`, so that a client that reconnects also
+        // tells which stream it was reading. The id of a record's event is only the offset.
         if self.position.stream != 0 {
             out.extend_from_slice(self.position.event().as_bytes());
         }

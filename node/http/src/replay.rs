@@ -1,5 +1,7 @@
-//! Reads of compacted streams. Response headers tell the client what compaction has removed. If
-//! compaction overtakes a read, the read's end is extended so that it misses no key.
+//! Reads of compacted streams. Response headers tell the client what compaction has removed.
+//!
+//! During a read, compaction may replace an unread record by a newer one beyond the read's end. The
+//! read is then extended, so that it does not miss that record's key.
 
 use graven_net::server::{Failure, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, ClientFeed};
@@ -10,13 +12,14 @@ use hyper::header::{HeaderMap, HeaderValue};
 
 use super::stream_reads::COMPACTED;
 
-/// A read of streams for which the caller gave no end offset. If compaction passes the offset `end`
-/// during the read, `end` is extended so that the read misses no key.
+/// A read of streams for which the caller gave no end offset. It stops at `end`, initially the
+/// streams' end when the read began. If compaction replaces records by newer ones beyond `end`, the
+/// read would miss their keys, so `end` is extended.
 pub(crate) struct Replay {
     pub(crate) by: Admitted,
     pub(crate) streams: Streams,
     pub(crate) end: u64,
-    /// How many times `end` has been extended.
+    /// How many times the read has been extended, to reach keys that it would have missed.
     pub(crate) moves: u32,
 }
 
@@ -36,8 +39,9 @@ impl Streams {
 }
 
 impl Replay {
-    /// Extends `end` if compaction has passed it, and returns a feed of the records between the old
-    /// and the new end. Call this when the read has reached `end`.
+    /// Extends the read if compaction may have replaced records by newer ones beyond `end`. Returns
+    /// a feed of the records between the old and the new end. Call this when the read has reached
+    /// `end`.
     pub(crate) async fn extend(&mut self) -> Result<Option<ClientFeed>, Failure> {
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         let Some(end) = compacted.next_end(self.end, self.moves)? else { return Ok(None) };
@@ -57,8 +61,8 @@ impl Replay {
             }
         };
 
-        // Check again for removed tombstones, because the new feed detects only those that are
-        // removed after it was opened.
+        // Fail if compaction has removed an unread tombstone, because the client would miss a
+        // deletion. The feed opened above detects only later removals.
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         if compacted.tombstones_end > from {
             return Err(compacted.missed_tombstone());

@@ -1,10 +1,12 @@
 //! Bounds the memory of responses that their callers have not read yet.
 //!
-//! The size of a response chunk is known only after it is encoded, because a body encodes a whole
-//! log entry at a time. So a large chunk is counted from then until the connection has written it.
-//! While the total or a caller's share is at its limit, that caller's bodies are not polled. Each
-//! thread can exceed the limit by one chunk. While a body waits for memory, connections that read
-//! their large chunks too slowly are closed.
+//! Each large chunk of a response counts against a memory limit, from when it is encoded until the
+//! connection has written it. Its size is not known earlier, because a body encodes a whole log
+//! entry at a time. So each thread can exceed the limit by one chunk. Small chunks are not counted,
+//! because the limit on connections bounds their memory.
+//!
+//! While the total or a caller's share is at its limit, that caller's bodies are not polled. While
+//! a body waits for memory, connections that read their large chunks too slowly are closed.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
@@ -33,8 +35,8 @@ use super::streams;
 #[derive(Debug)]
 pub(crate) struct ResponseMemory {
     limit: usize,
-    /// The total size of the counted chunks, in bytes. It is outside of the mutex, because every
-    /// poll of a body reads it.
+    /// The total size of all large response chunks in memory, in bytes. It is outside of the mutex,
+    /// because every poll of a body reads it.
     used: AtomicUsize,
     state: Mutex<State>,
     released: Notify,
@@ -103,7 +105,8 @@ impl ResponseMemory {
         Ok(Response::from_parts(head, body.boxed_unsync()))
     }
 
-    /// The error for a request whose response has a large chunk, if the chunk does not fit.
+    /// The error to send instead of a large response, if the memory budget has no room for it.
+    /// `None` if the response may be sent.
     fn refusal(&self, method: &Method, caller: &Arc<str>) -> Option<HttpError> {
         let message = "the node's memory for unread responses is in use; try again soon";
         if self.has_room(caller) {
@@ -111,8 +114,8 @@ impl ResponseMemory {
         } else if method.is_safe() {
             Some(HttpError::too_many(message, 1))
         } else {
-            // The request may have changed data already. So its response is replaced by an error
-            // only if memory use is at least 50 % above the limit.
+            // The request may have changed data already, and an error would hide its result from
+            // the caller. So send the error only if memory use is at least 50 % above the limit.
             let is_far_beyond = self.used.load(Ordering::Acquire) >= self.limit / 2 * 3;
             is_far_beyond.then(|| Failure::unknown(ErrorCode::Unavailable, message).into())
         }
@@ -147,8 +150,8 @@ impl ResponseMemory {
         let state = self.state();
         let own = state.chunks.values().filter(|chunk| chunk.recipient.caller == *caller);
         let own_bytes: usize = own.map(|chunk| chunk.bytes).sum();
-        // A caller that holds no chunk may get one until twice the limit is in use, because another
-        // caller's chunk may have exceeded the limit.
+        // One huge chunk can exceed the limit by itself, and must not block all other callers. So a
+        // caller that holds no chunk may get one until twice the limit is in use.
         (used < self.limit && own_bytes < share) || (used < 2 * self.limit && own_bytes == 0)
     }
 
@@ -165,7 +168,8 @@ impl ResponseMemory {
         }
     }
 
-    /// Counts `data`, if it is large, until the last clone of the result is dropped.
+    /// Counts `data` against the memory limit, if it is large. It stays counted until the last
+    /// clone of the result is dropped.
     fn count(self: &Arc<Self>, recipient: &Recipient, data: Bytes) -> Bytes {
         let bytes = data.len();
         if bytes <= SMALL_BYTES {
@@ -208,7 +212,7 @@ impl Drop for Counted {
     }
 }
 
-/// A body whose large chunks are counted.
+/// A response body whose large chunks count against the memory limit.
 struct Metered {
     body: Body,
     /// The frames that were taken from `body` in advance.
@@ -278,8 +282,9 @@ impl hyper::body::Body for Metered {
     }
 }
 
-/// Maximum number of chunks taken from a body before the connection polls it. Two cover the opening
-/// bytes of an event stream and its first messages.
+/// Maximum number of chunks that `take_ready_chunks` takes from a new body, to count them against
+/// the memory limit. An event stream needs two: one for its opening bytes, and one for its first
+/// messages.
 const READY_CHUNKS_MAX: usize = 2;
 
 /// Chunks up to this size, which ordinary records yield, are not counted. The limit on connections
@@ -288,7 +293,9 @@ const SMALL_BYTES: usize = 128 << 10;
 /// Lower bound of the memory limit, in bytes. It is enough for the largest log entry in base64.
 const LIMIT_MIN: usize = 32 << 20;
 
-/// While memory is short, a connection must read a chunk at this rate, after a grace period.
+/// Minimum rate at which a client must read a large response chunk. While memory is short, a slower
+/// client's connection is closed.
 const BYTES_PER_SECOND_MIN: usize = 1 << 20;
+/// Extra time that a client gets to read each large chunk.
 const GRACE: Duration = Duration::from_secs(5);
 const EVICT_EVERY: Duration = Duration::from_secs(1);

@@ -238,7 +238,7 @@ async fn dispatch_named(
     Err(HttpError::not_found(path))
 }
 
-/// Response headers that pages of listed origins (`http.origins`) may read.
+/// The response headers that CORS exposes to web pages from the origins in `http.origins`.
 const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, stream-next-offset, stream-cursor, \
                                stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
                                stream-sse-data-encoding, producer-epoch, producer-seq, \

@@ -141,8 +141,8 @@ impl Events {
                     self.waiting.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
                 }
                 FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
-                // The stream is closed, so an incomplete last UTF-8 character will never be
-                // completed.
+                // The stream is closed, so the rest of a split UTF-8 character will never arrive.
+                // Text events must be valid UTF-8, so use base64.
                 FeedItem::End(failure) if failure.code == ErrorCode::Closed => self.encoding = Encoding::Base64,
                 FeedItem::End(failure) => return Err(failure),
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } | FeedItem::Done => {}

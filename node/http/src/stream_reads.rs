@@ -116,8 +116,8 @@ enum Live {
 /// The query parameters of `GET /v1/stream/NAME`.
 struct ReadParameters {
     start: StreamStart,
-    /// The position that the client gave for `start`; `None` if it asked for the stream's beginning
-    /// or end.
+    /// The client's offset parameter in full: `start` has only the offset, while this also
+    /// identifies the stream. `None` if the client asked for the stream's beginning or end.
     position: Option<Position>,
     live: Live,
     /// Whether `start` comes from a `Last-Event-ID`.

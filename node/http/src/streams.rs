@@ -178,8 +178,8 @@ struct DetailedStream<'a> {
     stream: JsonStream<'a>,
     /// The stream's id, which distinguishes it from earlier streams with the same name.
     id: u64,
-    /// Total size of the stream's records that the stream itself has not trimmed. A trim of the
-    /// whole log does not lower this size.
+    /// Total size of the stream's records. Only the stream's own trims are subtracted, so the size
+    /// may include records that a trim of the whole log has deleted.
     kept_bytes: u64,
     /// Whether the log was trimmed, so that `kept_bytes` may include deleted records.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

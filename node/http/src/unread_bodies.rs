@@ -40,7 +40,7 @@ impl Default for Allowance {
     }
 }
 
-/// The memory that a request has set aside, as an extension of the request.
+/// The memory reserved for a request's unread body. It is stored in the request's `extensions`.
 #[derive(Debug, Clone)]
 struct SetAside(Arc<Mutex<Option<Memory>>>);
 
@@ -52,8 +52,8 @@ enum Memory {
 }
 
 impl UnreadBodies {
-    /// Creates a budget of four times `queue_bytes`. With the default `queue_bytes`, one caller can
-    /// fill the receive windows of 192 HTTP/2 streams.
+    /// Creates a memory budget of four times `queue_bytes`. One caller may use three quarters of
+    /// it. By default, that is enough for 192 HTTP/2 streams with full receive windows.
     pub(crate) fn new(queue_bytes: usize) -> UnreadBodies {
         UnreadBodies(Budget::new(queue_bytes.saturating_mul(4).max(16 * STREAM_WINDOW_BYTES as usize)))
     }
@@ -84,8 +84,9 @@ pub(crate) fn release(parts: &Parts) {
     }
 }
 
-/// Tells callers apart before their tokens are verified. A request with a wrong token is refused at
-/// once, and so holds no memory for long.
+/// Returns the caller name to which a request's memory is charged. The request's token is not
+/// verified yet. That is safe: a request with a wrong token is refused at once, which frees its
+/// memory.
 fn claimed_caller(peer: &Peer, parts: &Parts) -> Arc<str> {
     match (parts.headers.get(AUTHORIZATION).and_then(|header| digest_of(header).ok()), &peer.certificate) {
         (Some(digest), _) => format!("{digest:x?}").into(),

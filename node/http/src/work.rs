@@ -246,8 +246,8 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         reply => reply?,
     };
 
-    // Warn a worker that names only partition 0 of a topic. The check needs a lookup of the topic,
-    // so it runs only for the worker's first request.
+    // Warn the worker if its stream is only partition 0 of a larger topic, because it then misses
+    // the other partitions. This needs a topic lookup, so check only the worker's first request.
     let warns = target.extent == Extent::Stream && terms.take == 1;
     let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::errors::HttpError;
 use super::query::{Query, path_name};
 
-/// The streams that a request names.
+/// The kind of target that a request names: a stream, one partition, or a whole topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
     Stream,

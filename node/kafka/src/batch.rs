@@ -197,9 +197,10 @@ struct Header {
     /// The byte position of this batch's header in [`BatchBuilder::out`].
     at: usize,
     count: i32,
-    /// The offset of the batch's first record. `last_delta` is the distance from there to the
-    /// batch's last offset, including the offsets of records that compaction has removed.
+    /// The offset of the batch's first record.
     base_offset: u64,
+    /// The batch's last offset minus `base_offset`. Offsets whose records were removed by
+    /// compaction count too.
     last_delta: i32,
     base_timestamp: i64,
     max_timestamp: i64,

@@ -180,8 +180,8 @@ impl Brokers {
         keeping_up.keys().find_map(in_rack)
     }
 
-    /// Builds cluster metadata that redirects a client by listing all brokers except this node. If
-    /// no leader is known, the metadata names the broker that answered most recently as the leader.
+    /// Builds cluster metadata that redirects a client: it lists all brokers except this node. If
+    /// no leader is known, the most recently heard broker is listed as the leader.
     fn others(&self, node: &NodeHandle) -> Cluster {
         let leader_id = node.view().borrow().leader.map(|id| id.0 as i32);
         let members = node.members().borrow();
@@ -209,7 +209,7 @@ pub(crate) async fn await_leader(node: &NodeHandle) {
 }
 
 /// Once a second, asks all nodes for their addresses and checks whether this node is fit to serve.
-/// Polls only after startup and while the port has connections.
+/// Once the addresses are known, the polling pauses while the Kafka port has no connections.
 pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
     let KafkaPort { node, brokers, .. } = &*port;
     let addresses = async {

@@ -19,8 +19,9 @@ const STEP_BYTES: usize = 4 << 20;
 /// Time limit for all scans of one request. Java clients time out after this long, and the scans of
 /// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long one request may scan the timestamps of records written before graven 0.1.3. This time
-/// counts towards [`SCAN_TIME_MAX`].
+/// How long one request may scan records written before graven 0.1.3. Those need a scan because
+/// their appends do not store the highest timestamp so far. This time counts towards
+/// [`SCAN_TIME_MAX`].
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of streams in the cache `Surveys`. At this limit, the cache is cleared.
 const SURVEYS_MAX: usize = 1 << 17;
@@ -46,8 +47,9 @@ impl Surveys {
         while can_read && !old.is_complete(stream) && Instant::now() + SCAN_TIME_MAX < deadline + SURVEY_TIME_MAX {
             let stream = Arc::clone(stream);
             let mut reading = reads.spawn(LogOffset::ZERO, move |reads| {
-                // Wait for the bucket only if the scan has found records from before 0.1.3. Other
-                // streams must stay searchable while the bucket hangs.
+                // The scan may need data from the bucket. Wait for it only if this stream is known
+                // to have records from before 0.1.3. A hanging bucket must not block searches in
+                // streams without such records.
                 let may_wait = old.exist();
                 let step = || old.survey(&mut reads.entries(), &stream, STEP_BYTES).is_ok();
                 let has_read = if may_wait { reads.hurried(step) } else { reads.without_waiting(step) };

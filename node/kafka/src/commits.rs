@@ -89,9 +89,10 @@ pub(crate) fn accepted(topics: &Resolved<'_, Committed>) -> Vec<(u64, Committed)
     found(topics).cloned().collect()
 }
 
-/// Validates a commit of offsets for the group `name`: each offset, and the commit as a whole.
-/// `check_member` checks the committing member, given the caller's group and the current time. The
-/// group may change at any `await`, so the result is valid only until the next one.
+/// Validates an offset commit for the consumer group `name`: each offset, and the commit as a
+/// whole. `check_member` gets the group and the current time, and checks the committing member.
+///
+/// Use the result before the next `await`, because the group may change there.
 pub(crate) async fn check_offsets<'a>(
     session: &Session,
     name: &str,
@@ -112,9 +113,9 @@ pub(crate) async fn check_offsets<'a>(
     let rivals = check();
     for (topic, partitions) in &mut topics {
         let refused = match rivals.as_ref().map_or(Ok(()), |rivals| rivals.check(topic)) {
-            // Another team's group of the same name consumes this topic. Give an unrestricted
-            // caller `UNKNOWN_MEMBER_ID`, the error for any non-member that commits to a group with
-            // members.
+            // Another caller consumes this topic in a separate group with the same name. An
+            // unrestricted caller gets `UNKNOWN_MEMBER_ID`, like any non-member that commits to an
+            // active group.
             Err(Code::GroupAuthorizationFailed) if session.service.caller.scope.is_none() => {
                 Some(Code::UnknownMemberId)
             }

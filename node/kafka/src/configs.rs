@@ -24,8 +24,9 @@ const BROKER: i8 = 4;
 /// Maximum number of brokers that one `DescribeConfigs` request describes. Any resource name is
 /// accepted as a broker, so without a limit many short names would cause a huge response.
 const BROKERS_MAX: usize = 256;
-/// Kafka's codes for the source of a setting's value.
+/// Kafka's code for a setting whose value was set for the topic.
 const SET_FOR_TOPIC: i8 = 1;
+/// Kafka's code for a setting that has its default value.
 const DEFAULT: i8 = 5;
 /// Kafka's codes for the operations of `IncrementalAlterConfigs`.
 const SET: i8 = 0;
@@ -279,9 +280,9 @@ fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a
     let deleted: Vec<Edit<'a>> =
         stored.keys().filter(is_unwanted).map(|name| Edit { name, operation: DELETE, value: None }).collect();
 
-    // Keep an edit of `retention.ms` even if its value is unchanged, if the stream has no age limit
-    // of its own. With a size limit, such a stream reports an unlimited `retention.ms`. The edit
-    // stores that value, so that the age stays unlimited if the size limit is removed.
+    // Drop the edits that change nothing, with one exception. A stream with a size limit and no age
+    // limit reports an unlimited `retention.ms`, but does not store that value. Keep the edit that
+    // stores it. Otherwise, removing the size limit would make the log's age limit apply.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
     wanted.retain(|Edit { name, value, .. }| {
         let before = stored.get(*name).map(|before| described(name, before));

@@ -96,8 +96,8 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             let is_busy =
                 |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::ResourceBusy);
             if !is_unfit && !ended.as_ref().is_err_and(is_busy) {
-                // Turn the TCP reset off again, because only an orderly close delivers the last
-                // responses to the client.
+                // The socket was set to close with a TCP reset. Switch back to an orderly close,
+                // because a reset could discard the last responses.
                 let _ = rustix::net::sockopt::set_socket_linger(&stream, None);
             }
             if let Err(cause) = ended {

@@ -77,8 +77,8 @@ impl Coordinator {
         .await
     }
 
-    /// Whether the group of the Kafka Streams application that owns `topic` awaits its assignment.
-    /// The names of an application's own topics begin with its group's name and a dash.
+    /// Whether `topic` belongs to a Kafka Streams application that is waiting for its assignment.
+    /// Such a topic's name begins with the application's group name and a dash.
     pub(crate) fn is_assigning_for(&self, topic: &str) -> bool {
         let state = self.lock();
         let candidates = topic.match_indices('-').filter_map(|(end, _)| state.groups.get(&topic[..end]));
@@ -97,8 +97,8 @@ impl Coordinator {
 }
 
 impl Session {
-    /// Runs the closure `act` on all teams (isolated sets of callers) that use the group name
-    /// `name`. The closure also gets the current time.
+    /// Runs the closure `act` on all consumer groups named `name`. There can be several, because
+    /// each restricted caller gets its own. The closure also gets the current time.
     pub(crate) fn with_teams<T>(
         &self,
         name: &str,
@@ -227,8 +227,8 @@ async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Te
     Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
-/// Writes the groups of all teams that share the group name `name` to the log. The write is made in
-/// the name of the caller that owns the group `changed`.
+/// Writes all consumer groups named `name` to the log. There can be several, because each
+/// restricted caller gets its own. The write is made on behalf of the owner of the group `changed`.
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
     let level = port.node.members().borrow().feature_level;
     let change = teams.encode(level).map(|members| GroupChange::Members(changed.protocol_type.clone(), members));

@@ -38,8 +38,8 @@ pub(crate) struct EndOrder(Mutex<State>);
 struct State {
     /// Serial number of the most recently accepted connection.
     newest: u64,
-    /// Requests on connections up to this serial number are refused, because the previous requests
-    /// of those connections were forgotten.
+    /// The value of `newest` when `previous` was last cleared. Requests on connections up to this
+    /// serial number are refused, because their order can no longer be checked.
     forgotten: u64,
     /// The previous request of each producer, by producer and API key.
     previous: HashMap<(ProducerEpoch, i16), PreviousRequest>,
@@ -66,8 +66,9 @@ impl EndOrder {
         Accepted { term, number: state.newest }
     }
 
-    /// Records a request that arrives while this node is the leader of `term`. Fails if a later
-    /// request of the same producer may have overtaken this request.
+    /// Checks the order of a request, and remembers it as the producer's latest. `term` is this
+    /// leader's term. Fails if the request may have been delayed on an old connection, while the
+    /// producer continued on a new one.
     ///
     /// # Errors
     /// The request may be outdated. Closing its connection makes a waiting client repeat it.

@@ -12,7 +12,8 @@ use graven_replica::topics::producers::{KAFKA_PRODUCERS_MAX, ProducerWindow};
 use tracing::warn;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// This many samples cover five minutes, the time for which librdkafka retries a batch.
+/// Number of samples of the producer table to keep. They span five minutes, which is how long
+/// librdkafka retries a batch.
 const SAMPLES: usize = 30;
 
 pub(crate) async fn watch(node: NodeHandle) {
@@ -36,7 +37,8 @@ pub(crate) async fn watch(node: NodeHandle) {
 struct Samples(VecDeque<LogOffset>);
 
 impl Samples {
-    /// Adds a sample. Returns whether a batch written since the oldest sample has been evicted.
+    /// Adds a sample of the table of idempotent producers. Returns whether the table has evicted a
+    /// recent batch, meaning one written after the oldest sample was taken.
     fn add(&mut self, window: ProducerWindow) -> bool {
         let is_early = self.0.front().is_some_and(|end| window.start > *end);
         if is_early {

@@ -33,8 +33,8 @@ const LARGE_ANSWER_BYTES_MAX: usize = 4 << 20;
 const LARGE_ANSWER_CHARGE_BYTES: usize = 3 * (LARGE_ANSWER_BYTES_MAX - ANSWER_BYTES_MAX);
 /// A consumer is catching up if this much was read ahead for it.
 const BACKLOG_BYTES_MIN: usize = ANSWER_BYTES_MAX / 2;
-/// Responses grow only if the consumer fetches again within this time. On a slow link, a large
-/// response could exceed the consumer's request timeout.
+/// A consumer gets the larger response size limit only if it fetches again within this time. On a
+/// slow link, a large response could exceed the consumer's request timeout.
 const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A fetch response may exceed [`ANSWER_BYTES_MAX`] by this many bytes for each partition that the
 /// connection keeps open. Each requested partition costs time in the client and in the node, so a
@@ -187,8 +187,9 @@ impl Readers {
         // The node in the consumer's zone to which the consumer is redirected, if any. A response
         // that redirects carries no records.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
-        // Before redirecting, read once without waiting, to detect out-of-range offsets. The leader
-        // must report those: a consumer that gets that error from a follower returns to the leader.
+        // Before redirecting, read once without waiting, so that the leader itself reports an
+        // out-of-range offset. If the follower reported it, the consumer would return to the leader
+        // and be redirected again.
         let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
         answer = gather(&reads, answer, min_bytes, deadline).await;
 
@@ -203,8 +204,10 @@ impl Readers {
         Ok(())
     }
 
-    /// Returns the size limit of the response to a request for `max_bytes`. Reserves the memory for
-    /// large responses when a consumer begins to catch up, and releases it afterwards. Never waits.
+    /// Returns the size limit of the response to a request for `max_bytes`. Never waits.
+    ///
+    /// Also reserves memory for large responses if the consumer is catching up. A later call
+    /// releases that memory once the consumer has caught up.
     fn reserve_answer(
         &mut self,
         session: &Session,
@@ -365,7 +368,8 @@ impl Readers {
                             Ok(partition) => {
                                 let key = PartitionKey { topic: Arc::clone(&topic), number };
                                 unopened.push(Unopened { index: readers.len(), key, wanted, partition });
-                                // This error remains if the reader cannot be opened.
+                                // Push an error as a placeholder. `open_readers` replaces it if the
+                                // reader can be opened.
                                 readers.push(Err(Code::NotLeaderOrFollower));
                             }
                             Err(code) => readers.push(Err(code)),
@@ -481,8 +485,8 @@ async fn find(
 /// delivered by then stays empty.
 async fn gather(reads: &StreamReads, mut answer: FetchResponse, min_bytes: usize, deadline: Instant) -> FetchResponse {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
-    // If the response was prepared by a read-ahead, send it without adding records, so that the
-    // next read-ahead can start.
+    // If a read-ahead has prepared the response, add no records to it. The next read-ahead starts
+    // only when this response is finished, so more reading here would delay it.
     if answer.bytes >= READ_AHEAD_BYTES_MIN.max(min_bytes)
         && answer.readers.iter().flatten().all(|reader| reader.is_open())
     {

@@ -199,10 +199,9 @@ impl FetchResponse {
 
         match (&full, &reader.cursor) {
             (Full::No, Some(cursor)) if reader.round_bytes < quota => merge.add(number, cursor, &reader.stream),
-            // The partition's next record exceeds the partition's size limit, so it can be sent
-            // only as the first record of a response. End this response without starting a new
-            // round. The other partitions then run out of quota, and the record comes first in a
-            // later response.
+            // The next record exceeds its partition's size limit, so it can only be sent first in a
+            // response. End this response, and do not reset the partitions' byte quotas. Once the
+            // other partitions have used up their quotas, this record comes first.
             (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
             (Full::Partition, _) => {
                 reader.is_full = true;
@@ -245,8 +244,8 @@ pub(crate) struct PartitionReader {
 
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
-    /// The log's first offset, recorded when the cursor was opened and whenever this reader buffers
-    /// no records. If it changes, the buffered records may have been trimmed.
+    /// The log's first offset at the time when this reader last had no buffered records. If the log
+    /// has been trimmed since then, the buffered records may be among those deleted.
     log_first: LogOffset,
     /// The partition's first offset at the time when the cursor was opened. This reflects trims of
     /// the whole log, too.
@@ -368,7 +367,8 @@ impl PartitionReader {
         (self.stream.first_offset().max(self.partition_first).0 as i64, self.stream.next_offset().0 as i64)
     }
 
-    /// Opens the cursor, unless that needs an answer from the bucket first.
+    /// Opens the cursor. The cursor stays closed for now if the archived data at its start must
+    /// first be downloaded from the bucket.
     fn maybe_open(&mut self, reads: &StreamReads, entries: &mut Entries<'_>) -> Result<(), Code> {
         if self.cursor.is_some() {
             if !self.holds_records() {
@@ -387,8 +387,8 @@ impl PartitionReader {
             Err(RecordReadError::Bucket(_)) => self.stream.first_offset(),
             first => first.map_err(|error| code_of(reads, &error))?,
         };
-        // Check this before opening the cursor, which may have to wait for the bucket. The reader
-        // may be closed after this fetch, and its flag would then be lost.
+        // Check `is_of_deleted_topic` before opening the cursor. The opening may be put off until
+        // the bucket answers, and the flag is lost if this reader is closed before then.
         if self.is_of_deleted_topic && self.offset > first {
             return Err(Code::OffsetOutOfRange);
         }
@@ -413,8 +413,8 @@ impl PartitionReader {
     fn convert(&mut self, room: usize, needs_one: bool) -> Full {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
-            // Reserve capacity, because growing the batch's buffer copies it. If more appends
-            // follow, expect a new batch to be as large as the previous one.
+            // Reserve capacity, because growing the batch's buffer copies it. If the consumer has a
+            // backlog beyond this append, use the size of its previous batch as the estimate.
             let begins_backlog = self.batch.len() == 0 && append.end() < self.stream.next_offset();
             let other_bytes = if begins_backlog { self.last_batch_bytes } else { self.batch.len() };
             self.batch.reserve(limit.min(self.max_bytes).min(other_bytes + append.encoded_len()));

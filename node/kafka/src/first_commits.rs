@@ -21,13 +21,14 @@ const PARTITIONS_MAX: usize = 1 << 17;
 
 #[derive(Debug, Default)]
 pub(crate) struct FirstCommits {
-    /// The ids of the streams that need no further check: a commit for them was already checked, or
-    /// a consumer has fetched them from their first offset on this node.
+    /// The ids of the streams whose offset commits are no longer checked for skipped records.
+    /// Either one commit was already checked, or a consumer has fetched the stream from its start
+    /// on this node.
     settled: Mutex<HashSet<u64>>,
 }
 
 impl FirstCommits {
-    /// Records that a consumer begins to fetch `stream` at `offset`.
+    /// Called when a consumer begins to fetch `stream` at `offset`.
     pub(crate) fn on_fetch(&self, stream: &Stream, offset: StreamOffset) {
         if offset == stream.first_offset() {
             self.settled().insert(stream.info.id);

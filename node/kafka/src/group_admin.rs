@@ -90,8 +90,8 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// Encodes the same-named groups of one or more teams as a single consumer group. The reported
-/// state is that of the first group.
+/// Encodes `groups` as a single consumer group. They have the same name, but belong to different
+/// callers. The reported state is that of the first group.
 fn write_groups(to: &mut Writer, groups: &[&Group]) {
     // The group's protocol name for a `DescribeGroups` response. It is empty during a rebalance,
     // because the protocol, metadata and assignments are then outdated.
@@ -118,8 +118,8 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Deletes a consumer group. If other teams have a group with the same name, a restricted caller
-/// deletes only its own offsets.
+/// Deletes a consumer group. If other callers use the same group name, a restricted caller deletes
+/// only its own offsets.
 async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
     let caller = &session.service.caller;
     let CommittedPartitions { topics, may_see_all } = partitions_of(session, name).await?;

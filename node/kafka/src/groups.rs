@@ -20,8 +20,9 @@ use tokio::sync::oneshot;
 use super::errors::Code;
 use super::wire::Reader;
 
-/// Granularity with which a group member's time of silence is stored in the log. That time is
-/// tracked only until the current Raft leader hears from the member.
+/// Granularity of the stored time since a group member's last request. The log stores this time so
+/// that changes of the Raft leader do not restart the member's session timeout. The stored time is
+/// 0 once the current leader has heard from the member.
 const SILENCE_STEP_MS: u64 = 2000;
 /// A new Raft leader waits at least this long for a member's heartbeat, because the member's stored
 /// time of silence may be outdated.
@@ -80,8 +81,8 @@ struct Writes {
 pub(crate) enum Written {
     Stored,
     /// The write was refused because the disk or the replicated table of groups is full. Waiting
-    /// requests are answered anyway, so that the consumers keep running. The group rebalances if
-    /// the Raft leader changes before a later write succeeds.
+    /// requests are answered anyway, so that the consumers keep running. Until a retry succeeds, a
+    /// new Raft leader would lack the group's current state, and the group would rebalance.
     Refused,
 }
 
@@ -173,8 +174,8 @@ pub(crate) struct Joined {
     pub(crate) member: String,
     /// All members. This list is filled only in the response to the group's leader.
     pub(crate) members: Vec<JoinedMember>,
-    /// The previous member id of a static group leader that has restarted. If this is set, the
-    /// leader must skip computing the assignment.
+    /// Set if the group's leader is a static member that has restarted: its previous member id. The
+    /// group does not rebalance in that case, so the leader must not compute a new assignment.
     pub(crate) predecessor: Option<String>,
 }
 
@@ -527,7 +528,8 @@ impl Group {
         self.maybe_begin_generation(now);
     }
 
-    /// Updates each member's [`Member::silent_ms`]. A change must be written to the log.
+    /// Updates each member's [`Member::silent_ms`]. If a value changes, marks the group as needing
+    /// a write to the log.
     fn update_silence(&mut self, now: u64) {
         for Member { session, silent_ms, .. } in &mut self.members {
             let silent = session.silent_before.map_or(0, |before| before + now.saturating_sub(session.heard));
@@ -551,7 +553,8 @@ impl Group {
             let session = &member.session;
             let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + member.session_ms;
             // A static member that misses the rebalance stays in the group until its session times
-            // out. The exception is a consumer whose subscription was not stored.
+            // out. But remove it if the previous Raft leader did not store its subscription,
+            // because the assignment needs all subscriptions.
             let may_be_late =
                 is_joining && member.instance.is_some() && !(is_consumer && member.first_metadata().is_empty());
             session.joining.is_some() || session.syncing.is_some() || (is_alive && (!is_late || may_be_late))

@@ -76,8 +76,9 @@ fn operations(session: &Session) -> i32 {
 pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let topics = from.topics(|_| Ok(()))?;
     let node = &session.port.node;
-    // Only partition 0 of Kafka's metadata topic exists. A request for anything else gets errors,
-    // so that a request cannot make the response repeat the list of nodes.
+    // Accept only a request that names partition 0 of Kafka's metadata topic, exactly once. The
+    // answer for a partition lists all nodes, so repeating the partition would inflate the
+    // response.
     if topics != [(METADATA_TOPIC, vec![(0, ())])] {
         to.i16(0)
             .topics(topics, |to, ()| to.i16(Code::UnknownTopicOrPartition as i16).i32(0).i32(0).i64(0).len(0).len(0));

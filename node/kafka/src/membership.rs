@@ -86,8 +86,9 @@ fn write_joined(to: &mut Writer, joined: Result<Joined, Code>, id: String) {
     to.throttle_since(2).code(&joined);
     let is_joined = joined.is_ok();
     let mut joined = joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
-    // Older API versions cannot tell the group's leader to skip the assignment, so the response
-    // says that another member is the group's leader.
+    // A restarted static leader must not compute a new assignment. Older API versions have no flag
+    // for that. So name its previous member id as the leader, which makes it act as an ordinary
+    // member.
     if let Some(predecessor) = joined.predecessor.take_if(|_| to.version < 9) {
         joined.leader = predecessor;
         joined.members = Vec::new();
@@ -162,16 +163,17 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     Ok(Waiting::Join { id, answers })
 }
 
-/// Fails if the caller would share offsets with [another team](crate::teams) by consuming `topics`.
-/// After this check, the join must happen without an intervening `await`.
+/// Fails if a caller from [another team](crate::teams) consumes one of `topics` in a separate group
+/// with the same name. The two groups would share their offsets. The join must follow this check
+/// without an `await` in between.
 async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
     let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
     let CommittedPartitions { topics: committed, may_see_all } =
         if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
 
-    // At older feature levels, all callers that use a group name share one group. A restricted
-    // caller must then not take over another caller's empty group.
+    // At older feature levels, all callers that use a group name share one group. So refuse a
+    // restricted caller if the group is another caller's, even if it has offsets but no members.
     let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
     if !has_teams && (is_foreign || !rivals.is_empty()) {
         return Err(Code::GroupAuthorizationFailed);
@@ -229,14 +231,16 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         let (left, flushes) = session.with_teams(name, |teams, now| {
             let mut left = vec![Err(Code::UnknownMemberId); leaving.len()];
             let mut flushes = Vec::new();
-            // Always include the caller's own group, even if it is empty. A client with a reserved
-            // member id may leave the group before the group has members.
+            // Several callers may each have a group with this name. Always search this caller's
+            // group, even if it has no members: a client that was given a member id may leave
+            // before it has joined.
             let own = teams.own(&session.service).owner.clone();
             let mut groups: Vec<_> = teams
                 .groups_mut()
                 .filter(|group| group.owner == own || is_visible(group, &session.service.caller))
                 .collect();
-            // Different teams may use the same instance id, so search the caller's own group first.
+            // Other callers' groups may use the same instance id, so search this caller's group
+            // first.
             groups.sort_by_key(|group| group.owner != own);
 
             for group in groups {

@@ -15,8 +15,9 @@ use super::topic_ids::TopicId;
 use super::wire::{Decoded, Reader, Writer};
 use super::{topics, transactions};
 
-/// The key types in a `FindCoordinator` request.
+/// The key type with which a `FindCoordinator` request asks for a consumer group's coordinator.
 const GROUP: i8 = 0;
+/// The key type with which a `FindCoordinator` request asks for a transaction's coordinator.
 const TRANSACTION: i8 = 1;
 /// The value of Kafka's "authorized operations" field that means "not provided".
 pub(crate) const NO_OPERATIONS: i32 = i32::MIN;

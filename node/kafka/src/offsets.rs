@@ -50,9 +50,10 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
             let find = async {
                 let partition = lookup.find_current(name, number, Access::Read).await?;
                 if timestamp == LATEST && reads_uncommitted {
-                    // Kafka Streams reads a changelog's end offset to restore state, but also while
-                    // it assigns tasks during a rebalance. In the second case it restores nothing,
-                    // and its own open transaction ends only after the rebalance.
+                    // Kafka Streams reads a changelog's end offset to restore state, and must then
+                    // wait for all open transactions. It also reads the offset during a rebalance.
+                    // Waiting would then deadlock, because its own transaction ends only after the
+                    // rebalance.
                     let restores_state =
                         name.ends_with(CHANGELOG_SUFFIX) && !session.port.coordinator.is_assigning_for(name);
                     awaited.insert(partition.stream.info.id, restores_state);

@@ -139,7 +139,7 @@ fn number_of(partition: &(i32, &[u8])) -> i32 {
 }
 
 impl Unit {
-    /// Reserves `bytes` more memory for this unit, if that is possible without waiting.
+    /// Reserves `bytes` more memory for this set of batches, if that is possible without waiting.
     fn try_reserve(&mut self, Session { port, service, .. }: &Session, bytes: usize) -> bool {
         let Some(charge) = &mut self.charge else { return false };
         let missing = (self.bytes + bytes).saturating_sub(charge.amount());
@@ -319,11 +319,12 @@ impl Produced {
     }
 }
 
-/// Makes a connection's idempotent producer resend its batches unchanged after a change of leader.
+/// Reports errors around a change of leader as `NOT_LEADER_OR_FOLLOWER`, so that a connection's
+/// idempotent producer resends its batches unchanged.
 ///
-/// A deposed Kafka leader fails all batches in flight with `NOT_LEADER_OR_FOLLOWER`. A deposed
-/// graven leader forwards the later batches instead, so the new leader may see a gap in the
-/// sequence numbers.
+/// A deposed Kafka leader fails all batches in flight with that code. A deposed graven leader may
+/// fail one batch and forward the later ones. The new leader then refuses those as out of order,
+/// and the producer must not see that error.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     /// When a batch last failed for lack of a leader, or with an unknown outcome.
@@ -333,8 +334,8 @@ pub(crate) struct Failover {
 impl Failover {
     fn translate(&mut self, error: Error, now: Instant) -> Error {
         match error.code {
-            // Report a timeout as a leader change too, because librdkafka would count a timed-out
-            // batch as stored.
+            // Turn a timeout into `NOT_LEADER_OR_FOLLOWER` too (below). After a timeout error,
+            // librdkafka assumes that the batch was stored, although it may not be.
             Code::NotLeaderOrFollower | Code::RequestTimedOut => self.failed_at = Some(now),
             // Shortly after a failed batch, report these errors as a leader change. Otherwise
             // librdkafka would start a new producer epoch, and duplicate all batches of unknown
@@ -370,9 +371,9 @@ pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
 const UNIT_BYTES: usize = 1 << 20;
 /// Memory overhead of one append, in addition to its records.
 const APPEND_BYTES: usize = 512;
-/// Appends of at least this size get their CRC on the port's thread. For a smaller append,
-/// adjusting a precomputed CRC for the header that the leader adds costs more than recomputing the
-/// CRC.
+/// Minimum size of an append whose CRC is computed early, on the thread that serves the Kafka
+/// connection. The leader later adds a header, and must adjust that CRC. For a smaller append,
+/// computing the CRC from scratch is cheaper than the adjustment.
 const EARLY_CRC_BYTES: usize = 8 << 10;
 /// For this long after a batch has failed, a gap in the producer's sequence numbers is reported as
 /// a leader change, so that the producer resends its batches.

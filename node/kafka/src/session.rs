@@ -79,11 +79,13 @@ pub(crate) struct Lookup<'a> {
     service: &'a Admitted,
     caught_up: Option<Result<(), Error>>,
     repeated: Option<RepeatedLookup>,
-    /// All partitions of the topic in `repeated`, cached after [`SINGLE_LOOKUPS`] lookups.
+    /// A cache of all partitions of the topic that is being looked up repeatedly. It is filled
+    /// after [`SINGLE_LOOKUPS`] lookups.
     partitions: Vec<Arc<Stream>>,
 }
 
-/// The latest run of consecutive lookups with the same topic and kind of access.
+/// Counts consecutive partition lookups with the same topic and kind of access. The count decides
+/// when to cache all partitions of the topic.
 #[derive(Debug)]
 struct RepeatedLookup {
     topic: String,

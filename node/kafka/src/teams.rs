@@ -1,9 +1,14 @@
 //! Teams: isolation between callers that use the same consumer group name.
 //!
-//! Each restricted caller is a team, and all unrestricted callers together form one team. Every
-//! team has its own [`Group`], because a member of a shared group could withhold partitions from
-//! the others. Offsets are stored by group name and partition, so only one team at a time may
-//! consume a given topic under a given group name.
+//! A *team* is a set of callers (authenticated clients) that may be in one consumer group together.
+//! A caller that is restricted to certain streams is a team by itself. All unrestricted callers
+//! form one team.
+//!
+//! Teams that use the same group name each get a separate [`Group`]. In a shared group, one team's
+//! member could withhold partitions from the other teams.
+//!
+//! Offsets are stored only by group name and partition. So under one group name, only one team at a
+//! time may consume a topic.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,16 +20,17 @@ use graven_replica::groups::stored::{self, GroupOwner};
 use super::errors::Code;
 use crate::groups::{Detail, Group};
 
-/// The teams that share one group name. Only [`Teams::remove_idle`] changes the teams' positions in
-/// the list.
+/// All consumer groups with one name. Each restricted caller has its own group, and all
+/// unrestricted callers share one. Only [`Teams::remove_idle`] changes the groups' positions in the
+/// list.
 #[derive(Debug, Default)]
 pub(crate) struct Teams(Vec<Team>);
 
 #[derive(Debug)]
 struct Team {
     group: Group,
-    /// The caller that made the team's latest request; `None` until the current Raft leader has
-    /// received a request from the team.
+    /// The caller that made the latest request for `group`; `None` until the current Raft leader
+    /// has received such a request.
     caller: Option<Arc<Admitted>>,
 }
 
@@ -68,7 +74,7 @@ impl Teams {
         self.0.iter_mut().map(|team| &mut team.group)
     }
 
-    /// The group of the caller's team, which is empty if the team is new.
+    /// Returns the caller's own consumer group. Creates an empty group if the caller has none.
     pub(crate) fn own(&mut self, service: &Arc<Admitted>) -> &mut Group {
         let caller = &service.caller;
         let at = self.groups().position(|group| is_own(group, caller)).unwrap_or(self.0.len());
@@ -84,13 +90,13 @@ impl Teams {
         &mut team.group
     }
 
-    /// The memory used by the caller's team, in bytes.
+    /// The memory used by the caller's own consumer group, in bytes.
     pub(crate) fn own_bytes(&self, caller: &Caller) -> usize {
         self.groups().find(|group| is_own(group, caller)).map_or(0, Group::bytes)
     }
 
-    /// The topics that other teams consume under the group name `name`. The caller's own team is
-    /// excluded.
+    /// Collects the topics that other callers consume in their separate groups with the name
+    /// `name`.
     pub(crate) fn rivals<'a>(&self, name: &'a str, caller: &Caller) -> Rivals<'a> {
         let active = self.0.iter().filter(|team| !team.group.members.is_empty());
         let (own, others): (Vec<&Team>, Vec<&Team>) = active.partition(|team| is_own(&team.group, caller));
@@ -103,16 +109,16 @@ impl Teams {
         Rivals { name, own, others: others.into_iter().map(subscriber).collect() }
     }
 
-    /// Removes the teams whose state is completely stored in the log. Returns whether any team is
-    /// left.
+    /// Removes from this list the groups that have no members and nothing to write to the log.
+    /// Returns whether any group is left.
     pub(crate) fn remove_idle(&mut self) -> bool {
         self.0.retain(|team| !team.group.is_idle());
         !self.0.is_empty()
     }
 }
 
-/// The subscriptions of the teams that share one group name, split into one caller's own team and
-/// the others. A team is a set of callers that share a consumer group.
+/// The subscriptions of all consumer groups with one name, split into one caller's own group and
+/// the groups of other callers.
 #[derive(Debug)]
 pub(crate) struct Rivals<'a> {
     name: &'a str,
@@ -120,11 +126,11 @@ pub(crate) struct Rivals<'a> {
     others: Vec<Subscriber>,
 }
 
-/// The topics that one team consumes, and the team's access rights.
+/// The topics that one consumer group consumes, and the access rights of its caller.
 #[derive(Debug)]
 struct Subscriber {
-    /// The topics to which the team subscribes. `None` means that the subscriptions are unknown, so
-    /// they may include any topic.
+    /// The topics to which the group subscribes. `None` means that the subscriptions are unknown,
+    /// so they may include any topic.
     topics: Option<HashSet<String>>,
     is_restricted: bool,
     caller: Option<Arc<Admitted>>,
@@ -135,8 +141,9 @@ impl Rivals<'_> {
         self.others.is_empty()
     }
 
-    /// Fails if another team consumes `topic`. A subscription is ignored if the subscribing team
-    /// may not read the topic. Otherwise that team could lock other teams out of their own topics.
+    /// Fails if another caller's group with the same name consumes `topic`. That group is ignored
+    /// if its caller may not read the topic. Otherwise a caller could block any topic just by
+    /// subscribing to it.
     pub(crate) fn check(&self, topic: &str) -> Result<(), Code> {
         let subscribes =
             |subscriber: &&Subscriber| subscriber.topics.as_ref().is_none_or(|topics| topics.contains(topic));
@@ -144,8 +151,8 @@ impl Rivals<'_> {
             return Ok(());
         }
         self.others.iter().filter(subscribes).try_for_each(|other| match &other.caller {
-            // The other team's rights are unknown until that team sends its next heartbeat. Return
-            // an error that makes the client retry.
+            // The other caller's rights are unknown until its group sends the next heartbeat.
+            // Return an error that makes the client retry.
             None if other.is_restricted => Err(Code::CoordinatorLoadInProgress),
             Some(caller) if caller.check_offsets(self.name, topic).is_err() => Ok(()),
             _ => Err(Code::GroupAuthorizationFailed),
@@ -166,7 +173,7 @@ mod tests {
 
     const CLAIM: Claim<'_> = Claim { generation: 1, member: "a", instance: None };
 
-    /// A team whose only member has metadata and an assignment of these sizes.
+    /// Creates a consumer group with one member, whose metadata and assignment have these sizes.
     fn team(metadata_bytes: usize, assignment_bytes: usize) -> Team {
         let (mut group, room) = (Group::default(), GrowthLimit { newcomer: 8 << 20, member: 8 << 20 });
         let protocols = vec![Protocol { name: "range".to_owned(), metadata: vec![1; metadata_bytes] }];
@@ -177,8 +184,9 @@ mod tests {
         Team { group, caller: None }
     }
 
-    /// Encodes `teams` and decodes them again, as a new Raft leader would. For each team, returns
-    /// the size of its member's metadata and the result of a heartbeat in the old generation.
+    /// Encodes and decodes one-member groups, as happens when the Raft leader changes. For each
+    /// group, returns the size of the member's metadata and the result of a heartbeat in the old
+    /// generation.
     fn resumed(teams: Vec<Team>) -> Vec<(usize, Result<(), Code>)> {
         let mut teams = Teams::resume(&Teams(teams).encode(TEAMS_LEVEL).expect("fits"), 0).expect("valid");
         teams.groups_mut().map(|group| (group.members[0].first_metadata().len(), group.heartbeat(CLAIM, 0))).collect()

@@ -212,8 +212,8 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
             staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_group(&failure)));
     }
 
-    // Always replace `PRODUCER_FENCED` with the older error code, because no version of the
-    // `TxnOffsetCommit` response supports it.
+    // No version of the `TxnOffsetCommit` response supports `PRODUCER_FENCED`, so always send
+    // `INVALID_PRODUCER_EPOCH` instead.
     let outcome = outcome.map_err(downgrade_fenced_before(i16::MAX, to));
     to.throttle_since(0).topics(topics, |to, partition| to.code(&outcome.and(partition)));
     Ok(())

@@ -191,7 +191,7 @@ pub(crate) struct Writer {
 /// A large byte string within a response. It is sent from its own buffer, to avoid a copy.
 #[derive(Debug)]
 struct Attached {
-    /// The position in [`Writer::out`] at which the bytes belong.
+    /// The position in [`Writer::out`] at which `bytes` is spliced in when the response is sent.
     at: usize,
     bytes: Vec<u8>,
 }
@@ -204,7 +204,7 @@ impl Writer {
         writer
     }
 
-    /// Changes to the flexible encoding.
+    /// Makes the following writes use Kafka's flexible encoding.
     pub(crate) fn begin_flexible(&mut self) -> &mut Writer {
         self.is_flexible = true;
         self

@@ -168,9 +168,10 @@ impl Progress {
         lock(&self.0)
     }
 
-    /// Records the arrival of a batch. Returns true if the producer has no earlier batch
+    /// Notes that a batch has arrived. Returns true if the producer has no earlier batch
     /// outstanding. That is the case if this batch directly follows the last stored batch. It is
-    /// also the case if this batch is a resend, because clients resend in order.
+    /// also the case if the sequence numbers start over, because a client resends its oldest
+    /// outstanding batch first.
     pub(crate) fn receive(&self, batch: Sequence) -> bool {
         let mut sequences = self.lock();
         let previous = sequences.received.replace(batch);

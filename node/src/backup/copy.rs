@@ -26,9 +26,9 @@ const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(3);
 /// round is needed only if a snapshot is replaced just before the backup opens it, or a node is
 /// lost.
 const ROUNDS: usize = 8;
-/// Number of snapshots that a backup downloads concurrently. Opening the snapshots early keeps them
-/// from being replaced during the backup. The number must not exceed 12, which is a node's limit
-/// per client.
+/// Number of snapshots that a backup downloads concurrently. A higher number opens each snapshot
+/// sooner, which leaves less time for an application to replace it. Must not exceed 12, a node's
+/// limit per client.
 const BODIES_AT_ONCE: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
 /// Number of chunks of an archive file that are requested at once.
@@ -230,9 +230,9 @@ impl Copier<'_> {
     /// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs
     /// this snapshot because the records that the snapshot covers may be trimmed from the log.
     ///
-    /// The node `source`, which sent the log, is asked first. A state machine with its own store
-    /// writes a snapshot on request, so only one node has to do that. Meanwhile, that node retains
-    /// the log entries that this backup needs.
+    /// The node `source`, which sent the log, is asked first. A state machine with its own database
+    /// writes a snapshot only on request, and asking one node spares the others that work. While
+    /// `source` writes the snapshot, it retains the log entries that this backup needs.
     async fn copy_newest_state(&self, source: Option<&str>, writer: &mut Writer) -> Result<(), CopyError> {
         let Copier { client, node, observer } = *self;
         let min_offset = writer.begins_at();
@@ -244,8 +244,9 @@ impl Copier<'_> {
             // yet. Ask any node.
             Ok(None) => client.own_state(None, min_offset).await?,
             Err(failure) => match client.own_state(None, min_offset).await? {
-                // Report the first node's error. That the others have no snapshot does not prove
-                // that none exists, because members that are still joining have none either.
+                // The node that was asked first has failed, and another node has no snapshot.
+                // Report the failure. A snapshot may still exist: the answer may be from a member
+                // that is still joining.
                 None if failure.code() == ErrorCode::Internal => return Err(failure.into()),
                 found => found,
             },
@@ -307,7 +308,8 @@ pub trait Observer {
     fn begin(&self, part: Part, total: u64) -> ShowProgress;
 }
 
-/// Shows the progress of one [`Part`].
+/// A callback that shows the progress of one [`Part`] of a backup: the log entries, the archive or
+/// the snapshots.
 pub type ShowProgress = Box<dyn Fn(Copied)>;
 
 /// A part of a backup.

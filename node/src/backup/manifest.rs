@@ -60,8 +60,8 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<PlainFile>,
     pub frames: Vec<FramesFile>,
-    /// The archive files, which hold the untrimmed records before the backup's first entry. `None`
-    /// if all such records are trimmed, and before format version 4.
+    /// The archive files, which hold the records from before the backup's first log entry. `None`
+    /// if all of those records are trimmed. Also `None` before format version 4.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<FileList>,

@@ -37,8 +37,8 @@ const CHECKPOINT: &str = "checkpoint";
 /// keeps the number of files low, while one file is still quick to copy again.
 pub const FILE_BYTES: u64 = 64 << 20;
 
-/// The name of a backup's checkpoint file after an update had to start the backup over. `index` is
-/// the checkpoint's log index.
+/// The name of the checkpoint file in a backup that could not be updated incrementally, and was
+/// started over. `index` is the checkpoint's log index.
 fn later_checkpoint_name(index: Index) -> String {
     format!("{CHECKPOINT}-{:016x}", index.0)
 }

@@ -119,9 +119,12 @@ impl Prefix {
         self.lacks_before.unwrap_or(self.state.first_offset())..self.state.at().next_offset
     }
 
-    /// Keeps a restore from giving revoked access back: carries later token revocations and the
-    /// highest fencing token over into the restored state. `whole` is the state at the end of the
-    /// backup. Returns the irreversible changes made after the restore point.
+    /// Copies later token revocations and the highest fencing token into the restored state, so
+    /// that the restore does not give revoked access back. `whole` is the state at the end of the
+    /// backup.
+    ///
+    /// Returns the irreversible changes made after the restore point: revoked tokens, a raised
+    /// fencing token, trims and dropped streams.
     pub fn keep_prohibitions(&mut self, whole: &ReplayedState) -> Undone {
         self.state.keep_prohibitions(whole)
     }
@@ -132,8 +135,8 @@ impl Prefix {
         self.state.tokens().into_iter().filter(|name| !undone.revoked.contains(name)).collect()
     }
 
-    /// Names of the snapshots that were current at the restore point but cannot be restored. The
-    /// backup holds only the snapshots that were current at its end.
+    /// Names of the snapshots that existed at the restore point, but are not in the backup. They
+    /// were replaced or deleted later, and a backup keeps only the snapshots of its final state.
     #[must_use]
     pub fn missing_snapshots(&self, backup: &Backup) -> Vec<String> {
         let held: BTreeSet<u64> = backup.manifest().snapshots.iter().map(SnapshotFile::id).collect();
@@ -174,9 +177,9 @@ fn replay_until(backup: &Backup, until: Until, state: &mut ReplayedState) -> Res
     Ok(None)
 }
 
-/// Refuses to restore only up to entry `after` if the backup's archive depends on a later entry.
-/// That is the case if the archive holds the later entry's records, or if the later entry trimmed
-/// or dropped records that the archive may lack.
+/// Checks that the restore can stop at entry `after`. Fails if the backup's archive depends on a
+/// later entry. That is the case if the archive holds the later entry's records, or if the later
+/// entry trimmed or dropped records that the archive may lack.
 fn check_archive(backup: &Backup, after: Index) -> Result<(), BackupError> {
     let Some(list) = &backup.manifest().archive else { return Ok(()) };
     let as_of = list.as_of;

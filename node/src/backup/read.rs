@@ -296,7 +296,7 @@ impl Frames<'_> {
         let files = &self.backup.manifest.frames;
         match &self.open {
             Some(open) => self.backup.damaged(&files[self.file].name, open.at - len, open.at, what),
-            // No file is open, so the entry was the last one of the previous file.
+            // No file is open, so `frame` was the last entry of the previous file.
             None => {
                 let file = &files[self.file - 1];
                 self.backup.damaged(&file.name, file.bytes.saturating_sub(len), file.bytes, what)

@@ -188,8 +188,9 @@ impl Writer {
     /// when the cluster's log no longer has the entries that come after `old`. Returns the
     /// directory to which the old backup will move.
     ///
-    /// Returns `None` and changes nothing if a trim has passed the backup's end in a cluster that
-    /// never had streams. Nothing trims such a log unasked, so the gap indicates a mistake.
+    /// Returns `None` and changes nothing if records were trimmed before they were backed up, and
+    /// the cluster never had streams. A log without streams is trimmed only if a user asks for it,
+    /// so the gap indicates a user's mistake.
     #[doc(hidden)]
     pub fn begin_anew(
         &mut self,

@@ -68,7 +68,8 @@ pub(super) fn note_answer(answer: &Response<bytes::Bytes>, sent: &HeaderMap) {
 }
 
 impl Cause {
-    /// The cause of `error`, which the request of this task has just returned.
+    /// Determines the cause of a request's `error`. Call this right away, in the Tokio task that
+    /// made the request, because the details are kept in a task-local variable.
     pub(super) fn of(error: &object_store::Error) -> Cause {
         let first: &(dyn Error + 'static) = error;
         for cause in std::iter::successors(Some(first), |&cause| cause.source()) {

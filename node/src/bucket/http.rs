@@ -46,9 +46,9 @@ const TRICKLE_BYTES: usize = 64 << 10;
 const UPLOAD_BYTES_PER_SECOND_MIN: usize = 256 << 10;
 /// Maximum size of a response body. It is larger than any object that graven stores.
 const BODY_BYTES_MAX: usize = 1 << 30;
-/// Maximum number of idle connections per host, and how long each may stay idle. AWS closes idle
-/// connections after 20 seconds.
+/// Maximum number of idle connections per host.
 const IDLE_MAX: usize = 32;
+/// How long a connection may stay idle. AWS closes idle connections after 20 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The paths of the system's root certificates, in this order: Debian; Red Hat; SUSE; Alpine, BSD
 /// and macOS.

@@ -23,7 +23,9 @@ impl AgesFile {
         AgesFile { note: Note::open(path), cluster }
     }
 
-    /// Returns, for each object, the time from which its age counts: `now_ms` minus the stored age.
+    /// Returns the start time of each object's aging: `now_ms` minus the stored age. An object
+    /// begins to age when the node first finds it unneeded, or first sees it with a future
+    /// timestamp.
     pub(crate) fn load(&self, now_ms: u64) -> BTreeMap<Name, u64> {
         let parse = |line: &str| {
             let (key, age_ms) = line.split_once(' ')?;

@@ -22,9 +22,9 @@ use crate::config::NodeConfig;
 use crate::disk_calls::{Waiter, release_permit};
 
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// The default size of the first range request for an object, and the maximum size of any range
-/// request.
+/// The default size of the first range request for an object.
 const REQUEST_BYTES_MIN: u64 = 256 << 10;
+/// The maximum size of a range request.
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
 /// The read-ahead for one stream: this many bytes after the read position are kept requested.
 const AHEAD_BYTES: u64 = 4 << 20;
@@ -36,14 +36,15 @@ const UNUSED_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of readers that may wait for the bucket at once, each blocking a thread. Further
 /// readers get an error.
 const WAITERS_MAX: usize = 128;
-/// The timeout of a wait for one range. The request continues, so a retry may find it complete.
-/// Shorter than a client's default timeout, so that the client learns the cause.
+/// How long a reader waits for a byte range of an object. The download continues after this
+/// timeout, so a retry may find it complete. Shorter than a client's default timeout, so that the
+/// client learns the cause.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 /// How long a read waits for the bucket while it opens a subscription. This is below the five
 /// seconds that clients wait for a subscription to open.
 const OPENING_WAIT_MAX: Duration = Duration::from_secs(4);
-/// How long a read waits for the bucket if the reader has other work to do, or a fallback result
-/// ([`Waiter::Hurried`]).
+/// The short timeout for reads from the bucket ([`Waiter::Hurried`]). It applies to readers that
+/// have other work to do, or that can use a fallback result.
 const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A failed request is cached for this long, so that non-blocking readers see its error.
 const FAILURE_KEPT: Duration = Duration::from_secs(1);
@@ -127,7 +128,7 @@ impl ObjectReader {
         ObjectReader { bucket, state: Mutex::default(), waiters, hangs, stopped }
     }
 
-    /// Frees the ranges that nobody has used for a while.
+    /// Frees the cached byte ranges of objects that nobody has read for a while.
     pub(crate) fn evict_unused(&self) {
         lock(&self.state).ranges.retain(|cached| cached.used.elapsed() < UNUSED_MAX || cached.is_awaited());
     }
@@ -301,8 +302,8 @@ impl State {
         self.ranges.iter().position(|cached| cached.range.contains(&at) && cached.key == key)
     }
 
-    /// Whether many requests are in flight. Non-blocking readers then start no new request, because
-    /// it could evict a range that they have not read yet.
+    /// Whether many downloads are in flight. Non-blocking readers then start no new download,
+    /// because it could evict downloaded data from the cache before they have read it.
     fn is_busy(&self) -> bool {
         let in_flight = || self.ranges.iter().filter(|cached| cached.answer.ended.get().is_none());
         in_flight().count() >= RANGES_MAX / 8
@@ -330,9 +331,9 @@ impl Drop for Request {
 /// Chooses the byte range to request for `wanted`. `known` lists the object's ranges that were
 /// already requested.
 ///
-/// A sequential read gets four times the length of the preceding range. The minimum length also
-/// doubles with each known range. That helps a reader of the whole log, which reads the object at
-/// many positions at once, one for each stream.
+/// Requests grow in two ways. A sequential read gets four times the length of the preceding range.
+/// Also, `REQUEST_BYTES_MIN` is doubled for each known range. The doubling saves requests for a
+/// reader of the whole log, which reads the object at many positions at once, one for each stream.
 fn next_range(known: &[Range<u64>], wanted: Range<u64>, limit: u64) -> Range<u64> {
     let continued = known.iter().find(|range| range.end == wanted.start).map_or(0, length);
     let bytes = (REQUEST_BYTES_MIN << known.len().min(5)).max(4 * continued).max(length(&wanted));

@@ -79,7 +79,8 @@ pub struct Fetched {
 pub struct Loss {
     pub cause: BucketError,
     pub lost: Lost,
-    /// The streams' records that are lost, as far as the data in the bucket can tell.
+    /// The records that the restored cluster will lack because of this loss, by stream. The list
+    /// has only what can be determined from the data in the bucket.
     pub streams: Vec<MissingRecords>,
 }
 
@@ -87,7 +88,7 @@ pub struct Loss {
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Lost {
-    /// The log from this offset on.
+    /// The end of the log is lost, from this offset on.
     Tail(LogOffset),
     /// An archive file with these offsets of the log.
     File(Range<LogOffset>),
@@ -102,7 +103,8 @@ struct Attempts {
     /// The result of the attempt that restores the most data.
     best: Option<Fetched>,
     lost_files: BTreeSet<FileId>,
-    /// The index of the last readable log entry, if an attempt found that the log breaks off.
+    /// The index of the last readable log entry. Set once a restore attempt has run into a missing
+    /// or damaged part of the log.
     log_end: Option<Index>,
 }
 
@@ -167,8 +169,8 @@ impl<'a> Source<'a> {
                     }
                 }
                 Err(FetchError::Bucket(cause)) if cause.is_loss() => loss = loss.or(Some(cause)),
-                // The server may refuse just one base or checkpoint, so try the next base. A second
-                // refusal ends the restore.
+                // The server may deny access to just this backup manifest or its checkpoint, so try
+                // the next older manifest. A second refusal ends the restore.
                 Err(FetchError::Bucket(cause)) if refusal.is_none() && !self.downloads.has_timed_out() => {
                     refusal = Some(cause);
                 }
@@ -369,8 +371,8 @@ async fn only_cluster(downloads: &Downloads<'_>) -> Result<u128, FetchError> {
     Err(FetchError::Request(format!("{} {why}", bucket.url())))
 }
 
-/// When a cluster last uploaded a backup manifest (base) or a log object. Only the log objects
-/// after the newest base are listed.
+/// Returns the time of a cluster's last upload of a backup manifest (base) or a log object. Log
+/// objects from before the newest manifest are not examined.
 async fn last_upload_ms(bucket: &Bucket, cluster: u128) -> Option<u64> {
     let base = bucket.list(&format!("{}/base", folder(cluster)), None).await.ok()?.pop()?;
     let (_, Name::Base(name)) = Name::of_key(&base.name)? else { return None };

@@ -22,10 +22,10 @@ use super::failure::{Cause, explained};
 const REFRESH_LEAD: Duration = Duration::from_secs(300);
 /// Timeout for a refresh of the credentials, which may take three HTTP requests.
 const REFRESH_MAX: Duration = Duration::from_secs(30);
-/// How long an S3 request waits for a refresh of the credentials. `VALID_WAIT` applies if the
-/// current credentials are known to be valid. `DOUBTFUL_WAIT` applies if they may have expired,
-/// because they were not used for a while.
+/// How long an S3 request waits for a refresh if the current credentials are known to be valid.
 const VALID_WAIT: Duration = Duration::from_millis(250);
+/// How long an S3 request waits for a refresh if the current credentials may have expired. Only
+/// requests trigger a refresh, so credentials can expire during an idle period.
 const DOUBTFUL_WAIT: Duration = Duration::from_secs(3);
 /// The pause after a failed refresh doubles within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

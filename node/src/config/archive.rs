@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 use super::{InvalidValue, Size, parse_duration, show_size};
 
-/// `[archive]`: when the leader moves live records into compressed files.
+/// The `[archive]` settings. They decide when the leader moves old, undeleted records from the log
+/// into compressed files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchiveSection {

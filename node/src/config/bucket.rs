@@ -7,7 +7,8 @@ use serde::Deserialize;
 
 use super::{InvalidValue, parse_duration};
 
-/// `[bucket]`: the S3 bucket that has the archive and a continuous backup. It holds no secrets.
+/// The `[bucket]` settings: which S3 bucket stores the archive and a continuous backup. These
+/// settings contain no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BucketSection {

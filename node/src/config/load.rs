@@ -43,8 +43,9 @@ impl NodeConfig {
             let mut is_here = false;
             let mut is_there = false;
             for (ours, others) in self.named_files().into_iter().zip(there.named_files()) {
-                // Only relative paths are compared: an absolute path names the same file whether it
-                // is resolved from the symbolic link or from the link's target.
+                // `ours` was resolved from the symlinked configuration file, and `others` from the
+                // link's target. An absolute path is the same in both, so it cannot tell which
+                // directory to use.
                 let is_relative = ours != others;
                 is_here |= is_relative && ours.exists();
                 is_there |= is_relative && others.exists();
@@ -105,8 +106,8 @@ key = "/etc/graven/node.key"
         assert!(is_in("etc"), "there are no files: the link counts, as it always did");
         fs::create_dir(at("n1/data")).expect("made");
         assert!(is_in("n1"));
-        // `peers.toml` shows that a node ran in `etc`. That node has lost its data directory, and
-        // must not use the data directory in `n1`.
+        // The link is in `etc`, and its target is in `n1`. A `peers.toml` beside the link shows
+        // that a node ran there and has lost its data directory. It must not take over `n1/data`.
         fs::write(at("etc/peers.toml"), "").expect("written");
         assert!(is_in("etc"));
         fs::remove_file(at("etc/peers.toml")).expect("removed");

@@ -42,7 +42,7 @@ pub struct ArchiveSummary {
     pub missing_files: u64,
     /// The offset before which the records are archived.
     pub front: LogOffset,
-    /// Serial number of the archiving step that wrote this node's newest archive file in use.
+    /// Serial number of the newest archive file that this node reads from.
     pub step: u64,
     /// The number of archive files, as a percentage of the maximum number.
     pub used_percent: u64,

@@ -9,7 +9,8 @@ use graven_replica::{LogOffset, StreamOffset};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Front {
     pub(crate) offset: LogOffset,
-    /// The append at `offset` that prevented further trimming of the log at the last check, if any.
+    /// The append at `offset`, if the last search stopped there because its records are still
+    /// needed. The log cannot be trimmed past it.
     pub(crate) append: Option<Append>,
 }
 

@@ -34,13 +34,13 @@ pub struct Peers {
     pub(crate) stopped: BTreeMap<u64, String>,
 }
 
-/// A leader's long wait for its next commit.
+/// A report that the leader has pending entries, but has committed nothing for at least 10 seconds.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct CommitStall {
     /// The time since the last commit, or since the first uncommitted entry if that is later.
     pub waited: Duration,
-    /// The voters that lack the next entry, by name, each with the cause.
+    /// The voters that lack the first uncommitted entry, by name, each with the cause.
     pub causes: BTreeMap<String, &'static str>,
 }
 

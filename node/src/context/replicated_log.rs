@@ -27,7 +27,8 @@ pub(crate) struct ReplicatedLog {
     pub(crate) view: watch::Receiver<View>,
     pub(crate) leader: watch::Receiver<LeaderView>,
     pub(crate) members: watch::Receiver<Members>,
-    /// The log's current [history](graven_replica::histories).
+    /// The id of the log's current [history](graven_replica::histories). The id changes with each
+    /// restore or recovery, because those may reuse offsets.
     pub(crate) history: watch::Receiver<u64>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
@@ -38,8 +39,8 @@ pub(crate) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
-    /// Maximum number of queued or running reports, which are queries on the tables thread. Each
-    /// keeps a view of the tables alive, and delays the next checkpoint.
+    /// Maximum number of queued or running background queries on the replicated tables (keys, locks
+    /// and so on). Each query keeps a view of the tables alive, and delays the next checkpoint.
     pub(crate) const REPORTS_MAX: usize = 2;
 
     /// Ends the protocol thread without a graceful shutdown. Does not wait.

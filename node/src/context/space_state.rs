@@ -21,7 +21,8 @@ pub(crate) struct SpaceState {
     largest_hold: Mutex<Option<Hold>>,
     /// The bytes of tombstones that each caller has appended since it exceeded its disk share.
     tombstones: Mutex<HashMap<Arc<str>, u64>>,
-    /// Wakes the task that measures `largest_hold`, when disk space is short.
+    /// Notified when disk space is short. It wakes the task that finds out what keeps the most old
+    /// data on the disk.
     pub(crate) is_short: Notify,
     /// See [`Replica::expired_before`].
     expired_before: AtomicU64,
@@ -41,8 +42,8 @@ impl SpaceState {
         }
     }
 
-    /// Whether disk space is so short that appends are refused, or soon may be. The largest hold is
-    /// then measured for the error message.
+    /// Whether disk space is so short that appends are refused, or soon may be. The node then finds
+    /// out what keeps the most old data on the disk, for the error message.
     fn may_refuse_soon(&self) -> bool {
         self.balance().is_some_and(|balance| balance.is_refusing || balance.room_bytes < 2 * balance.owed_bytes)
     }
@@ -97,7 +98,8 @@ impl SpaceState {
         fits
     }
 
-    /// Resets the count of tombstone bytes of `caller`, which is within its disk share again.
+    /// Called when `caller` is within its disk quota again. Resets the count of the tombstone bytes
+    /// that it was allowed to append while over the quota.
     pub(crate) fn forget_tombstones(&self, caller: &str) {
         lock(&self.tombstones).remove(caller);
     }

@@ -1,5 +1,5 @@
-//! State that the [task that copies Kafka's transactions](crate::service::staged::copy) shares with
-//! the rest of the node.
+//! State shared between the node and the [copy task](crate::service::staged::copy). That task
+//! copies the staged batches of committed Kafka transactions into their streams.
 
 use std::sync::Mutex;
 

@@ -15,15 +15,15 @@ use tokio::sync::Notify;
 const FAILURE_KEPT: Duration = Duration::from_secs(30);
 /// How long the log is kept for a backup that has stopped reading.
 const BACKUP_IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of running backups for which the node retains its log. This is twice the number
-/// that a node serves at once.
+/// Maximum number of backups for which the node retains its log. A backup still counts for a while
+/// after it has stopped reading. The limit is twice the number that a node serves at once.
 const BACKUPS_MAX: usize = 4;
 
 /// The pending request for a snapshot, shared by the state machine's thread and the requesters.
 #[derive(Debug, Default)]
 pub(crate) struct StateRequests {
     state: Mutex<State>,
-    /// Wakes the machine's thread.
+    /// Wakes the state machine's thread when a snapshot is requested.
     pub(crate) wanted: Notify,
 }
 
@@ -50,7 +50,7 @@ enum Phase {
     },
 }
 
-/// The position of a backup in this node's log.
+/// How far a backup has read this node's log.
 #[derive(Debug)]
 struct Backup {
     next_offset: LogOffset,
@@ -112,8 +112,9 @@ impl StateRequests {
         };
     }
 
-    /// Returns `true` once for each newly written snapshot. The backup that requested the snapshot
-    /// then accepts it, even if the log was trimmed beyond the snapshot during a slow write.
+    /// Returns `true` once for each newly written snapshot, so that the backup that requested it
+    /// accepts it. Other backups request a new snapshot if the log was trimmed past this one, which
+    /// can happen during a slow write.
     pub(crate) fn take_written(&self) -> bool {
         let mut state = self.state();
         let is_written = matches!(state.phase, Phase::Written);
@@ -134,8 +135,9 @@ impl StateRequests {
         backups.push_back(Backup { next_offset: offsets.end, active_at: Instant::now() });
     }
 
-    /// Records that some backup is waiting for a snapshot, or is reading one. This resets the idle
-    /// timers of all running backups.
+    /// Called when a backup waits for a snapshot or reads one. Restarts the idle timeout after
+    /// which the node stops retaining the log for a backup. It is unknown which backup is active,
+    /// so this applies to all running backups.
     pub(crate) fn on_backup_active(&self) {
         for backup in self.state().backups.iter_mut().filter(|backup| backup.is_running()) {
             backup.active_at = Instant::now();

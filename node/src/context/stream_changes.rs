@@ -35,8 +35,8 @@ struct Listed {
     readers: Readers,
 }
 
-/// The readers of each topic and prefix. Each reader watches a channel that holds the serial number
-/// after the last change to one of its streams.
+/// The readers of each topic and prefix. Stream changes are numbered serially. Each reader watches
+/// a channel that holds the number after the last change within its topic or prefix.
 #[derive(Debug, Default)]
 struct Readers {
     topics: Watchers,
@@ -108,8 +108,9 @@ pub(crate) struct Changed {
 /// One reader's position in the [`StreamChanges`].
 #[derive(Debug)]
 pub(crate) struct ChangeReader {
-    /// The serial number after the last change that concerns this reader. Declared first, so that
-    /// it is dropped before `registration`.
+    /// Changes are numbered serially; this is the number after the last one that concerns this
+    /// reader. This field must be dropped before `registration`, which removes the channel only if
+    /// no receiver is left.
     concerned: watch::Receiver<u64>,
     registration: Registration,
     /// The serial number of the next stream change that this reader will read; `None` before the
@@ -129,9 +130,9 @@ impl StreamChanges {
         lock(&self.0)
     }
 
-    /// Adds the `changed` streams to the list of changes. If `changed` is `None`, the changes are
-    /// unknown, and the list is emptied instead. `streams` reflects every append before the log
-    /// offset `horizon`.
+    /// Adds the `changed` streams to the list of changes. `None` means that any stream may have
+    /// changed. The list is then emptied, so that readers notice a gap and list their streams
+    /// again. `streams` reflects every append before the log offset `horizon`.
     pub(crate) fn publish(&self, changed: Option<&HashSet<u64>>, streams: &Streams, horizon: LogOffset) {
         let listed = &mut *self.lock();
         listed.horizon = horizon;
@@ -181,9 +182,9 @@ impl StreamChanges {
 
 impl ChangeReader {
     /// Returns the log offset up to which stream changes are known, and the changes since the last
-    /// call. The result includes every dropped stream, and each changed stream of the reader's set
-    /// whose name passes `is_wanted`. The changes are `None` at the first call, or if this reader
-    /// has missed some.
+    /// call. The changes include every dropped stream. They also include each changed stream in
+    /// this reader's topic or prefix whose name passes `is_wanted`. They are `None` at the first
+    /// call, or if this reader has missed some.
     pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (LogOffset, Option<Vec<Change>>) {
         let listed = self.registration.all.lock();
         let concerned = *self.concerned.borrow_and_update();

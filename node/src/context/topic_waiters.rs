@@ -33,9 +33,9 @@ impl TopicWaiters {
         Arc::clone(lock(&self.0).entry(key.clone()).or_default())
     }
 
-    /// Removes the waiting lines that have no workers. Must be called regularly. An empty line is
-    /// kept until this call, so that a worker need not subscribe to all partitions again for each
-    /// request.
+    /// Removes the wait queues in which no worker is waiting. Must be called regularly. A wait
+    /// queue holds subscriptions to all partitions of its topic. It is kept until this call, so
+    /// that a worker's next request can reuse them.
     pub(crate) fn remove_idle(&self) {
         lock(&self.0).retain(|_, line| Arc::strong_count(line) > 1);
     }

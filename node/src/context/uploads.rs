@@ -25,8 +25,9 @@ const FINDINGS_SHOWN: usize = 64;
 /// This node's view of the backup in the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The progress of the uploads. Normally only the leader reports progress. If the leader has no
-    /// bucket configured, every node that has a bucket reports it.
+    /// The upload status that this node reports; normally `None` on a follower. If the leader has
+    /// no bucket configured, nothing is uploaded, and each follower with a bucket reports the last
+    /// known status.
     pub(crate) progress: watch::Sender<Option<Reported>>,
     /// How far the backup reached when this node last heard of it. The value is kept across
     /// elections, even while the bucket is unreachable.
@@ -35,8 +36,8 @@ pub(crate) struct Uploads {
     pub(crate) requested_run: watch::Sender<u64>,
     /// The last verification that has ended.
     pub(crate) verified: watch::Sender<Verification>,
-    /// Whether no bucket is configured, although the node found index files at startup. An index
-    /// file belongs to an archive file that was uploaded to a bucket.
+    /// Whether the node needs a bucket, but has none configured. It needs one if it found archive
+    /// index files at startup, because the records that they index were uploaded to a bucket.
     pub(crate) needs_bucket: bool,
 }
 
@@ -74,7 +75,7 @@ pub struct UploadSummary {
     /// The age of the recovery point. If the recovery point is unknown, the time since this node
     /// began to report progress.
     pub lag_ms: u64,
-    /// The earliest moment that a restore reaches.
+    /// The earliest point in time to which the backup can be restored.
     pub earliest_ms: Option<u64>,
     /// The size of the entries, files and snapshots that are not known to be uploaded.
     pub waiting_bytes: u64,

@@ -33,7 +33,8 @@ pub(crate) struct Position {
     frames: VecDeque<Frame>,
 }
 
-/// Whether `frame`, which a [`StreamCursor`] has numbered with stream offsets, has this record.
+/// Whether `frame` contains the record at `offset`. The frame must come from a [`StreamCursor`],
+/// whose frames have stream offsets in their headers instead of log offsets.
 fn contains(frame: &Frame, offset: StreamOffset) -> bool {
     (frame.header().base_offset..frame.next_offset()).contains(&offset.0)
 }
@@ -55,8 +56,8 @@ impl WorkPositions {
 }
 
 impl Position {
-    /// A copy of this read position's cached frames; `None` unless the frames contain all `wanted`
-    /// records.
+    /// Returns a new `Position` with a copy of the cached `frames` and no cursor. Returns `None`
+    /// unless those frames contain all `wanted` records.
     pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(StreamOffset, u32)]) -> Option<Position> {
         let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
         has_all.then(|| Position { cursor: None, frames: self.frames.clone() })

@@ -35,7 +35,7 @@ const APPLY_BYTES: usize = 256 << 10;
 /// has found no snapshot to restore.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The thread's connections to the program.
+/// The channels between the state machine's thread and the application that embeds the node.
 pub(super) struct Channels<M: StateMachine> {
     pub(super) commands: mpsc::Receiver<Command<M>>,
     /// Publishes the first offset that is not applied.
@@ -126,15 +126,16 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 item = self.feed.next(APPLY_BYTES) => self.on_item(item).await?,
                 () = self.saving.changed() => {}
             }
-            // Report even if no item arrived. After a crash, the machine can be ahead of its node's
-            // commit index, and the feed then skips entries without yielding them. The node does
-            // not campaign until those entries are reported as applied.
+            // Tell the replica how far the log is applied, even if no item arrived. After a crash,
+            // the node may have forgotten that applied entries were committed, and the feed skips
+            // those entries silently. The node does not campaign until they are reported as
+            // applied.
             self.report();
         }
     }
 
-    /// Checks that the machine's store belongs to this log. First waits until the node has regained
-    /// any entries that its log has lost.
+    /// Checks that the state machine's own database was built from this log. First waits until the
+    /// node has regained any entries that its log has lost.
     async fn check_store(&mut self) -> Result<(), Stop> {
         self.context.log.view.clone().wait_for(|view| !view.recovering).await.map_err(|_| Stop::Node)?;
         store::check(&self.machine, &self.context.local, &self.context.storage.reader).map_err(Stop::Failed)

@@ -25,7 +25,8 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 /// The metadata and the payload of a record.
 pub(super) type RecordParts<'a> = (&'a [u8], &'a [u8]);
 
-/// The limits on a program's records. Clones share the count of waiting bytes.
+/// The size limits on the records that the embedding application proposes. Clones share the count
+/// of bytes that are proposed and not answered yet.
 #[derive(Debug, Clone)]
 pub(super) struct ProposalLimits {
     max_record_bytes: usize,

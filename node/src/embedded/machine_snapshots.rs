@@ -29,8 +29,8 @@ use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 /// bounds the disk space used. A node whose snapshot is removed because of this limit has to
 /// restart its download.
 const IN_USE_MAX: usize = 2;
-/// Disk space that is left free when a snapshot of a machine's store is written, so that the store
-/// can grow. This is in addition to the space that is left free for the log.
+/// Disk space left free when writing a snapshot of a state machine that has its own database, so
+/// that the database can grow. This is in addition to the space left free for the log.
 const STORE_ROOM: u64 = 64 << 20;
 /// How often outdated snapshots are removed. A periodic check is needed, because a download may
 /// have prevented their removal earlier.
@@ -139,7 +139,8 @@ fn save_and_log<S: WriteSnapshot>(
     info!(offset = offset.0, bytes, "wrote a snapshot of the state machine");
 
     if context.state_requests.synced().is_some() {
-        // Mark the file as recently downloaded, so that it is kept until its requester asks again.
+        // A peer or a backup has requested this snapshot, and polls for it. Register a dummy
+        // download, so that the file is not removed before the next poll.
         drop(context.snapshot_readers.register(&body::own_file_at(offset.0)));
     }
     // Partial downloads of snapshots up to `offset` are useless now that the machine is past them.
@@ -161,8 +162,9 @@ fn write<S: WriteSnapshot>(
         timestamp_ms: save.timestamp_ms,
     };
 
-    // A periodic snapshot may use all free disk space, because it lets the log be trimmed. A
-    // snapshot of a machine's store frees nothing, so it must leave some space.
+    // A periodic snapshot may use all free disk space, because it lets the log be trimmed. A state
+    // machine with its own database writes snapshots only for peers and backups. Those free no
+    // space, so they must leave some.
     let pace = BackgroundPace::new(&context.storage.log_activity, 0);
     let mut options = Options { pace: Some(Box::new(pace)), ..Options::default() };
     if context.state_requests.synced().is_some() {

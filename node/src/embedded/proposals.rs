@@ -49,8 +49,8 @@ pub(super) struct Proposer<R> {
 }
 
 struct Shared<R> {
-    /// The batches that the protocol thread has not collected yet. While there are any, exactly one
-    /// [`Collector`] is on its way to that thread.
+    /// The batches that the protocol thread has not taken yet. While there are any, exactly one
+    /// message to that thread is pending: a [`Collector`], which takes them all.
     batches: Mutex<Batches<R>>,
     waiting: Arc<Waiting<R>>,
 }
@@ -81,8 +81,9 @@ impl<R: Send + 'static> Proposer<R> {
         if let Some(room) = room {
             let collector = Collector(Some(Arc::clone(&self.shared)));
             room.send(Input::Proposals(Box::new(move || collector.collect())));
-            // If the queue was closed after the slot was reserved, the collector stays in the queue
-            // and is never run or dropped. Drop a second collector to fail the waiting callers.
+            // If the queue was closed after the slot was reserved, the message stays in the queue
+            // and is never run or dropped. So create another `Collector` and drop it: its
+            // destructor fails all waiting proposals.
             if self.inputs.is_closed() {
                 drop(Collector(Some(Arc::clone(&self.shared))));
             }
@@ -114,8 +115,8 @@ impl<R> Drop for Collector<R> {
 
 fn append_of<R: Send + 'static>(batch: ProposalBatch<R>, waiting: Arc<Waiting<R>>) -> (Group, PendingAppend) {
     let ProposalBatch { mut builder, callers, .. } = batch;
-    // The protocol thread answers before it publishes the commit, so the callers are registered
-    // before the machine's thread sees their records.
+    // This callback adds the callers to `waiting`. The protocol thread runs it before publishing
+    // the commit, so the state machine's thread finds the callers when it applies their records.
     let on_answer = move |answer: Result<Placed, Rejection>| match answer {
         // A proposal names no stream, so `first` is a log offset.
         Ok(placed) => waiting.insert_committed(LogOffset(placed.first), callers),

@@ -54,7 +54,7 @@ pub(super) struct Saving<M: StateMachine> {
     has_news: bool,
 }
 
-/// The progress of a machine's own store.
+/// Tracks how far a state machine has synced its own database to disk.
 #[derive(Default)]
 struct Store {
     /// The offset up to which the store was last synced; 0 until the first sync since startup.
@@ -92,8 +92,9 @@ impl<M: StateMachine> Saving<M> {
     /// Starts the thread that writes snapshots. Must be called within a Tokio runtime.
     pub(super) fn start(context: &Arc<MachineContext>, machine: &M) -> std::io::Result<Saving<M>> {
         let files = machine_files::kept(&RealDisk::open(&context.local.config.data_dir));
-        // A machine with its own store does not reapply the entries since its last snapshot after a
-        // restart. Count those entries here, so that they bring the next snapshot closer.
+        // A snapshot is due after a certain amount of log was applied. A state machine with its own
+        // database does not replay the log after a restart, so count here what it has applied since
+        // its last snapshot.
         let applied = machine.applied().map(LogOffset);
         let resumed = applied.map(|next| machine_files::span(&context.storage.reader, files.newest, next));
         let LogSpan { bytes, entries } = resumed.unwrap_or_default();
@@ -134,8 +135,9 @@ impl<M: StateMachine> Saving<M> {
             store.unsynced_bytes += frame.encoded_len() as u64;
             let limit = self.context.local.config.keep_bytes() / SYNCS_PER_TAIL;
             store.is_due |= store.unsynced_bytes >= limit.max(SYNC_BYTES_MIN);
-            // Sync the first records at once. Until its first sync, a store has no `Mark` that ties
-            // it to this log, and would be accepted with any other log.
+            // Sync the first records at once. The first sync writes this log's identity (`Mark`)
+            // into the state machine's database. Until then, the database would be accepted with
+            // any log.
             store.is_due |= store.synced == LogOffset::ZERO;
         }
     }

@@ -50,7 +50,8 @@ pub trait StateMachine: Send + 'static {
         Err(ApplyError("the machine implements `synced`, but not `sync`".to_owned()))
     }
 
-    /// The mark of the last [`StateMachine::sync`]; empty if the store is new or was just restored.
+    /// Returns the `mark` bytes that were last passed to [`StateMachine::sync`]. Returns `Some`
+    /// with an empty vector if the store is new or was just restored.
     ///
     /// A machine that returns `Some` here and from [`StateMachine::applied`] gets no periodic
     /// snapshots. It is asked for one only when another node or a backup needs the state.
@@ -79,12 +80,13 @@ pub trait StateMachine: Send + 'static {
         Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "this state machine cannot restore snapshots"))
     }
 
-    /// Like [`StateMachine::restore`], but for a machine that holds more than its state, such as a
-    /// handle to a store. `self` is the current machine, whose state is outdated. Calls
-    /// [`StateMachine::restore`] by default.
+    /// Like [`StateMachine::restore`], but with access to the current machine, whose state is
+    /// outdated. Implement this method if the new machine needs something from `self`, such as a
+    /// handle to its store. Calls [`StateMachine::restore`] by default.
     ///
     /// A store must be replaced atomically: after a crash or an error, it has the old state or the
-    /// new one. [`StateMachine::applied`] must then be what it was when the snapshot was taken.
+    /// new one. With the new state, [`StateMachine::applied`] must return the same offset as when
+    /// the snapshot was taken.
     ///
     /// # Errors
     /// As [`StateMachine::restore`].

@@ -1,4 +1,5 @@
-//! Machines with their own store: the mark that ties a store to a log.
+//! Checks that a state machine's own database, its *store*, was built from this node's log. For
+//! that purpose the store keeps a *mark*, which identifies the last log entry that it has synced.
 //!
 //! The store and the data directory can be copied, restored and deleted separately. A store that is
 //! ahead of the log, or that was made from another log, would silently differ from the other nodes.
@@ -14,12 +15,12 @@ use crate::context::LocalNode;
 use crate::machine_files::entry_before;
 
 const MARK_VERSION: u8 = 1;
-/// Number of attempts to compare a store with the log. The log is in use meanwhile, so an entry may
-/// vanish between two reads.
+/// Number of attempts to check that a state machine's database matches the log. The log is in use
+/// meanwhile, so an entry may vanish between two reads.
 const CHECK_ATTEMPTS: usize = 3;
 
-/// Identifies the log entry with the last record that a store has synced. The encoding is the
-/// version, and then the fields in little-endian order.
+/// Identifies the last log entry whose records a state machine has synced to its own database. It
+/// is encoded as the byte `MARK_VERSION`, followed by the fields in little-endian order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
     cluster: u128,
@@ -28,7 +29,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// The mark for a store that has applied all records before `offset`. `None` if `offset` is
+    /// Identifies the log entry that holds the last record before `offset`. `None` if `offset` is
     /// outside the log, or the log cannot be read there.
     pub(super) fn at(local: &LocalNode, reader: &LogReader, offset: LogOffset) -> Option<Mark> {
         let entry = entry_before(reader, offset)?;
@@ -56,7 +57,8 @@ pub(super) fn has_store(machine: &impl StateMachine) -> bool {
     machine.applied().is_some() && machine.synced().is_some()
 }
 
-/// Checks that the log can continue the machine's store. The error says why not.
+/// Checks that the state machine's own database was built from this log, and is not ahead of it.
+/// The error describes the mismatch.
 pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &LogReader) -> Result<(), String> {
     let (Some(applied), Some(mark)) = (machine.applied(), machine.synced()) else { return Ok(()) };
 
@@ -76,7 +78,8 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     }
 }
 
-/// Why a store does not fit the log, as the end of a sentence about the store.
+/// Compares a state machine's own database (its store) with the log. Returns `None` if they match.
+/// Otherwise returns a text that completes the sentence "the machine's store ...".
 fn find_mismatch(
     applied: LogOffset,
     mark: &[u8],
@@ -94,10 +97,10 @@ fn find_mismatch(
     }
 
     let Some(mark) = Mark::decode(mark) else { return Ok(Some("has a mark that `sync` did not give it".to_owned())) };
-    // If the log still has the marked entry, compare chain hashes and not cluster ids, because a
-    // recovery gives the same log a new cluster id. If the entry is already deleted, compare
-    // cluster ids: the store is going to be overwritten from a snapshot, so it must belong to this
-    // cluster.
+    // `mark` identifies the last entry that the state machine has synced. If the log still has that
+    // entry, compare chain hashes, because a recovery gives the same log a new cluster id. If the
+    // entry is deleted, a snapshot will overwrite the machine's database. Compare cluster ids then,
+    // so that another cluster's database is not overwritten.
     let is_same = match mark.index.0 {
         index if index > last_index => false,
         index if index > base.index => reader.header(index)?.chain == mark.chain,

@@ -1,4 +1,5 @@
-//! Submissions, which any node takes: a task sends them to the leader through one session.
+//! Forwards the embedding application's records to the leader. The application may submit records
+//! on any node. One task sends them all through one append session.
 //!
 //! The task keeps a window of appends in flight. After a temporary failure it waits for the
 //! remaining answers, and then resends everything unanswered in order; the leader recognizes what
@@ -159,7 +160,8 @@ struct Session<'a, R> {
     unconfirmed: BTreeMap<u64, Unconfirmed>,
     in_flight: FuturesUnordered<BoxFuture<'static, AppendResult>>,
     /// The most significant failure since the appends were last sent. A permanent failure outranks
-    /// a temporary one, and a conflict ranks below other temporary failures.
+    /// a temporary one. A conflict ranks lowest, because it only means that an earlier append has
+    /// not reached the leader.
     failure: Option<Failure>,
     /// The start of the timeout: when an append was last confirmed, or sent while no other append
     /// was unconfirmed.

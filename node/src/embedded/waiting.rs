@@ -86,7 +86,8 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// Fails the batches before `next`, which a restored snapshot covers.
+    /// Called after a snapshot was restored up to offset `next`. Fails the callers that wait for
+    /// earlier records: this node will not apply those records, so it has no responses for them.
     pub(super) fn on_restored(&self, next: LogOffset) {
         let skipped = self.table().advance(next);
         for callers in skipped.into_values() {

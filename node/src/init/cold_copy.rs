@@ -1,8 +1,10 @@
-//! The marker file for a return to a cold copy, in which the data directories of all nodes are
-//! replaced by older copies.
+//! The marker file for a rollback to a cold copy. In such a rollback, the data directories of all
+//! nodes are replaced by older copies.
 //!
-//! The file makes the cluster begin a new [history](graven_replica::histories) at its next start.
-//! It has one line: the history of the copied log, and `keep-tokens` or `void-tokens`.
+//! The rollback may reuse offsets, so the file makes the cluster give its log a new
+//! [history](graven_replica::histories) id at the next start. The file has one line with two words.
+//! The first is the copied log's history id. The second is `keep-tokens` or `void-tokens`, and says
+//! whether the access tokens stay valid.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -29,7 +31,7 @@ const VOID_TOKENS: &str = "void-tokens";
 /// [`RecoverError`]: the node runs, its log cannot be read, or its feature level is too low.
 pub fn mark(config: &NodeConfig, tokens: Tokens) -> Result<Vec<String>, RecoverError> {
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
-    // The open log keeps the node from starting meanwhile.
+    // Opening the log locks it, so the node cannot start until this function is done.
     let (wal, recovered) = Wal::open(RealDisk::open(&config.data_dir), options)?;
     let state = state_of(&wal, &recovered)?;
 

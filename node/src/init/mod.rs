@@ -202,7 +202,8 @@ impl Setting {
         Ok(Setting { key: format!("{ZONE_OF}{name}"), value: zone.into() })
     }
 
-    /// The setting's key in the configuration of `node`; `None` for the zone of another node.
+    /// The key under which this setting goes into the configuration file of `node`. Returns `None`
+    /// if the setting does not apply to `node`, because it sets another node's zone.
     #[must_use]
     pub fn key_for(&self, node: &str) -> Option<&str> {
         match self.key.strip_prefix(ZONE_OF) {

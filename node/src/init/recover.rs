@@ -128,8 +128,8 @@ pub enum RecoverError {
         "the cluster is at feature level {in_force}, this software knows levels up to {FEATURE_LEVEL}; use a newer graven"
     )]
     FeatureLevel { in_force: u32 },
-    /// `graven recover --cold-copy` needs a higher feature level than the copied data directory
-    /// has. That level lets the same cluster begin a new history.
+    /// The copied data directory's feature level is too low for `graven recover --cold-copy`. At
+    /// that level, the cluster cannot record that its log was rolled back.
     #[error(
         "the copy is at feature level {in_force}, and --cold-copy needs {HISTORIES_LEVEL}; recover one node with --accept-data-loss instead"
     )]

@@ -8,7 +8,8 @@
 //! - the list of the backup's archive files, which replaces the list in the restored entries;
 //! - the removal of the members of consumer groups;
 //! - the removal of snapshot names for which the backup has no file;
-//! - the prohibitions from the rest of the backup, such as revoked access tokens.
+//! - the revocations of access tokens and the highest fencing token, if the backup has any from
+//!   after the restore point.
 //!
 //! The nodes start from a checkpoint after these entries, so they replay no old entry and no old
 //! membership. They also get the snapshots of applications and of an embedded state machine.

@@ -32,10 +32,10 @@ impl End {
     /// Creates the entries that begin the new cluster, and a checkpoint of the whole log.
     /// `replayed` is the state after the backup's entries.
     ///
-    /// The entries set the new members, delete the snapshots whose ids are not in `held`, and
-    /// repeat the token revocations and fencing tokens from after the restore point. Two more
-    /// entries keep the downtime from counting towards idle timeouts. `now_ms` is the time in
-    /// milliseconds since 1970.
+    /// The entries set the new members, and delete the snapshots whose ids are not in `held`. If
+    /// the backup continues past the restore point, they also carry over its later token
+    /// revocations and its highest fencing token. Two more entries keep the downtime from counting
+    /// towards idle timeouts. `now_ms` is the time in milliseconds since 1970.
     ///
     /// # Errors
     /// [`RestoreError`]: the state and the new members do not fit into a checkpoint.

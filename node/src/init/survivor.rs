@@ -190,8 +190,8 @@ fn check_room<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     }
 }
 
-/// Rewrites the application snapshots with the new cluster's id, because no other node can supply
-/// them. Damaged snapshots keep the old id, and are ignored from then on.
+/// Rewrites the application snapshots with the new cluster's id. Nodes ignore snapshots with
+/// another id, and no other node could supply replacements. Damaged snapshots keep the old id.
 fn rename_snapshots<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     for stored in body::stored(disk)? {
         match stored.info {
@@ -262,8 +262,9 @@ fn found_cluster<D: Disk>(
     Ok((members, Index(founded.index)))
 }
 
-/// The entries that exclude the outage from timeouts. The outage lasted from `tail`, the old
-/// cluster's last entry, to `founded`, the new membership entry.
+/// Creates log entries that record the length of the outage, so that it does not count towards idle
+/// timeouts and leases. The outage lasted from `tail`, the old cluster's last entry, to `founded`,
+/// the new membership entry.
 fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u32, now_ms: u64) -> Vec<Frame> {
     if feature_level < IDLE_TIME_LEVEL {
         return Vec::new();
@@ -277,7 +278,8 @@ fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u
         return vec![excluded];
     }
 
-    // Also exclude the outage from the timeouts of consumer groups, replays and workers' leases.
+    // Also exclude the outage from the timeouts of consumer groups, workers' leases, and replays
+    // (reads of a compacted stream from its start).
     let body = encode_outage(outage_ms, founded.timestamp_ms);
     let outage = next_entry(&LogBase::after(excluded.header()), term, Kind::Cursor, body, now_ms);
     vec![excluded, outage]

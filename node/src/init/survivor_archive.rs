@@ -23,9 +23,11 @@ pub(super) enum SurvivorArchive {
     LacksBefore(LogOffset),
 }
 
-/// The offset before which a node lacks archived records; `None` if the node has all archived
-/// records. If records were ever deleted, this function opens the log, which runs the same log
-/// recovery as a node startup.
+/// Checks whether a node has all archived records. Returns `None` if it has, and otherwise the
+/// offset at which the missing records end.
+///
+/// If the start of the log was ever deleted, the check must open the log to find the list of
+/// archive files. That runs the same log recovery as a node startup.
 ///
 /// # Errors
 /// [`RecoverError`]: the log cannot be opened or read.

@@ -32,8 +32,9 @@ pub struct PlacedTransaction {
 }
 
 impl TransactionInput {
-    /// The streams and topics whose partition counts [`TransactionInput::place`] needs. For a name
-    /// with `Placement::Stream`, a stale count is fine, because it only decides whether to warn.
+    /// The streams and topics for which [`TransactionInput::place`] must know the number of
+    /// partitions. For a name with `Placement::Stream`, a stale number is fine. It only decides
+    /// whether to warn that a record with a key goes to partition 0.
     ///
     /// # Errors
     /// `too_large`, if there are more names than a transaction may have.
@@ -57,9 +58,10 @@ impl TransactionInput {
         Ok(names)
     }
 
-    /// Chooses each record's partition, and joins the scheduled records into one line. A name that
-    /// is missing from `partitions` is left unchanged. The leader reports such an unknown name,
-    /// unless the transaction is a retry of a committed one.
+    /// Chooses each record's partition, and merges the input lines that schedule records into one.
+    ///
+    /// A stream or topic that is missing from `partitions` keeps its name. The leader then reports
+    /// the unknown name, unless the transaction is a retry of a committed one.
     #[must_use]
     pub fn place(self, partitions: &BTreeMap<String, u32>) -> PlacedTransaction {
         let keyless = now_ms() as u32;

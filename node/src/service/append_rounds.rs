@@ -4,8 +4,9 @@
 //! caller's appends in a round reach the protocol thread as a [unit](super::appends), so the two
 //! threads wake each other once per unit instead of once per append.
 //!
-//! A unit never waits for a limit. If it is not accepted at once, each request submits its own
-//! append. A waiting append is therefore still freed when its request is cancelled.
+//! A unit never waits for the node's limits on pending appends. If the unit is not accepted at
+//! once, each request submits its own append and waits alone. Cancelling a request thus frees its
+//! waiting append.
 
 use std::sync::{Arc, Mutex};
 
@@ -35,9 +36,9 @@ impl AppendRounds {
         caller: &Caller,
         group: &Group,
     ) -> Result<Ack, Failure> {
-        // Do not batch a restricted caller's appends. Its quota check may wait for the disk, but a
-        // batch never waits. The check would be cancelled every time, and its cached result would
-        // never be updated.
+        // Do not batch a restricted caller's appends. Checking its disk quota may have to wait for
+        // the disk, and a batch is cancelled as soon as it has to wait. The check would thus never
+        // finish, and the cached quota would never be refreshed.
         if caller.scope.is_some() {
             return append_alone(context, caller, group).await;
         }
@@ -121,8 +122,9 @@ impl Unit {
         let (reply, appending) = UnitReply::new(self.groups.len(), None);
         let submitting = submit(Arc::clone(context), self.caller, self.groups, reply);
 
-        // If the batch would have to wait, let each request submit its own append. This creates no
-        // duplicates, because the pending future has submitted nothing.
+        // If the node cannot accept the batch at once, let each request submit its own append,
+        // which is freed if that request is cancelled. This creates no duplicates, because
+        // `submitting` submits nothing unless it completes.
         if unconstrained(submitting).now_or_never().is_none() {
             for reply in self.replies {
                 let _ = reply.send(Reply::NotSubmitted);

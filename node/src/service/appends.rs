@@ -38,9 +38,9 @@ impl Admitted {
     }
 }
 
-/// Polls the future `queueing` once, which fixes the position of its appends in the append order.
-/// The future must not yield before that position is fixed. If the future is still pending, a
-/// spawned task finishes it, because later appends wait for it.
+/// Starts the future `queueing`, which submits appends. Its first poll must put these appends in
+/// line, so that later appends cannot overtake them. If the future is then still pending, a spawned
+/// task finishes it, because it holds up the appends behind it.
 fn start(mut queueing: BoxFuture<'static, ()>) {
     if unconstrained(&mut queueing).now_or_never().is_none() {
         task::spawn(queueing);

@@ -178,9 +178,12 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
     look(&context.log, is_repeated).await
 }
 
-/// Reserves a slot for the pending audit event of `change`. If no slot is free, the change is
-/// refused. The exception is an admin's change that frees disk space, because the pending events
-/// may need that space. Such a change proceeds without an audit event, and the result is `None`.
+/// Reserves a slot in which the audit event of `change` waits to be written. If no slot is free,
+/// the change is refused.
+///
+/// The exception is an admin's change that frees disk space: it proceeds without an audit event,
+/// and the result is `None`. Otherwise a full disk could keep the waiting events from being
+/// written, and nobody could free space for them.
 fn admit(events: &PendingEvents, caller: &Caller, change: &Change) -> Result<Option<PendingEvent>, Failure> {
     let is_admin = caller.role == Role::Admin && caller.scope.is_none();
     let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };

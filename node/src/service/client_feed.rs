@@ -1,4 +1,4 @@
-//! A subscription of any kind, as the listener and the ports read it.
+//! One type for all kinds of subscription, from which the node's servers read records for clients.
 
 use graven_net::server::{Feed, FeedItem};
 

@@ -42,7 +42,7 @@ impl Change {
     }
 }
 
-/// The object that was changed.
+/// What an audited operation changes: the log, a stream, or something else that is given as text.
 #[derive(Debug)]
 pub(crate) enum Target {
     /// The change affects the log's records before this offset.

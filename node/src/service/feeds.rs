@@ -45,8 +45,8 @@ impl<T> Drop for Reading<T> {
     }
 }
 
-/// Waits until `source` changes, and then returns `None`. If a progress message is due first, or
-/// the node stops, returns the item for the subscriber. Cancel safe.
+/// Waits until `source` changes, and then returns `None`. Returns `FeedItem::Progress` if a
+/// progress message is due first, and `FeedItem::End` if the node stops. Cancel safe.
 ///
 /// `next_offset` is a log offset or a stream offset, depending on the subscription.
 pub(super) async fn wait_for_change<T>(source: &mut watch::Receiver<T>, next_offset: u64) -> Option<FeedItem> {

@@ -87,8 +87,8 @@ impl AppendForwarder {
             reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
             return Box::pin(async {});
         }
-        // A leader with older software would close the network stream without an answer if a record
-        // has large metadata.
+        // Refuse records with large metadata here, unless all nodes support them. A leader with
+        // older software would close the network stream without an answer.
         if groups.iter().any(Group::has_large_meta)
             && let Err(failure) = check_large_meta(node.log.members.borrow().feature_level)
         {

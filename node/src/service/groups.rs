@@ -20,7 +20,8 @@ use crate::ask::{look, look_linearizable, report, report_linearizable, submit};
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
-    /// The part of the log whose idempotent Kafka producers this node remembers.
+    /// The range of log offsets in which this node still remembers the idempotent Kafka producer of
+    /// every batch.
     pub fn kafka_producer_window(&self) -> BoxFuture<'_, Result<ProducerWindow, Failure>> {
         Box::pin(look(&self.context.log, |replica| replica.kafka_producer_window()))
     }

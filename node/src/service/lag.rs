@@ -153,8 +153,8 @@ pub(crate) struct GuardedFeed<F> {
 #[derive(Debug, Clone, Copy)]
 struct Client {
     began: Instant,
-    /// The number of the outage during which the client reconnected; `None` unless this node was
-    /// lagging or isolated at that time.
+    /// Set if the client reconnected while this node was lagging or isolated. The node numbers such
+    /// periods, and this is that period's number (`Checked::outage`).
     came_back_in: Option<u64>,
 }
 

@@ -89,8 +89,9 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
     }
 }
 
-/// Whether this error comes from the leader's check of the replicated state. That check would have
-/// detected a successful earlier attempt, so the request certainly had no effect.
+/// Whether the leader refused the request after validating it against the replicated state. The
+/// leader would then have recognised a retry of a successful attempt. So no attempt of this request
+/// has had an effect.
 fn was_checked(failure: &Failure) -> bool {
     lacks_keys(failure)
         || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)

@@ -65,9 +65,9 @@ struct Allowed {
     refusal: Option<Failure>,
 }
 
-/// Replaces each append that this node does not accept with a placeholder that cannot be stored.
-/// The replica acknowledges a placeholder if the append is a retry of one that is already stored,
-/// and refuses it otherwise.
+/// Marks the appends that this node must refuse, by replacing each with a placeholder that cannot
+/// be stored. They still go to the replica, because a retry of a stored append must succeed. The
+/// replica acknowledges such a retry, and refuses every other placeholder.
 async fn mark_refused(context: &NodeContext, caller: &Caller, appends: &mut [Allowed]) {
     let permission = may_append(context, caller);
     let quota = check_quota(context, caller).await;

@@ -58,8 +58,8 @@ pub(super) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
-/// Before a change of voters, waits so that the members can report snapshot or archive files that
-/// were just deleted.
+/// Waits before a change of voters, so that members can report snapshot or archive files that were
+/// just deleted. The leader uses these reports to check that the change loses no such file.
 async fn await_roll_calls(log: &ReplicatedLog, change: &MemberChange) {
     let changes_voters =
         matches!(change, MemberChange::Promote { .. } | MemberChange::Remove { .. } | MemberChange::Replace { .. });

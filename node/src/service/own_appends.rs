@@ -1,4 +1,5 @@
-//! The appends of the program that embeds this node, on their way to any leader.
+//! Sends the appends of the program that embeds this node to the leader, which may be this node or
+//! another one.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub(super) async fn send_here(log: &ReplicatedLog, group: Group) -> Confirmation
     let (reply, answered) = oneshot::channel();
     let on_answer = move |answer: Result<Placed, Rejection>| {
         // Treat the offset as a log offset, because the embedding program appends only to the log.
-        // For a dead letter it is a stream offset, but nobody uses that result.
+        // The node also appends dead letters here. They get a stream offset, which nobody uses.
         let _ = reply.send(answer.map(|placed| LogOffset(placed.first)).map_err(client_error));
     };
 

@@ -2,9 +2,11 @@
 //!
 //! A read's *source* is the log, one stream or a set of streams. Native clients, commands and HTTP
 //! send a position in the source, and [`judge`] decides whether the read can resume there. Only the
-//! source's own records matter. A position whose own record is gone is valid as long as no later
-//! record of the source is gone. A Kafka fetch opens no feed, so it calls the rule for streams,
-//! [`lost_in_stream`], directly.
+//! source's own records matter. A reader may resume after a record that is gone, as long as no
+//! later record of the source is gone.
+//!
+//! A Kafka fetch opens no subscription, so it calls the check for streams, [`lost_in_stream`],
+//! directly.
 
 use std::sync::Arc;
 
@@ -28,7 +30,7 @@ use crate::render::RecordId;
 /// Where a read begins.
 #[derive(Debug, Clone, Copy)]
 pub enum ReadPosition {
-    /// At an offset, a time or an end of the source.
+    /// At an offset, at a time, or at the beginning or end of the log or streams being read.
     At(StreamStart),
     /// After this record, which must belong to the log or streams being read.
     After(RecordId),
@@ -51,14 +53,16 @@ pub struct IssuedPosition {
     pub next: StreamOffset,
     /// The id of the stream.
     pub stream: u64,
-    /// The [history](graven_replica::histories) of the log.
+    /// The id of the log's [history](graven_replica::histories). Each restore or recovery of the
+    /// cluster changes this id.
     pub history: u64,
 }
 
 impl Admitted {
     /// Returns an error for a reader of `stream`, if `position` was issued for another stream or
-    /// another history of the log, such as before a restore. Such a position is still accepted
-    /// within the records that both sides share through a fork, or that survived the restore.
+    /// before a restore or recovery. There are two exceptions. The position may lie in records that
+    /// the other stream shares with `stream` through a fork, or in records that survived the
+    /// restore.
     pub fn foreign_position<'a>(
         &'a self,
         stream: &'a StreamInfo,
@@ -79,8 +83,10 @@ impl Admitted {
         })
     }
 
-    /// Whether the record before `position` survived the restores since `position` was issued. If
-    /// that record has been removed, the next remaining record decides.
+    /// Whether the record before `position` survived all restores since `position` was issued. A
+    /// record has survived if its timestamp is older than the first of these restores. If the
+    /// record was trimmed or compacted away, the timestamp of the next remaining record is used
+    /// instead.
     async fn survives_restore(&self, stream: &StreamInfo, position: IssuedPosition) -> Result<bool, Failure> {
         let Some(last) = position.next.checked_sub(1) else { return Ok(true) };
         if last >= StreamOffset(stream.next_offset) {
@@ -101,8 +107,9 @@ enum Verdict {
     Whole,
     /// Records at or after the position were trimmed. The `Failure` says which records.
     Lost(Failure),
-    /// The position follows this record, which belongs to another stream or topic of the same name,
-    /// or was lost in a restore.
+    /// The reader wants to resume after this record, but the record is not in the log or streams
+    /// being read. It belongs to another stream or topic of the same name, or a restore has lost
+    /// it.
     Foreign(RecordId),
 }
 
@@ -168,7 +175,8 @@ pub(crate) fn lost_in_log(context: &NodeContext, from: LogOffset) -> Option<Fail
     (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first.0))
 }
 
-/// The failure for a reader of one stream at `from`, if the stream's kept records begin later.
+/// Returns a `trimmed` error if a reader's offset `from` is before `begins`, the first offset that
+/// its stream still has.
 #[must_use]
 pub fn lost_in_stream(from: StreamOffset, begins: StreamOffset) -> Option<Failure> {
     let message = || format!("offset {from} was trimmed; the first record of the stream is at {begins}");
@@ -217,8 +225,8 @@ impl Read<'_> {
             return Ok(entry.timestamp_ms == id.timestamp());
         }
 
-        // The record is gone. Reject the position if a newer record has the same or a lower offset.
-        // That can happen after a restore, and the reader would skip such a record.
+        // The record `id` is gone. Reject the position if a record with a later timestamp has the
+        // same or a lower offset. That can happen after a restore, and the reader would skip it.
         let newer_ms = id.timestamp().saturating_add(1);
         let is_newer = |entry: &Header| entry.base_offset <= id.offset && entry.timestamp_ms >= newer_ms;
         if self.find(StreamStart::Time(newer_ms), id.offset, is_newer).await?.is_some() {
@@ -270,7 +278,8 @@ impl Execute for CheckPosition {
     }
 }
 
-/// Splits the start of a native subscription into its source and its position.
+/// Splits `start`, from a subscribe request in graven's own protocol, into what to read and where
+/// to begin.
 pub(super) fn of_start(start: &Start) -> Result<(ReadSource, ReadPosition), Failure> {
     let (source, start) = match start {
         Start::Stream { id, start, .. } => (ReadSource::Stream(*id), *start),

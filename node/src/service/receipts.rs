@@ -42,8 +42,9 @@ fn entry(reader: &RecordReader, index: Index, log_offset: LogOffset) -> Result<O
     }
 }
 
-/// Computes the receipt contents for `count` records starting at `offset`. If `stream` is set,
-/// `offset` is an offset in that stream, and otherwise a log offset.
+/// Computes the contents of a receipt, the signed statement that an append is in the log. The
+/// receipt covers `count` records starting at `offset`. If `stream` is set, `offset` is an offset
+/// in that stream, and otherwise a log offset.
 fn describe(
     reader: &RecordReader,
     stream: Option<&Stream>,
@@ -149,7 +150,8 @@ impl Execute for StoreAuthorities {
 }
 
 impl Execute for ListChains {
-    // Certificates are public, and restricted callers verify receipts too.
+    // Allow restricted callers, who need the certificates to verify receipts. There are no rights
+    // to check, because certificates are public.
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<Chain>, Refused> {

@@ -177,8 +177,8 @@ fn scarce_disk(storage: &Storage, archive: &ArchiveState) -> Option<(Capacity, u
 }
 
 /// Checks the disk quota for dead letters, which applies to the caller that created the stream
-/// `source`. Dead letters have a separate quota, because the leader appends them instead of the
-/// caller.
+/// `source`. The leader appends dead letters itself, so they bypass the quota check of that
+/// caller's appends and need their own.
 pub(super) async fn check_dead_letters(
     log: &ReplicatedLog,
     storage: &Storage,
@@ -204,7 +204,7 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
         (Tally::of(tables.streams(), streams, record_bytes_max, LogOffset(tables.view().first_offset)), staged)
     };
 
-    // A report fails only while the node shuts down, and the append will then be refused anyway.
+    // Reading the tables fails only while the node shuts down. The append is then refused anyway.
     let Ok((tally, staged)) = report(&context.log, held).await else { return Ok(()) };
     if disk.check(&caller.name, used, size(tally.bytes_max() + staged)).is_ok() {
         return Ok(());

@@ -217,8 +217,8 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
     let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
     let offered = name.clone();
-    // Once the snapshot has been passed to the replica, the replica rejects other uploads of the
-    // same name.
+    // Pass the snapshot to the replica. From then on the replica rejects other uploads of this
+    // name, so it is safe to give up the upload's slot after a timeout.
     let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
     match tokio::time::timeout(timeout, ask(&context.log, offer)).await {
         Ok(named) => drop(named?),
@@ -247,7 +247,8 @@ fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
 
 /// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
 async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
-    // Best effort: a partitioned node answers from its possibly stale list of snapshots.
+    // Try to catch up with the leader. If that fails, as on a partitioned node, answer from the
+    // local list, which may be stale.
     let _ = tokio::time::timeout(
         READ_INDEX_TIMEOUT + 4 * context.log.peer_status.longest_round_trip(),
         read_index(&context.log),

@@ -106,8 +106,9 @@ pub(super) async fn waives_share(context: &NodeContext, caller: &Caller, group: 
         && context.storage.space.try_charge_tombstones(&caller.name, group.body().len() as u64)
 }
 
-/// Whether `caller` may commit a transaction although its disk quota is used up. Each append must
-/// pass [`waives_share`], and no record may be scheduled.
+/// Whether `caller` may commit a transaction although its disk quota is used up. The transaction
+/// may append only tombstones that [`waives_share`] allows. It may not schedule records, because
+/// they take disk space too.
 pub(super) async fn waives_share_for_steps(context: &NodeContext, caller: &Caller, steps: &[(u32, Step)]) -> bool {
     for (_, step) in steps {
         let is_waived = match step {
@@ -159,10 +160,12 @@ fn compaction_lag(settings: &Settings) -> Option<Duration> {
 }
 
 /// The number of bytes that must remain free on the disk after `caller` uploads the snapshot
-/// `name`. Snapshots do not record who stored them, so all callers except admins share one quota.
+/// `name`. This number enforces the disk quota for snapshots. All callers except admins share that
+/// quota, because a snapshot does not record who stored it.
 ///
 /// # Errors
-/// The name is new, and only the quarter of the snapshot names that is reserved for admins is left.
+/// `name` is new, and the table of snapshot names is three quarters full. The rest of the table is
+/// reserved for admins.
 pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: &str) -> Result<u64, Failure> {
     let Some(balance) = context.storage.space.balance().filter(|_| caller.role != Role::Admin) else { return Ok(0) };
     let names = Arc::clone(&context.snapshots.names.borrow());

@@ -119,9 +119,11 @@ pub(super) async fn check_not_beyond(
 /// because some of its records are still kept.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Expired {
-    /// Expired records count as trimmed. This applies to readers of the whole log.
+    /// A record counts as trimmed once retention has expired it, even if it is still in the log.
+    /// This applies to readers of the whole log.
     AreTrimmed,
-    /// Records that their streams still keep are readable. This applies to readers of streams.
+    /// A record in the expired part of the log stays readable while its stream keeps it. This
+    /// applies to readers of streams.
     MayBeKept,
 }
 
@@ -171,8 +173,8 @@ pub(crate) async fn start_offset(
     })
 }
 
-/// The key of the failure detail that gives the offset of a record which this node lacks, but
-/// others may have.
+/// The name of a detail in a `Failure`. Its value is the offset of a record that this node lacks.
+/// Other nodes may still have that record.
 pub(crate) const MISSING_OFFSET: &str = "missing_offset";
 
 /// Converts a failed read of records to the error for the client. Also reports any log damage to
@@ -254,7 +256,8 @@ impl NodeFeed {
         if frames.is_empty() { Err(failure) } else { Ok(frames) }
     }
 
-    /// The age class of the log segment in which the next read starts.
+    /// Whether the next read starts in the current, a recent or an old log segment. Reading an old
+    /// segment may wait for the disk.
     fn age(&self) -> Age {
         let reader = self.log.reader.log();
         self.cursor.entry().map_or_else(|| reader.age_at(self.cursor.next_offset().0), |index| reader.age(index.0))

@@ -36,7 +36,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 /// confirmed that the caller's token is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource {
-    /// The log, streams, keys and locks.
+    /// The caller requests access to the log, to streams, to keys or to locks.
     Data,
     /// Status and metrics.
     Status,

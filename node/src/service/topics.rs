@@ -90,7 +90,8 @@ impl Execute for FindPartitions {
 }
 
 /// Checks the caller's right to a topic's partitions. A right to the name `T` also covers the
-/// streams `T/1` and `T/failed`, but does not cover partitions of those two streams.
+/// streams `T/1` and `T/failed`. But if `T/failed` is itself used as a topic, the right does not
+/// cover its partition `T/failed/1`. The same holds for `T/1/1`.
 fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
     if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
 }

@@ -101,8 +101,8 @@ impl Execute for Transact {
     }
 }
 
-/// Checks the caller's rights for each line of a transaction, and the limit on the number of names
-/// in the transaction.
+/// Checks the caller's rights for each operation (`Line`) of a transaction. Also checks that the
+/// transaction does not name too many streams, keys and cursors.
 fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
     let mut names = HashSet::new();
     for (number, line) in lines {
@@ -215,8 +215,9 @@ struct StepBuilder {
 }
 
 impl StepBuilder {
-    /// Builds one step for each line of the transaction, followed by one append step for each
-    /// stream that receives records.
+    /// Converts the client's operations (`lines`) into the steps that the replica executes. Each
+    /// operation becomes at most one step. Then follows one append step for each stream that
+    /// receives records.
     fn build(&self, lines: &[(u32, Line)]) -> Result<Vec<(u32, Step)>, Failure> {
         let mut steps = Vec::new();
         let mut appends = BTreeMap::new();
@@ -243,8 +244,8 @@ impl StepBuilder {
         Ok(steps)
     }
 
-    /// Builds the transaction step for one line. The records that the line appends are not part of
-    /// this step.
+    /// Converts one operation of the client's transaction into the step that the replica executes.
+    /// Records that the operation appends go into a separate step.
     fn step(&self, line: &Line) -> Result<Step, Failure> {
         Ok(match line {
             Line::Stream { name, expected, .. } => {

@@ -48,7 +48,8 @@ const BUSY_FOR: Duration = Duration::from_secs(3);
 /// replaces [`IDLE`].
 const PRESSED: Duration = Duration::from_millis(200);
 /// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
-/// delay keeps slightly lagging readers of the whole log from seeing gaps. It does not apply while
+/// archive omits records that streams have trimmed or compacted. Without the delay, a reader of the
+/// whole log that lags only slightly would miss such records. The delay does not apply while
 /// archiving is behind.
 const SETTLING: Duration = Duration::from_secs(3);
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
@@ -123,7 +124,8 @@ struct ArchiveThread<'a> {
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
     settled: LogOffset,
-    /// The log's end offset at `settling_since`. This offset becomes the next value of `settled`.
+    /// The log's end offset at the time `settling_since`. Once the records before it are old enough
+    /// to be archived, it replaces `settled`.
     settling: LogOffset,
     settling_since: Instant,
     /// The smallest size that the log has had since this thread started.
@@ -244,8 +246,9 @@ impl<'a> ArchiveThread<'a> {
         let list = task.archive.list();
         let now = Instant::now();
         if !round.trims.is_empty() {
-            // Submitting these size updates of streams is best effort. If the report is lost, a
-            // stream's size is recomputed at its next trim or in the next compaction pass.
+            // `trims` are commands that update the streams' sizes after compaction. If submitting
+            // them fails, a stream's size is recomputed at its next trim or in the next compaction
+            // pass.
             let trims = std::mem::take(&mut round.trims);
             let _ =
                 self.nodes.wait(ask(&context.log, |replica, now, request| replica.submit(now, request, "", trims)))?;
@@ -265,7 +268,8 @@ impl<'a> ArchiveThread<'a> {
             self.surveys.record(Survey { began, ended: now, is_busy, is_pressed: round.is_pressed, has_failed });
         }
 
-        // Evicting a file frees disk space, so an archive step that did not fit may fit now.
+        // `placed` counts the files that were evicted to the bucket or fetched back. An eviction
+        // frees disk space, so retry at once any archiving that lacked space.
         if round.placed > 0 {
             self.surveys.end_rest(now);
         }
@@ -331,9 +335,11 @@ impl<'a> ArchiveThread<'a> {
         });
     }
 
-    /// Whether the log is so large that archiving must stop yielding to appends. A log may be too
-    /// large already at startup, for example after an upgrade. Such a log counts only if it grows
-    /// further, or if `archive.local_bytes` is set.
+    /// Whether the log is so large that archiving must stop yielding to appends.
+    ///
+    /// A log may be too large already at startup, for example after an upgrade. For such a log, the
+    /// result is true only if it grows further. This exception does not apply if
+    /// `archive.local_bytes` limits the use of the local disk.
     fn is_behind(&mut self, timing: Timing) -> bool {
         let context = self.nodes.context;
         self.min_log_bytes = self.min_log_bytes.min(context.storage.reader.stats().bytes);
@@ -400,8 +406,8 @@ impl<'a> ArchiveThread<'a> {
 
     fn maybe_scrub(&mut self, now: Instant) {
         let pace = &self.nodes.context.storage.scrub_pace;
-        // Credit the scrub's rate limit with the pause since the last round, so that one round can
-        // verify several small archive files.
+        // Let the scrub use the time that it has left unused since the last round, up to `IDLE`.
+        // One round can then verify several small archive files within the rate limit.
         self.next_scrub = self.next_scrub.max(now.checked_sub(IDLE).unwrap_or(now));
 
         while self.next_scrub <= now && now.elapsed() < IDLE {

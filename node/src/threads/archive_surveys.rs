@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 /// The pause after a survey of the log that finds nothing to archive, as a multiple of that
 /// survey's duration.
 pub(super) const SURVEY_REST: u32 = 50;
-/// Replaces [`SURVEY_REST`] while a node is running out of disk space, or after archiving has
-/// failed. It is small, because appends may be refused until archiving frees space.
+/// The pause after a scan of the log, as a multiple of the scan's duration, while a node is running
+/// out of disk space or after archiving has failed. It is much smaller than [`SURVEY_REST`],
+/// because appends may be refused until archiving frees space.
 const URGENT_REST: u32 = 3;
-/// Upper limit for a pause computed from `URGENT_REST`. It is needed because a stalled disk or host
-/// can make any survey take very long.
+/// Upper limit for the pause between two scans of the log while archiving is urgent. The pause is
+/// `URGENT_REST` times the last scan's duration, and a stalled disk or host can make that very
+/// long.
 const URGENT_REST_MAX: Duration = Duration::from_secs(5);
 
 /// The result of one scan of the log for something to archive.

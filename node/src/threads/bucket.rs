@@ -2,8 +2,9 @@
 //! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
-//! They retain the entries that are not uploaded yet, and know the recovery point if they are
-//! elected during an outage.
+//! This tells them which entries to retain because they are not uploaded yet. It also tells them
+//! the *recovery point*, the latest moment that a restore from the bucket reaches. A follower thus
+//! knows that point even if it is elected while the bucket is unreachable.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL}
 
 /// Pause after a round that had nothing to do.
 const IDLE: Duration = Duration::from_millis(200);
-/// Pause after a round that did some work.
+/// Pause between two rounds of uploads or repairs, if the last round did some work.
 const BUSY: Duration = Duration::from_millis(10);
 /// Pause after a round that failed.
 const FAILED: Duration = Duration::from_secs(1);
@@ -249,8 +250,9 @@ impl BucketThread<'_> {
         if uploaded >= committed {
             return Ok(());
         }
-        // Upload only if a recovery point is known. Nothing else proves that a leader has verified
-        // that the bucket's folder belongs to this cluster.
+        // Upload only if this node knows a recovery point, the latest moment that a restore
+        // reaches. A leader reports one only after verifying that the bucket's folder belongs to
+        // this cluster, and this node has no other proof of that.
         if extent.is_none_or(|extent| extent.recovery_point_ms.is_none()) {
             return Err("this node knows no recovery point".to_owned());
         }
@@ -360,8 +362,8 @@ impl BucketThread<'_> {
         uploaded.max(Index(self.context.storage.reader.base().index))
     }
 
-    /// The upload progress that this node reports. A follower reports `None`, unless its leader has
-    /// no bucket.
+    /// The upload progress that this node reports. Only the leader uploads, so a follower normally
+    /// returns `None`. But if the leader has no bucket, the follower reports that as a problem.
     fn progress(&self) -> Option<Progress> {
         let uploads = &self.context.uploads;
         let term = self.own_term();
@@ -376,9 +378,9 @@ impl BucketThread<'_> {
             progress.recovery_point_ms = uploads.extent().and_then(|extent| extent.recovery_point_ms);
             progress.earliest_ms = uploads.extent().and_then(|extent| extent.earliest_ms);
 
-            // If all nodes have restarted while the bucket is unreachable, report the restorable
-            // times from `extent_file`. They only inform the operator, and do not prove that the
-            // bucket's folder still matches this log.
+            // If all nodes have restarted while the bucket is unreachable, none knows which moments
+            // a restore can reach. Report the range last saved in `extent_file`. It only informs
+            // the operator, and does not prove that the bucket's folder still matches this log.
             if uploads.extent().is_none()
                 && progress.failing.contains_key("listing")
                 && let Some(saved) = self.extent_file.borrow().load()
@@ -440,8 +442,9 @@ impl BucketThread<'_> {
         if let Some(uploaded) = number(BUCKET_UPLOADED).map(Index).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
-            // Adopt the leader's recovery point even if it is older. It moves back when the leader
-            // finds an object missing.
+            // Adopt the leader's report even if its recovery point, the latest moment that a
+            // restore reaches, is older. That point moves back if an uploaded object turns out to
+            // be missing.
             let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == node);
             let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
             self.context.uploads.extent.send_modify(adopt);
@@ -470,8 +473,9 @@ impl BucketThread<'_> {
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
 
-            // Publish the progress before the verdict, so that the caller's next request sees the
-            // losses that were found.
+            // Publish the upload progress, which includes the lost objects just found, before the
+            // result of the verification. The client that gets the result then sees these objects
+            // in its next request.
             let since = uploads.progress.borrow().as_ref().map(|reported| reported.since);
             uploads.report(self.progress(), since);
             uploads.verified.send_replace(Verification { run, verdict });

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use graven_wal::DiskFile;
 
 const STEP_BYTES: u64 = 1 << 20;
-/// Pause between two steps of freeing a deleted segment. With [`STEP_BYTES`] per step, the rate of
-/// freeing exceeds the append rate by about 50 MB/s.
+/// Pause between two steps of freeing a deleted segment. Each step frees [`STEP_BYTES`], plus as
+/// many bytes as were appended since the last step. Freeing thus outpaces appends by about 50 MB/s.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 /// If nothing was appended for this long, a deleted segment file is freed all at once instead of in
 /// steps.

@@ -188,8 +188,9 @@ struct LogThread {
     /// Sequence number of the last durable job.
     done: u64,
     full: bool,
-    /// Whether the log thread's last report limited the size of new entries because the disk is
-    /// nearly full. If so, the log thread must keep sending updates of that limit.
+    /// Whether this thread has told the protocol thread to limit the size of new entries, because
+    /// the disk is nearly full. That limit follows the free space. So while this is set, this
+    /// thread keeps sending reports even if it has nothing to write.
     limits_entries: bool,
     preparing: bool,
     /// Bytes of preallocated segment space that appends have used up, and that have not been
@@ -387,14 +388,16 @@ impl LogThread {
 
     fn idle(&mut self) -> Result<(), DiskError> {
         // Segments can become deletable without a new trim: when the log moves to a new segment, or
-        // if the process last exited while installing a checkpoint. Releasing index 0 deletes those
-        // segments, but no checkpoint.
+        // if the process last exited while installing a checkpoint. Any value in `released` starts
+        // their deletion. The value says up to which index checkpoints are deleted too, so 0 keeps
+        // all checkpoints.
         if self.released.is_none() && self.wal.is_releasing() {
             self.released = Some(Index::ZERO);
         }
 
-        // During deletions the main loop skips its usual pause, so check that the log has really
-        // been idle.
+        // While files are being deleted, the main loop calls this function without waiting for the
+        // log to be idle. A sync point is meant for an idle log, so check the time of the last
+        // append.
         let is_deleting = self.released.is_some() || self.freeing.due().is_some();
         if self.wal.sync_point_due() && (!is_deleting || self.freeing.quiet_for(Instant::now()) >= SYNC_POINT_AFTER) {
             let began = Instant::now();

@@ -56,8 +56,9 @@ pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<J
 /// Calls `run` until it returns without a panic, or the node stops. `report` gets the problem to
 /// show during each pause.
 ///
-/// This suits work that rebuilds its state from the replica and the disk, and of which the
-/// leader does most. A bug in such work would otherwise end one leader after the other.
+/// Use this for work that can rebuild its state from the replica and the disk, and that runs mostly
+/// on the leader. Without the restart, a bug in such work would crash the leader, and then each new
+/// leader in turn.
 fn restart_after_panics(stopped: &watch::Receiver<bool>, report: impl Fn(String), mut run: impl FnMut()) {
     let mut backoff = Backoff::new(RESTART_PAUSE_MIN, RESTART_PAUSE_MAX);
     while !*stopped.borrow() && catch_unwind(AssertUnwindSafe(&mut run)).is_err() {

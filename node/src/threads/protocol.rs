@@ -61,7 +61,7 @@ struct Protocol {
     replica: Replica,
     plane: PeerPlane,
     channels: Channels,
-    /// The queue of the tables thread.
+    /// The queue of the background thread that runs slow work on the replicated tables.
     background: SyncSender<Work>,
     timer: TurnTimer,
     metrics: ProtocolMetrics,

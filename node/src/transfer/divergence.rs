@@ -109,8 +109,9 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: Index) -> Result<Opt
         return Ok(Some(true));
     }
 
-    // All three logs agree up to index `at`, so that index does not show who is right. The peer can
-    // still side with the leader against this node, by having the leader's entry at `index`.
+    // This node, the peer and the leader agree up to `at`. That is before the disputed `index`, so
+    // it does not show who is right. The peer still sides with the leader if it has the leader's
+    // entry at `index`.
     let Some(theirs) = there else { return Ok(None) };
     Ok(matches!(leader.at(index).await?, Found::Entry(leaders) if leaders == theirs).then_some(false))
 }

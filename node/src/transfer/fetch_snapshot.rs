@@ -129,8 +129,9 @@ impl SnapshotFetcher {
             tls: local.tls.clone(),
             disk: RealDisk::open(&local.config.data_dir),
             bytes_per_second: local.config.snapshot.transfer_rate,
-            // A snapshot may use half of the disk space that is reserved as a margin for
-            // bookkeeping, because storing a snapshot can allow the log to be trimmed.
+            // The node reserves a margin of disk space for small writes, such as acknowledgements.
+            // A snapshot may use half of that margin, because storing it can allow a trim of the
+            // log.
             keep_free_bytes: match storage.space.balance() {
                 Some(balance) => balance.owed_bytes.saturating_sub(balance.margin_bytes / 2),
                 None => 2 * local.config.wal.segment_bytes + LOG_MARGIN_BYTES,

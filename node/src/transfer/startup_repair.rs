@@ -153,8 +153,9 @@ struct StartupRepair<'a, F: FnMut()> {
 
 impl<F: FnMut()> StartupRepair<'_, F> {
     async fn run(&mut self) -> Result<(), StartError> {
-        // Opens the listener before the slow scan of the log, but only if peers are known. A node
-        // without peers must not announce that it is ready, because its repair may be impossible.
+        // Open the listener before the slow scan of the log, but only if peers are known. Opening
+        // it also announces that the node is ready. That would be premature without peers, because
+        // the repair may need entries that only a peer can supply.
         self.maybe_listen().await?;
         let mut log_repair = self.scan_log().await?;
         if let Some(members) = newest_members(log_repair.memberships()) {

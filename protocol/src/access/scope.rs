@@ -52,9 +52,9 @@ impl Scope {
         Ok(())
     }
 
-    /// Whether a prefix or cursor name in this scope ends with the wildcard `*`. An older
-    /// credential cannot mean such a `*` literally, because versions below feature level 9 reject a
-    /// final `*`.
+    /// Whether a prefix or cursor name in this scope ends with the wildcard `*`. A final `*` is
+    /// never literal, even in a credential from before feature level 9 introduced wildcards. The
+    /// versions of that time rejected a final `*`.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.items().any(|(_, text)| text.ends_with('*'))
@@ -78,8 +78,8 @@ impl Scope {
         [name, source, topic].into_iter().any(|name| self.allows(name, access))
     }
 
-    /// The access to a stream that a caller needs for using the stream's cursor `name`: `Read` if
-    /// the scope lists that cursor, otherwise `Write`.
+    /// Which access to a stream the caller needs in order to use its cursor `name`. Using a cursor
+    /// normally needs `Write`. If the scope lists that cursor, `Read` is enough.
     #[must_use]
     pub fn access_for_cursor(&self, name: &str) -> Access {
         if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }

@@ -81,8 +81,9 @@ impl<T> FairQueue<T> {
         self.bytes -= bytes;
 
         if flow.credit <= 0 {
-            // No other client is waiting, so reset this client's byte quota. If another client
-            // arrives, this client is then charged only for the current item.
+            // This client has used up its byte quota, but no other client is waiting, so reset the
+            // quota. Otherwise it would build up a debt while alone, and would have to wait for
+            // many turns once another client arrives.
             flow.credit = TURN;
         }
         flow.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;

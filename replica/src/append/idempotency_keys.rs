@@ -62,8 +62,8 @@ struct KeyedAppend {
     /// The append's result. `placed.sequence` holds the digest of the records instead of a sequence
     /// number.
     placed: Placed,
-    /// The distance, in serial numbers, back to the previous append with the same key; 0 if there
-    /// is none. A truncation uses it to make the key refer to that earlier append again.
+    /// How many appends back in `appends` the same key was last used; 0 if it was not. If a
+    /// truncation of the log removes this append, the key refers to that earlier append again.
     reused_after: u32,
 }
 
@@ -130,8 +130,8 @@ impl IdempotencyKeys {
     pub(crate) fn exclude(&mut self, index: Index, ms: u64, now_ms: u64) {
         let Some(newest) = self.newest() else { return };
 
-        // Cap the extension so that no key's timestamp moves past `now_ms`. Otherwise later appends
-        // would break the ascending order of the timestamps.
+        // Limit `ms`, so that no key's timestamp moves past `now_ms`. Otherwise later appends would
+        // break the ascending order of the timestamps.
         let ms = ms.min(now_ms.saturating_sub(newest.placed.timestamp_ms));
         for (_, append) in self.appends.iter_mut() {
             append.placed.timestamp_ms += ms;

@@ -15,7 +15,7 @@ const CAPACITY: Capacity = Capacity { limit: KEYS_MAX, of: "idempotency keys" };
 /// The unexpired idempotency keys that this leader has accepted.
 #[derive(Debug, Default)]
 pub(crate) struct KeyShares {
-    /// Timestamp and client of each key, oldest first; at most [`KEYS_MAX`].
+    /// Timestamp and client of each idempotency key, oldest first; at most [`KEYS_MAX`].
     accepted: VecDeque<(u64, u64)>,
     by_client: HashMap<u64, usize>,
 }

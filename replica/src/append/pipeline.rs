@@ -17,7 +17,8 @@ use std::collections::VecDeque;
 
 use graven_raft::{Index, Tick};
 
-/// The entries in flight, with the entry spacing and the window derived from their commit times.
+/// The leader's log entries in flight. From the time that they take to commit, it derives the pause
+/// between two entries (spacing) and the limit on the bytes in flight (window).
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     /// Oldest first.
@@ -123,15 +124,17 @@ impl Pipeline {
 
 impl InFlight {
     /// Whether this entry may have been delayed by the entries ahead of it. Such an entry is left
-    /// out of the average commit time. At the minimum window no entry is left out, so the average
-    /// can still adapt to a slower network or disk.
+    /// out of the average commit time.
+    ///
+    /// No entry counts as delayed while the limit on the bytes in flight is at its minimum. The
+    /// average thus still gets samples after the network or disk has become slower.
     fn was_queued(&self) -> bool {
         self.bytes_ahead >= WINDOW_BYTES_MIN
     }
 }
 
-/// The number of entries to propose per commit time. A request then waits for its entry a sixteenth
-/// of the commit time on average.
+/// The number of entries to propose in the time that one entry takes to commit. A request waits
+/// half an interval between entries on average, which is a sixteenth of that time.
 const ENTRIES_PER_COMMIT: u64 = 8;
 /// Minimum time between two entries. Even a small entry costs a three-node cluster almost a
 /// millisecond of processor time. Coarse timers may lengthen the spacing by a millisecond.

@@ -14,14 +14,16 @@ pub struct Placed {
     /// Offset of the first record: a stream offset for an append to a stream, else a log offset.
     pub first: u64,
     pub count: u32,
-    /// The entry's term; 0 if this is the result of a transaction in a session.
+    /// The entry's term. A session also stores the results of its transactions as `Placed`, and
+    /// marks them with the term 0.
     pub term: u64,
     /// The leader's timestamp of the entry, in milliseconds since the epoch.
     pub timestamp_ms: u64,
 }
 
 impl Placed {
-    /// The `term` that marks the result of a transaction. No entry has this term.
+    /// The value of `term` that marks a `Placed` as the result of a transaction instead of an
+    /// append. The mark is unambiguous, because no entry has this term.
     pub(crate) const TRANSACTION_TERM: u64 = 0;
 
     /// Whether this is the result of a transaction, whose `first` and `count` do not locate

@@ -22,15 +22,15 @@ use crate::features::list::OwnEntry;
 const FRAME_BYTES: usize = 256 << 10;
 /// An append larger than [`WINDOW_BYTES_MAX`] is proposed only while fewer than this many bytes are
 /// uncommitted. A disk that does not report itself full has room for one such append, but not for
-/// that append plus a full window.
+/// another `WINDOW_BYTES_MAX` of uncommitted entries as well.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// A request that may become part of a log entry.
 #[derive(Debug)]
 pub(crate) enum Proposal {
     Append(RequestId, Group),
-    /// A request to open a session. The number is the client's tag, which becomes part of the
-    /// session id.
+    /// A request to open a session. The `u32` becomes part of the session id, and marks the
+    /// session's owner. It is a hash of a restricted client's name, and 0 for other clients.
     Session(RequestId, u32),
     Alone(RequestId, OwnEntry),
 }
@@ -110,8 +110,9 @@ impl ProposalQueue {
         let is_writing = proposed == 0 && ctx.disk.is_writing();
         let keeps_pace = !ctx.disk.is_backed_up() && ctx.core.free_disks_keep_up();
 
-        // Limit the log's uncommitted tail too. Unlike the pipeline's window, the tail includes the
-        // entries of earlier leaders.
+        // Limit the size of all uncommitted entries (the tail). `pipeline` limits only this
+        // leader's entries, not those of earlier leaders. Before a very large append, the tail must
+        // be almost empty, so that both fit on the disk.
         let is_next_large = self.queue.ahead().is_some_and(|next| next.bytes > WINDOW_BYTES_MAX);
         let tail_max = if is_next_large { proposed + TAIL_BEFORE_LARGE_BYTES } else { WINDOW_BYTES_MAX };
 
@@ -125,7 +126,8 @@ impl ProposalQueue {
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
-    /// appends against `tables`, including uncommitted changes, and updates them.
+    /// each append against `tables`, which include uncommitted changes. Adds the accepted appends
+    /// to `tables`.
     pub(crate) fn next_entry(&mut self, ctx: &Context, tables: &mut AppendTables<'_>, timestamp_ms: u64) -> EntryDraft {
         let mut draft = EntryDraft::new(ctx, timestamp_ms);
 

@@ -285,8 +285,8 @@ impl Sessions {
         self.keys.exclude(index, ms, now_ms);
     }
 
-    /// Records that the append `group` was written at `placed`, so that a retry gets the same
-    /// result. This may evict the stored results of the oldest appends.
+    /// Stores `placed` as the result of the append with the header `group`, so that a retry gets
+    /// the same result. This may evict the stored results of the oldest appends.
     pub fn append(&mut self, group: &GroupHeader, placed: Placed) {
         let index = placed.index;
         if let Some(fence) = plain_fence(group).filter(|fence| *fence > self.fence) {
@@ -577,8 +577,9 @@ mod tests {
         sessions.commit(Index(*index));
     }
 
-    /// Too many append results must not evict whole sessions. The client of an evicted session
-    /// could not learn the outcome of an append in flight.
+    /// If the sessions store too many append results, only old results are evicted, never a whole
+    /// session. The client of an evicted session could not learn the outcome of an append in
+    /// flight.
     #[test]
     fn many_busy_sessions_share_the_results_and_none_is_evicted() {
         let mut sessions = Sessions::default();

@@ -113,7 +113,8 @@ impl StageTimer {
         self.acked.clear();
     }
 
-    /// Records that the entries after index `before`, up to `index`, have just completed `stage`.
+    /// Measures how long entries took from their proposal until they completed `stage`, at `now`.
+    /// Covers the entries after `before`, up to and including `index`.
     fn note(&self, stage: Stage, before: Index, index: Index, now: Tick) {
         let first = self.closed.partition_point(|frame| frame.index <= before);
         for frame in self.closed.range(first..).take_while(|frame| frame.index <= index) {

@@ -37,8 +37,8 @@ const FOREVER: StreamRetention = StreamRetention { keep: Keep::Forever, keep_byt
 /// The number of rows of each kind.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rows {
-    /// The number of streams of each kind: expiring streams, streams that restricted callers keep
-    /// for ever, and hidden streams of scheduled records.
+    /// The number of streams of each of three kinds: streams that expire, streams with unlimited
+    /// retention (created by restricted clients), and internal streams that hold scheduled records.
     streams: u64,
     groups: u64,
     /// The number of cursors, which all belong to one stream.
@@ -50,7 +50,7 @@ pub(super) struct Rows {
     sessions: u64,
     /// The number of append results in each session.
     results: u64,
-    /// The number of scheduled records in each hidden stream.
+    /// The number of records that are scheduled for later delivery to each target stream.
     scheduled: u64,
     archive_files: u64,
     /// The number of keys that are changed at once. They are spread evenly over the key table.
@@ -92,8 +92,8 @@ impl Rows {
     }
 }
 
-/// Starts a leader with the rows that can expire: streams, groups, leases, keys and idempotency
-/// keys.
+/// Starts a leader, and fills the tables whose rows can expire: streams, consumer groups, leases,
+/// keys and idempotency keys.
 pub(super) fn filled(disk: &SimDisk, rows: Rows) -> TestNode {
     let mut node = TestNode::start(disk, 1, START);
 
@@ -259,9 +259,11 @@ pub(super) fn scattered_puts(rows: Rows) -> impl Iterator<Item = KeyRequest> {
     indexes.map(move |index| put_under(index + 1, index % rows.leases + 1))
 }
 
-/// A request that puts the key number `id` under the lease `id`. Keys and locks have the same order
-/// as their leases. So ending a range of leases copies equally many chunks of a table, whether the
-/// table is small or large.
+/// A request that puts the key number `id` under the lease `id`.
+///
+/// Keys, like locks, thus sort in the order of their leases. That matters because tables are copied
+/// on write, in chunks: ending consecutive leases copies equally many chunks in a small table and
+/// in a large one.
 pub(super) fn put(id: u64) -> KeyRequest {
     put_under(id, id)
 }

@@ -79,9 +79,8 @@ pub(crate) struct Leader<'a> {
     /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
     /// the clocks of a majority of the nodes have reached.
     pub(crate) time_ms: u64,
-    /// Whether idle streams and consumer groups may expire. A new leader first logs the outage
-    /// before its election, so that the outage does not count as idle time. Until then this is
-    /// `false`.
+    /// Whether idle streams and consumer groups may expire. It is `false` until a new leader has
+    /// logged how long the cluster was unavailable, because that time must not count as idle time.
     pub(crate) counts_idle_time: bool,
 }
 
@@ -105,7 +104,7 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// Whether the draft has no commands to log and no requests to answer. This is the usual case.
+    /// Whether there are no commands to log and no requests to answer. This is the usual case.
     pub(crate) fn is_empty(&self) -> bool {
         self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.unlogged.is_empty()
     }

@@ -186,9 +186,11 @@ pub(crate) struct Checkpoints {
     /// The log before this offset is archived or trimmed, so this node may delete it even without a
     /// trim entry.
     unneeded: LogOffset,
-    /// Log index of the first batch that the oldest unfinished transaction has staged.
+    /// The index of the oldest log entry that an unfinished Kafka transaction needs. Such an entry
+    /// holds records that stay invisible ("staged") until the transaction commits.
     pub(crate) first_staged: Option<Index>,
-    /// The leader has finished all transactions that staged an entry at or before this index.
+    /// No Kafka transaction needs the log entries up to this index any more: the leader has
+    /// finished all transactions that wrote to them.
     pub(crate) finished_up_to: Index,
     /// The last log index of a follower that has stalled on a full disk; the highest such index if
     /// several have.
@@ -206,18 +208,19 @@ pub(crate) struct Checkpoints {
 /// The result of the job that encodes a checkpoint.
 #[derive(Debug)]
 pub(crate) struct Encoded {
-    /// `None` if the membership exceeds its size limit.
+    /// `None` if encoding failed, because the list of cluster members exceeds its size limit.
     checkpoint: Option<Checkpoint>,
     /// The size of the checkpoint's large tables, according to [`TableHooks::large_bytes`].
     table_bytes: u64,
-    /// The log growth in bytes that this checkpoint covers.
+    /// The number of bytes that the log grew between the previous checkpoint and this one.
     grown: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct RefusedSave {
     at: Tick,
-    /// The value of [`Checkpoints::grown`] when the save failed.
+    /// A copy of [`Checkpoints::grown`] (the log bytes since the last checkpoint), taken at the
+    /// time of the failed save.
     grown: u64,
 }
 
@@ -312,8 +315,9 @@ impl Checkpoints {
             return false;
         }
 
-        // If a checkpoint would allow the whole log to be deleted, it may be due early. It must not
-        // wait for more appends, because appends may be refused until space is freed.
+        // If no entry is needed any more, a checkpoint allows the whole log to be deleted. That
+        // checkpoint may be made before the log has grown by the usual amount, because appends may
+        // be refused until space is freed.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
         if frees_all && self.would_overtake_follower(ctx) {
@@ -326,8 +330,8 @@ impl Checkpoints {
         is_urgent || grown >= self.spacing(ctx, tables)
     }
 
-    /// Whether a follower is stalled on a full disk, and a new checkpoint would be the first to
-    /// cover entries that this follower lacks.
+    /// Whether a follower that is stalled on a full disk needs a new checkpoint. It can free its
+    /// disk by installing a checkpoint from beyond the end of its own log, and none exists yet.
     fn would_overtake_follower(&self, ctx: &Context) -> bool {
         let newest = self.kept.last().map_or(Index::ZERO, |kept| kept.index);
         let uncovered = newest..ctx.log.readable().index;
@@ -407,8 +411,8 @@ impl Checkpoints {
         self.is_encoding = false;
         self.saving -= 1;
 
-        // If the old log is still in place, keep its checkpoint due, because installing the peer's
-        // checkpoint may yet fail.
+        // Unless the peer's checkpoint has already replaced the log, count the log's growth again.
+        // A new local checkpoint is then due if installing the peer's checkpoint fails.
         if encoded.checkpoint.as_ref().is_some_and(|checkpoint| Index(checkpoint.base.index) >= self.released) {
             self.grown += encoded.grown;
         }

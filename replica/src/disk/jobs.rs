@@ -259,9 +259,8 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) ->
 
 /// Records that the log starts after the entry `index`, so that the older segments can be deleted.
 fn release<D: Disk>(wal: &mut Wal<D>, index: Index, ran: &mut Ran) -> Result<(), DiskError> {
-    // Ignore a read error. The file that records the log's new start does not need the
-    // checkpoint's position. A damaged checkpoint is repaired by the background scrubber,
-    // and must not prevent freeing disk space.
+    // Ignore a read error, because `base` is optional for `note_released`. A damaged checkpoint
+    // must not prevent freeing disk space, and the background scrubber repairs it.
     let base = graven_snapshot::read_base(wal.disk(), index.0).ok();
     match graven_snapshot::note_released(wal.disk(), index.0, base) {
         // The disk is full, so delete nothing. Log files may be deleted only after the

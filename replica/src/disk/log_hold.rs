@@ -7,16 +7,17 @@ use super::found::Kept;
 /// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogHold {
-    /// The entries after this index are kept for the upload.
+    /// The entries after this index are kept on disk, because they may not be in the bucket yet.
     pub(crate) after: Index,
-    /// Entries stop being kept for the upload when they span more than this many checkpoints.
-    /// Otherwise an outage of the bucket would fill the disk.
+    /// Limits the backlog of entries that await their upload to the bucket, measured in
+    /// checkpoints. A longer backlog is deleted anyway, so that an outage of the bucket cannot fill
+    /// the disk.
     pub(crate) checkpoints_max: usize,
 }
 
 impl LogHold {
-    /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
-    /// `kept` lists this node's checkpoints.
+    /// The index up to which the log may be deleted: `until`, or less if entries must wait for
+    /// their upload to the bucket. `kept` lists this node's checkpoints.
     pub(crate) fn release_up_to(self, kept: &[Kept], until: Index) -> Index {
         let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
         if held <= self.checkpoints_max { until.min(self.after) } else { until }

@@ -35,26 +35,26 @@ impl Recovering {
     /// Whether this node has regained all entries that it may have acknowledged. `index` and `term`
     /// identify this node's last committed entry, which must be from the current leader's term.
     fn is_over(&self, index: Index, term: u64) -> bool {
-        // If this node has a committed entry from a term after the loss, it also has all older
-        // committed entries. Any other lost entries were never committed, so the log need not reach
-        // its old length.
+        // The log must reach its old length, unless it has a committed entry from a later term than
+        // its lost end. In that case it has all older committed entries too, so the entries that
+        // are still missing were never committed.
         let whole = term > self.lost.term || index >= self.lost.index;
         self.leader_term == term && whole && index >= self.until
     }
 
-    /// Raises the log index that this node must reach before it may vote again. The append's header
-    /// `head` shows that the leader assumes this node to have all entries up to `head.prev`.
+    /// Raises the log index that this node must reach before it may vote again, using the header of
+    /// an append from the leader.
     ///
-    /// This node must also reach the leader's commit index, because the leader may have lowered
-    /// `prev` after learning of the loss. Entries above `prev` were then either committed already,
-    /// or never counted for a commit.
+    /// The node must reach `head.prev`, because the leader assumes that it has those entries. It
+    /// must also reach `head.commit`: the leader may have committed entries on this node's
+    /// acknowledgement, and lowered `head.prev` only later, on learning that the node lost them.
     pub(crate) fn counted_on(&mut self, head: &AppendHead) {
         if head.term.0 < self.leader_term {
             return;
         }
-        // A new term resets the log index that this node must reach. The new leader was elected
-        // without this node's vote, so it has every entry that earlier leaders committed (Raft
-        // paper 5.4.3).
+        // In a new term, forget how far earlier leaders required this node to catch up. This node
+        // has not voted with its shortened log, so the election was safe: the new leader has every
+        // committed entry (Raft paper 5.4.3).
         let before = if head.term.0 == self.leader_term { self.until } else { Index::ZERO };
         self.until = before.max(head.prev.index).max(head.commit);
         self.leader_term = head.term.0;
@@ -116,9 +116,12 @@ impl Recovery {
     /// this call ended the recovery.
     ///
     /// The node needs a committed entry of the current term, and every entry that the leader
-    /// assumed it to have. Then each entry that it acknowledged before the loss is either back or
-    /// was never committed (Raft paper 5.4.3). The node must also have heard from the leader,
-    /// because even its shortened log may end with a committed entry of the current term.
+    /// believes is stored here. Then each entry that the node once acknowledged is either back or
+    /// was never committed (Raft paper 5.4.3).
+    ///
+    /// A committed entry of the current term is not enough, because it may have survived the
+    /// damage. So the node also waits for an append from the leader, which shows how far it must
+    /// catch up.
     pub(crate) fn maybe_end(&mut self, ctx: &mut Context) -> bool {
         let readable = ctx.log.readable();
         let follows = readable.term == ctx.core.term().0 && ctx.core.role() == Role::Follower;

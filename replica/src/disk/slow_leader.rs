@@ -12,7 +12,8 @@ use graven_raft::{Core, Index, NodeId, Role, Tick, quorum};
 pub(crate) struct SlowLeader {
     /// When a majority of followers acknowledged the write that this node is still syncing.
     overtaken: Option<Tick>,
-    /// Counts of the slow and the fast disk writes since the first of the recent slow writes.
+    /// The current run of mostly slow disk writes. It begins with a slow write, and ends when there
+    /// are more than half as many fast writes as slow ones.
     streak: Option<Streak>,
 }
 
@@ -45,8 +46,8 @@ impl SlowLeader {
             return None;
         }
 
-        // The followers acknowledged this write while this node was still syncing the previous
-        // write. That delay has already been counted.
+        // Skip this write if the followers acknowledged it while this node was still syncing the
+        // previous write. The previous write caused that lag, and was already judged for it.
         if overtaken.is_none() && quorum::agreed(core.membership(), |node| has_entry(core, node, core.last_id().index))
         {
             return None;

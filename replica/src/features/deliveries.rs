@@ -21,35 +21,39 @@ use crate::features::transactions::{Extension, Step, Transaction};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
-/// How long a watermark stays in force. The watermark is the due time up to which one round
-/// delivers scheduled records. It expires so that a wrong clock cannot delay records for long.
+/// How long a watermark stays in force. The watermark is the due time up to which the leader is
+/// delivering scheduled records. Newly scheduled records cannot be due before it, so a watermark
+/// from a wrong clock would delay them until it expires.
 const WATERMARK_US: u64 = 60_000_000;
 
 /// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
 
-/// Maximum number of hidden streams that one round of deliveries checks for compaction although
-/// none of their scheduled records is due.
+/// Scheduled records wait in hidden streams. In each round of deliveries, the leader checks at most
+/// this many streams without due records, to see whether they need compaction.
 const CHECKED_MAX: usize = 1024;
 
-/// A hidden stream is not compacted while its already delivered records take at most
-/// 1/`SLACK_PARTS` of a log segment.
+/// A stream in which scheduled records wait is not compacted while its delivered records take at
+/// most 1/`SLACK_PARTS` of a log segment.
 const SLACK_PARTS: u64 = 64;
 
 /// The client id under which all deliveries of scheduled records enter the leader's fair queue.
 const FLOW_ID: u64 = u64::MAX;
 
-/// The answer to [`Replica::survey_schedules`], and the input of a
-/// [`Mover`](crate::workers::mover::Mover).
+/// A snapshot of the streams in which scheduled records wait, with the work that is due for them.
+/// [`Replica::survey_schedules`] returns it, and a [`Mover`](crate::workers::mover::Mover) plans
+/// deliveries from it.
 #[derive(Debug, Clone)]
 pub struct DeliveryInput {
-    /// The log must be readable up to this index before deliveries are planned from this input.
+    /// The log index at which this snapshot was taken. The log must be readable up to this index
+    /// before deliveries of scheduled records are planned.
     pub index: Index,
-    /// The log's first offset. `log_next` is the offset after the entry `index`.
+    /// The log's first offset.
     pub(crate) log_first: LogOffset,
+    /// The log offset after the entry `index`.
     pub(crate) log_next: LogOffset,
-    /// A shared copy of the stream table. If `tasks` is empty, only its committed state is used;
-    /// otherwise its uncommitted changes are used too.
+    /// A shared copy of the stream table. Its uncommitted changes count only if there is work to do
+    /// (`tasks` is not empty), because only then does the leader wait for their commit.
     streams: Arc<Streams>,
     pub(crate) tasks: Vec<Task>,
 }
@@ -67,8 +71,8 @@ impl DeliveryInput {
         self.hidden().next().is_none()
     }
 
-    /// Whether any scheduled record is due at `time_ms`, or this input already has records to
-    /// deliver or a stream to compact.
+    /// Whether there is work to do at `time_ms`: a scheduled record is due by then, or the leader
+    /// has already found records to deliver or a stream to compact.
     #[must_use]
     pub fn has_work_by(&self, time_ms: u64) -> bool {
         !self.tasks.is_empty() || self.hidden().next().is_some_and(|hidden| hidden.schedule().next_due_ms <= time_ms)
@@ -83,32 +87,36 @@ pub(crate) struct Task {
     /// The target stream, followed by the other partitions of its topic.
     pub(crate) partitions: Vec<Arc<Stream>>,
     pub(crate) watermark: Watermark,
-    /// Whether to compact the hidden stream. Compaction copies the oldest undelivered batches to
-    /// the stream's end, so that the start of the stream can be trimmed.
+    /// Whether to compact `hidden`, the stream in which the scheduled records wait. Compaction
+    /// copies the oldest undelivered batches to the stream's end, so that its start can be trimmed.
     pub(crate) compacts: bool,
 }
 
-/// One atomic change of a hidden stream. It appends the due scheduled records to their target
-/// stream, and may copy the oldest undelivered batches to the hidden stream's end.
+/// One atomic delivery of scheduled records: it moves the due records from the hidden stream in
+/// which they wait to their target stream.
+///
+/// It may also copy the oldest undelivered batches to the end of the hidden stream, so that the
+/// start of that stream can be trimmed.
 #[derive(Debug)]
 pub struct Move {
     pub(crate) watermark: Watermark,
-    /// The hidden stream's state when the move was planned.
+    /// The stream in which the scheduled records wait, as it was when this delivery was planned.
     pub(crate) from: Arc<Stream>,
     pub(crate) appends: Vec<Group>,
     pub(crate) copies: Vec<ScheduledBatch>,
-    /// The hidden stream's `Schedule` (the totals of its waiting records) after this move. It does
-    /// not count records that were scheduled after this round of deliveries began.
+    /// The totals of the scheduled records that will still wait after this delivery. Records that
+    /// were scheduled after this round of deliveries began are not counted.
     pub(crate) left: Schedule,
-    /// The position of the oldest batch that this move neither delivers nor copies. The hidden
-    /// stream is trimmed up to this position.
+    /// The position of the oldest batch of scheduled records that is neither delivered nor copied.
+    /// The source stream (`from`) is trimmed up to this position.
     pub(crate) trim_to: Mark,
 }
 
 impl Replica {
-    /// Begins a round of deliveries of scheduled records. The answer is a [`DeliveryInput`]. A
-    /// leader with records to move first fixes the watermark: the due time up to which this round
-    /// delivers. It then answers once its whole log is committed.
+    /// Begins a round of deliveries of scheduled records. The answer is a [`DeliveryInput`].
+    ///
+    /// If there is work to do, the leader sets the watermark: the due time up to which this round
+    /// delivers. In that case it answers only once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
         let streams = Arc::new(self.tables.streams.share());
         let log_first = self.tables.trims.visible().first_offset;
@@ -160,9 +168,9 @@ impl Replica {
         tasks
     }
 
-    /// Whether compacting `hidden` would free more bytes than it writes. An undelivered batch keeps
-    /// all later appends of the hidden stream on disk, even delivered ones. It also stops retention
-    /// from trimming the log.
+    /// Whether compacting `hidden`, a stream in which scheduled records wait, would free more bytes
+    /// than it writes. One waiting batch keeps all later batches on disk, even those that were
+    /// already delivered. That batch also keeps retention from trimming the log.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.next_offset() - hidden.first_offset());
         let offset = hidden.mark().place.offset_or_zero();

@@ -1,9 +1,8 @@
-//! Expiry: enforces the log's retention where an application's stream keeps the log from being
-//! trimmed.
+//! Expiry: applies the log's retention to old records that cannot be trimmed yet.
 //!
 //! A trim removes a prefix of the log, so it stops at the first record that a stream's own
-//! retention keeps. If that stream was not created by an admin, the log's retention continues by
-//! *expiring* the older offsets instead:
+//! retention keeps. Only an admin's stream may stop the log's retention in this way. For any other
+//! stream, the log's retention continues by *expiring* the old offsets instead:
 //!
 //! - readers of the whole log find the expired offsets trimmed;
 //! - streams without their own retention are [trimmed](crate::streams::trim) up to the first
@@ -20,8 +19,8 @@ use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
 
-/// The replicated table that stores the offset before which the log's retention has expired the
-/// records.
+/// A replicated table with one value: the first log offset that has not expired under the log's
+/// retention.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Expiry {
     pub(crate) before: LogOffset,

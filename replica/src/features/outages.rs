@@ -13,8 +13,9 @@ use crate::features::work::table::encode_outage;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Proposes the first or the next part of an outage that concerns many rows. Returns the
-    /// entry's size, or 0 if no part is due.
+    /// Proposes a log entry that postpones expiry times after an outage, for the next range of
+    /// cursors, streams and consumer groups. Large tables need several such entries. Returns the
+    /// entry's size, or 0 if no entry is due.
     pub(crate) fn propose_outage_part(&mut self, now: Now, time_ms: u64) -> usize {
         let new = self.features.idle_time.unlogged(time_ms).filter(|_| self.ctx.feature_level() >= OUTAGE_PARTS_LEVEL);
         let first = new.and_then(|outage| OutagePart::first(&self.tables, outage));
@@ -36,9 +37,9 @@ impl Replica {
         bytes
     }
 
-    /// Proposes a log entry that postpones expiry times by the outage before this leader's
-    /// election, or an entry with only a timestamp; see [`crate::features::idle_time`]. Returns the
-    /// entry's size, or 0 if no entry is due.
+    /// Proposes a log entry that postpones expiry times by as long as the cluster was unavailable,
+    /// or an entry with only a timestamp; see [`crate::features::idle_time`]. Returns the entry's
+    /// size, or 0 if no entry is due.
     pub(crate) fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
@@ -64,9 +65,9 @@ impl Replica {
         bytes
     }
 
-    /// The earliest expiry time that an outage would postpone: that of a stream, a consumer group,
-    /// a transactional id, or records that are kept for a while after they were read. `last_ms` is
-    /// the log's last timestamp.
+    /// The next time at which a stream, a consumer group, a transactional id or an already read
+    /// record expires. These timeouts count only time in which the cluster is available. `last_ms`
+    /// is the log's last timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
@@ -75,12 +76,13 @@ impl Replica {
         others.chain(streams.next_end()).min()
     }
 
-    /// Proposes a log entry that postpones the expiry of consumer groups, replays and workers'
-    /// leases by the length of the last outage. Returns the entry's size, or 0 if no entry is due.
+    /// Proposes a log entry that postpones expiry times by the length of the last outage. It
+    /// applies to consumer groups, workers' leases, and records that are kept for a while after
+    /// they were read. Returns the entry's size, or 0 if no entry is due.
     pub(crate) fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
         if self.ctx.feature_level() < OUTAGE_LEVEL {
-            // The cluster's feature level is too low to record outages, so treat all time until the
-            // level is raised as one outage.
+            // At this feature level the log cannot record when the cluster was unavailable. So that
+            // nothing expires early, assume that it was unavailable until the level is raised.
             self.features.idle_time.outage_since = Some(0);
             return 0;
         }
@@ -102,9 +104,9 @@ impl Replica {
 }
 
 impl Tables {
-    /// Whether an outage that began at `since_ms` must be recorded in the log, because the outage
-    /// would otherwise count towards the timeout of a topic, consumer group, replay, transaction or
-    /// worker lease. See [`crate::features::idle_time`].
+    /// Whether the log must record that the cluster was unavailable from `since_ms` on. It must if
+    /// that time would otherwise count towards a timeout: that of a topic, consumer group,
+    /// transaction, worker's lease or already read record. See [`crate::features::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
         crate::features::streams::partitions::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
@@ -114,8 +116,8 @@ impl Tables {
 }
 
 impl OutagePart {
-    /// Plans the first log entry of an outage that is logged in parts; `None` if `outage` is not to
-    /// be split into parts.
+    /// Plans the first of several log entries that postpone expiry times by the length of `outage`,
+    /// each for a range of table rows. `None` if all rows are to be updated at once instead.
     pub(crate) fn first(tables: &Tables, outage: Outage) -> Option<OutagePart> {
         if tables.outages.latest().0.len() >= UNFINISHED_MAX {
             return None;
@@ -123,7 +125,8 @@ impl OutagePart {
         Some(OutagePart::plan(tables, outage, START, outage.until_ms)).filter(|part| part.to != Position::End)
     }
 
-    /// Plans the next part of the oldest partly logged outage; `None` while the previous part is
+    /// Plans the log entry that postpones expiry times for the next range of table rows. It
+    /// continues the work for the oldest unfinished outage. `None` while the previous such entry is
     /// not committed.
     pub(crate) fn next(tables: &Tables, now_ms: u64) -> Option<OutagePart> {
         let (outage, from) = tables.outages.latest().0.front()?;
@@ -152,9 +155,10 @@ impl OutagePart {
     }
 }
 
-/// Maximum number of table rows that one part of an outage covers. A large row counts as several.
+/// Maximum number of table rows whose expiry one log entry postpones after an outage. A large row
+/// counts as several.
 const PART_ROWS: usize = 1024;
 
-/// Bytes of a large row that count as one additional row towards `PART_ROWS`. Size matters because
-/// changing a row may copy it.
+/// A table row counts once more towards the limit `PART_ROWS` for every `ROW_BYTES` of its size.
+/// Size matters because changing a row may copy it.
 const ROW_BYTES: usize = 1024;

@@ -137,7 +137,7 @@ impl ProducerBatch {
         ProducerBatch::of(&StreamAppend::decode(header, first, &meta)?)
     }
 
-    /// Like [`ProducerBatch::of`], for a whole group.
+    /// Like [`ProducerBatch::of`], but takes the encoded records of one append.
     pub(crate) fn of_group(group: &Group) -> Option<ProducerBatch> {
         ProducerBatch::of_record(group.header(), &group.first_record())
     }
@@ -184,11 +184,12 @@ pub(crate) struct Producers {
     oldest: Vec<(LogOffset, Key)>,
     /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
-    /// A log offset above all batches that the table had at the last restore or recovery. A
-    /// producer whose last batch is below this offset may have had later batches, which were lost.
+    /// Separates the batches from before the last restore or recovery, which are below this log
+    /// offset, from newer ones. A restore can lose the end of the log. So a producer without a
+    /// newer batch may have sent batches that this table does not know.
     restored_at: LogOffset,
-    /// The part of the log whose producers this table remembers. Only for monitoring; not stored in
-    /// checkpoints.
+    /// The range of log offsets in which every batch's producer is still in this table. Only for
+    /// monitoring; not stored in checkpoints.
     window: ProducerWindow,
 }
 
@@ -204,7 +205,8 @@ pub struct ProducerWindow {
 }
 
 impl Replica {
-    /// The part of the log whose idempotent Kafka producers are remembered.
+    /// The range of log offsets in which no idempotent Kafka producer has been forgotten: the
+    /// producer of every batch in the range is still in the producer table.
     #[must_use]
     pub fn kafka_producer_window(&self) -> ProducerWindow {
         self.tables.producers.visible().window

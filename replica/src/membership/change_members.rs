@@ -32,8 +32,8 @@ const SAMPLE_EVERY_US: u64 = 10_000;
 /// Maximum number of samples of the log's growth. Together the samples cover more than five
 /// seconds, which is two election timeouts at a round trip of 600 ms.
 const SAMPLES_MAX: usize = 512;
-/// Minimum interval between two checks of the inventory for one request. Followers do not report
-/// more often.
+/// While a membership change waits for the new voters to fetch snapshots and archive files, the
+/// leader checks their progress at most this often. Followers do not report more often.
 const RECHECK_US: u64 = 50_000;
 
 /// Samples of this leader's log growth, to express a follower's lag in bytes and time.

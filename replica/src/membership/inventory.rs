@@ -23,8 +23,9 @@ use crate::hooks::{KeptFiles, TableHooks};
 use crate::offsets::LogOffset;
 use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 
-/// What a change of voters does if no running member has a required snapshot, state machine's state
-/// or archive file.
+/// Whether a change of voters may proceed if data is lost. Data is lost if every node must keep it
+/// but no running member has it. This concerns snapshots, archive files and the state of an
+/// embedded state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLoss {
     Refuse,
@@ -50,9 +51,9 @@ enum Item<'a> {
 /// archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holding {
-    /// The member lacks this many files of the item; 0 if it has the item.
+    /// The number of files that the member lacks; 0 if it has all of them.
     Lacks(u64),
-    /// The member runs, and has not reported on the item yet.
+    /// The member is running, but has not yet reported which files it has.
     Unknown,
     /// The member runs no state machine, and so needs no state.
     Exempt,
@@ -107,9 +108,11 @@ impl<'a> Inventory<'a> {
         awaited.filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
     }
 
-    /// The items that fewer than a majority of the voters is known to have, or that a running
-    /// member lacks. The archive is left out, because each node reports its missing files in its
-    /// status.
+    /// Lists the snapshots that have too few copies: a running member lacks them, or no majority of
+    /// the voters has them. The embedded state machine's state counts as a snapshot here. A running
+    /// member that has not reported yet is assumed to have a copy.
+    ///
+    /// The archive is left out, because each node reports its missing files in its status.
     fn shortfalls(self, ctx: &Context, now: Tick) -> Vec<Shortfall> {
         let Some(members) = ctx.members.newest() else { return Vec::new() };
         let voters = &ctx.core.membership().voters;
@@ -135,8 +138,9 @@ impl<'a> Inventory<'a> {
         self.items(ctx).into_iter().filter(|item| !matches!(item, Item::Archive { .. })).filter_map(shortfall).collect()
     }
 
-    /// Whether `member` is running and has reported that it lacks `item`. For the state machine's
-    /// state, a report that is merely outdated does not count as a lack.
+    /// Whether `member` is running and has reported that it lacks `item`. The state machine's state
+    /// counts as lacking only if the member has reported it as missing. An outdated report that the
+    /// member had the state does not show that it is gone.
     fn reports_lack(self, ctx: &Context, now: Tick, member: &Member, item: Item<'_>) -> bool {
         let is_current = item != Item::MachineState
             || self.reports.machine_of(ctx, NodeId(member.id)) == Some(MachineState::Missing);
@@ -162,8 +166,9 @@ impl<'a> Inventory<'a> {
         items
     }
 
-    /// The smallest number of files of `item` that any running member lacks. It is 0 as long as
-    /// some running member has not reported.
+    /// Counts the files of `item` (a snapshot, the state machine's state or the archive) that each
+    /// running member lacks, and returns the minimum. Returns 0 as long as some running member has
+    /// not reported.
     fn lost_files(self, ctx: &Context, now: Tick, item: Item<'_>) -> u64 {
         let members = ctx.members.newest().into_iter().flat_map(Members::present);
         let lacking = members.filter_map(|member| match self.holding(ctx, now, member, item) {
@@ -185,9 +190,9 @@ impl<'a> Inventory<'a> {
             Item::Snapshot { id, .. } => Holding::Lacks(u64::from(!report.held.contains(&id))),
             Item::MachineState => {
                 let Some(state) = self.reports.machine_of(ctx, node) else { return Holding::Exempt };
-                // The member has the state if its snapshot leaves no gap to its own log. But its
-                // report of that is outdated if this leader may since have replaced the member's
-                // log by a checkpoint.
+                // A member can rebuild its state machine if its log continues where its snapshot
+                // ends. Do not trust a report that says so if this leader may since have replaced
+                // the member's log by a checkpoint.
                 let reaches_own_log =
                     matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index);
                 let covers_trims = LogOffset(report.snapshot) >= self.tables.trims.latest().first_offset;
@@ -237,9 +242,10 @@ fn is_running(ctx: &Context, now: Tick, member: &Member) -> bool {
 }
 
 impl Replica {
-    /// Lists each named snapshot or state machine's state that a running member lacks, or that
-    /// fewer than a majority of the voters has. Also lists the checkpoint that a follower needs, if
-    /// this node has lost it. `None` unless this node leads.
+    /// Lists the data that has too few copies: a running member lacks it, or no majority of the
+    /// voters has it. This covers named snapshots and the state of an embedded state machine. Also
+    /// lists the checkpoint that a follower needs, if this node has lost it. `None` unless this
+    /// node leads.
     #[must_use]
     pub fn shortfalls(&self, now: Tick) -> Option<Vec<Shortfall>> {
         if !self.leads() {

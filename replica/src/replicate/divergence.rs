@@ -61,8 +61,8 @@ struct Difference {
 }
 
 impl Difference {
-    /// Whether `node` has the same entry as this node, whose id is `own`; `None` if `node` has not
-    /// answered.
+    /// Whether `node` agrees with this node about the disputed log entry; `None` if `node` has not
+    /// answered. `own` is this node's id.
     fn agrees(&self, own: NodeId, said: &[Said], node: NodeId) -> Option<bool> {
         if node == own || node == self.leader {
             return Some(node == own);

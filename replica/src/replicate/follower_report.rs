@@ -29,16 +29,17 @@ pub(crate) const HELD_MAX: usize = 256;
 /// disk space come after the marker. These two numbers have no fields of their own, because the
 /// message's format is released and cannot change.
 const ROOM_FOLLOWS: u64 = 0;
-/// Encodes [`MachineState::Missing`] in a status report's list of ids. [`MachineState::ReachesLog`]
-/// is encoded as this number plus 1 plus its `as_of` index.
+/// The number that stands for [`MachineState::Missing`] in a status report. The report has no field
+/// for it, so it is sent among the snapshot ids. [`MachineState::ReachesLog`] is sent as
+/// `MACHINE_STATE + 1 + as_of`.
 const MACHINE_STATE: u64 = 0xFFFF_F000_0000_0000;
 
 /// Whether a node can rebuild the state of its embedded machine from its own files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MachineState {
     Missing,
-    /// The node can rebuild the state, because its log begins at or before its newest snapshot.
-    /// `as_of` is the node's last readable index at the time of the report.
+    /// The node can rebuild its state machine, because its log begins at or before its newest
+    /// snapshot. `as_of` is the node's last readable index at the time of the report.
     ReachesLog {
         as_of: Index,
     },
@@ -52,7 +53,9 @@ impl MachineState {
         }
     }
 
-    /// Decodes a number from the report of a follower whose log ends at or before `last`.
+    /// The inverse of `encode`; `None` if `number` does not encode a `MachineState`. `last` is the
+    /// leader's last log index. A follower cannot be beyond it, so a number with a higher `as_of`
+    /// must mean something else.
     fn decode(number: u64, last: Index) -> Option<MachineState> {
         match number.checked_sub(MACHINE_STATE)?.checked_sub(1).map(Index) {
             None => Some(MachineState::Missing),
@@ -65,11 +68,12 @@ impl MachineState {
 pub(crate) struct Heard {
     pub(crate) at: Now,
     pub(crate) report: Report,
-    /// The follower's limit in the [account](crate::space::account) of disk space; `None` if the
-    /// follower has not reported its free space.
+    /// The total of bytes written to the leader's log at which the follower has no room left for
+    /// new data; see the [account](crate::space::account) of disk space. `None` if the follower has
+    /// not reported its free space.
     pub(crate) limit: Option<i64>,
-    /// Whether the follower lags so far that `limit` accounts for only a part of the entries that
-    /// the follower must still store.
+    /// Whether the follower lags so far that `limit` may overstate its free disk space. Only some
+    /// of the entries that it must still store were subtracted.
     pub(crate) is_far_behind: bool,
 }
 
@@ -224,9 +228,9 @@ impl FollowerReports {
     }
 }
 
-/// The number of archive files that a node lacks, decoded from `reported`, the numbers in its
-/// status report. `fingerprint` identifies the list of files, and `files` is its length. `None` if
-/// the node has not reported on that list.
+/// The number of archive files that a node lacks; `None` if the node has not reported on the
+/// current list of archive files. That list has the hash `fingerprint` and the length `files`. The
+/// node reports the hash plus the number that it lacks, as one of the numbers in `reported`.
 pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
     reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
 }

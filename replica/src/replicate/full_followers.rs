@@ -1,11 +1,12 @@
 //! Helps followers that have stalled on a full disk.
 //!
 //! A follower learns from the log what it may delete. If it cannot store the next entry, it never
-//! reaches the trims and archive steps that would free its disk. So the leader
+//! reaches the entries that would free its disk by trimming or archiving records. So the leader
 //!
 //! - tells it how much of the leader's own log is deleted, and the follower deletes as much;
-//! - makes a checkpoint after the follower's last entry as soon as the whole log is unneeded, so
-//!   that the follower can [install](super::install_checkpoint) that checkpoint.
+//! - makes a checkpoint after the follower's last entry, as soon as all records in the leader's log
+//!   are trimmed or archived. The follower can then [install](super::install_checkpoint) that
+//!   checkpoint.
 //!
 //! The notice is a [`Report`] from the leader, which older followers ignore.
 

@@ -6,8 +6,9 @@
 //! replace its log. During that job the follower accepts no appends, and neither votes nor
 //! campaigns, because its log is in transition.
 //!
-//! A leader that has lost the checkpoint at which its log begins has none to offer, because a later
-//! one would leave the follower without untrimmed records. It hands the leadership over instead.
+//! A leader may have lost the checkpoint at which its log begins. It cannot offer a later one,
+//! because the follower would never get the records between the two checkpoints, which readers
+//! still need. The leader hands the leadership over instead.
 //!
 //! On disk, the checkpoint is first written durably under a temporary name, then the log is reset
 //! to begin after the checkpoint, and then the checkpoint is renamed. After a power failure at any
@@ -108,7 +109,7 @@ impl Installs {
         self.offers.len()
     }
 
-    /// Records that this follower starts to fetch a checkpoint. Returns an alarm if a change of
+    /// Called when this follower starts to fetch a checkpoint. Returns an alarm if a change of
     /// leader forces the follower to start over with a newer checkpoint. That can happen because
     /// only the old leader kept the log entries after the old checkpoint
     /// ([`crate::replicate::log_pins`]).
@@ -120,8 +121,8 @@ impl Installs {
         })
     }
 
-    /// Records that this follower has caught up after fetching a checkpoint, once its commit index
-    /// `commit` has reached the leader's commit index `leaders`.
+    /// Ends this follower's catch-up after a checkpoint, if its commit index `commit` has reached
+    /// the leader's commit index `leaders`.
     pub(crate) fn follows(&mut self, commit: Index, leaders: Index) {
         if commit >= leaders {
             self.catching_up = None;
@@ -167,8 +168,9 @@ impl Installs {
         }
     }
 
-    /// Hands the leadership to the other voters in turn, if this leader has long had no checkpoint
-    /// for a follower. Returns whether it was time for that.
+    /// Tries to transfer the leadership if a follower has waited too long for a checkpoint that
+    /// this leader does not have. Each attempt picks the next up-to-date voter. Returns whether an
+    /// attempt was due, even if no transfer could be started.
     pub(crate) fn maybe_hand_over(&mut self, ctx: &mut Context, now: Tick) -> bool {
         let wait_us = HAND_OVER_US << self.hand_overs.min(DOUBLINGS_MAX);
         if self.lacking_since.take_if(|since| now.since(*since) >= wait_us).is_none() {

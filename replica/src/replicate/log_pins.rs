@@ -37,7 +37,7 @@ pub(crate) struct LogPins(BTreeMap<NodeId, Pin>);
 
 #[derive(Debug, Clone, Copy)]
 struct Pin {
-    /// The last log index that the checkpoint offered to the follower covers. The leader keeps the
+    /// The log index of the checkpoint that was offered to the follower. The leader keeps the
     /// entries after this index.
     index: Index,
     since: Tick,
@@ -113,10 +113,11 @@ impl LogPins {
         self.0.clear();
     }
 
-    /// The highest index, at most `until`, up to which the leader may delete its log without
-    /// harming followers that are catching up. `kept` lists the stored checkpoints, and a follower
-    /// may delay the deletion of at most `max_held` of them. The leader stops keeping entries for a
-    /// follower that exceeds a limit.
+    /// Returns the index up to which the leader may delete its log: `until`, or less if a follower
+    /// that is catching up still needs the entries.
+    ///
+    /// The leader stops keeping entries for a follower that takes too long, or that falls more than
+    /// `max_held` checkpoints behind `until`. `kept` lists the stored checkpoints.
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,

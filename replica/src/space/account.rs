@@ -1,10 +1,15 @@
 //! Accounting of disk space, which decides whether a request is admitted.
 //!
-//! [`Written`] counts the bytes that are added to the log. A node's *limit* is the value of that
-//! count at which the node's free space would just cover its own obligations (the space that it
-//! sets aside for accepted work). Followers report their limits. *Room* is a limit minus the bytes
-//! written, minus the pending copies of staged and scheduled records. The leader charges each entry
-//! to all nodes when it proposes the entry, so admission does not depend on timely reports.
+//! - [`Written`] counts the bytes that this process has added to its log.
+//! - A node's *obligations* are the free bytes that it sets aside to finish accepted work.
+//! - A node's *limit* is the count of written bytes at which only its obligations would be left
+//!   free. Followers report their limits.
+//! - *Pending copies* are staged and scheduled records, which must be written to the log a second
+//!   time.
+//! - *Room* is the space for new data: a limit, minus the bytes written, minus the pending copies.
+//!
+//! The leader charges each entry to all nodes when it proposes the entry, so admission does not
+//! depend on timely reports.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -31,23 +36,27 @@ pub enum Demand {
     /// Data that a consumer must write to make progress, such as a dead letter. It may use half of
     /// the working space, which a node sets aside for bookkeeping and archiving.
     Output(usize),
-    /// Tombstones, which let compaction free space. They may use less of the set-aside working
-    /// space than [`Demand::Output`], so that they cannot take the space that consumers need.
+    /// Tombstones, which let compaction free space. Like [`Demand::Output`], they may use disk
+    /// space that is closed to new data. They may use less of it, so that consumers can still write
+    /// their dead letters and other output.
     Tombstones(usize),
-    /// Tombstones in a staged batch, which will be written a second time.
+    /// Tombstones in a staged batch. They need their space twice: the batch is logged when it is
+    /// staged, and copied when its transaction commits.
     DeferredTombstones(usize),
-    /// The decision to commit a staged transaction. It is admitted only if all pending copies of
-    /// staged and scheduled records still fit on the disks.
+    /// The commit of a transaction whose records were logged in advance (staged). Staged and
+    /// scheduled records must be written to the log a second time. The commit is admitted only if
+    /// all of those writes still fit on the disks.
     Commit,
     /// A change of cursors, groups or locks. It is admitted even if there is no room for new data,
     /// but each caller is rate-limited when the disks are nearly full.
     Bookkeeping(usize),
-    /// Work that is already owed, or that frees space. It is always admitted.
+    /// Work that finishes what the cluster has already accepted, or that frees space. It is always
+    /// admitted.
     Owed,
 }
 
 impl Demand {
-    /// The demand of a typical command, if it gets an entry of its own.
+    /// The disk space that a typical command needs, if it gets a log entry of its own.
     pub(crate) const COMMAND: Demand = Demand::Bookkeeping(256);
 }
 
@@ -57,7 +66,7 @@ impl Demand {
 pub struct Balance {
     /// The free bytes that are set aside for accepted work.
     pub owed_bytes: u64,
-    /// The part of `owed_bytes` that is the margin for bookkeeping.
+    /// The part of `owed_bytes` that is set aside for changes of cursors, groups and locks.
     pub margin_bytes: u64,
     /// The bytes that are left for new data; 0 if all free space is set aside.
     pub room_bytes: u64,
@@ -82,19 +91,23 @@ pub(crate) struct Pressure {
     pub(crate) is_short: bool,
 }
 
-/// The limits that the leader has derived from the last reports.
+/// How much the leader may write before disks run out of room, according to the nodes' last
+/// reports. Each limit is a total of the bytes that this process has added to its log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterLimits {
-    /// The highest limit on written bytes that both this node and a majority of the voters can
-    /// afford.
+    /// The total of bytes written to the log at which either this node or a majority of the voters
+    /// has no room left for new data.
     pub(super) majority: i64,
-    /// The lowest limit on written bytes among the running nodes.
+    /// The total of bytes written to the log at which the first running node has no room left for
+    /// new data.
     pub(super) least: i64,
-    /// The limit on written bytes that a majority of the voters can afford without this node. It is
-    /// reduced by a threshold, so that a small gain causes no leadership transfer.
+    /// The total of written bytes that the log could reach under another leader, using only the
+    /// other voters' disks. It is understated a little, so that the leadership moves only for
+    /// clearly more disk space.
     pub(super) elsewhere: i64,
-    /// The limit on written bytes that may soon apply: after a leadership transfer, or once a new
-    /// leader has its followers' first reports.
+    /// The total of written bytes that the log may soon be allowed to reach. More can fit after the
+    /// leadership moves to a node with more disk space, or once a new leader has learned its
+    /// followers' free space.
     pub(super) expected: i64,
 }
 
@@ -127,31 +140,34 @@ pub(crate) struct Account {
     /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
     pub(crate) capacity: Option<u64>,
     pub(super) obligations: Obligations,
-    /// An estimate of the obligations of the node whose disk determines `limits.majority`.
-    /// Bookkeeping requests use that node's margin, which may be much smaller than the leader's.
+    /// An estimate of the space that is set aside on the fullest disk that a majority needs.
+    /// Admission uses these sizes instead of the leader's own, which may be much larger.
     pub(super) majority_obligations: Obligations,
     pub(super) copies: i64,
+    /// The total of bytes written to the log at which this node has no room left for new data.
     pub(super) own_limit: Option<i64>,
-    /// The value of `own_limit` in this node's last report to a leader.
+    /// The value of `own_limit` when this node last reported its free space to a leader.
     pub(super) reported_limit: Option<i64>,
     pub(super) limits: ClusterLimits,
     /// Whether the feature level allows refusing new data before a disk is full.
     pub(super) is_enforced: bool,
     /// The largest request that was refused recently.
     pub(super) wanted: Option<RefusedRequest>,
-    /// The size of the largest refused request that is not in `wanted` yet.
+    /// The size of the largest request that was refused since `watch_space` last ran. That method
+    /// moves it to the field `wanted`.
     pub(super) refused: Cell<i64>,
-    /// The value of [`Account::spent`] when there last was room for new data.
+    /// The bytes that were written or promised to the log ([`Account::spent`]) when the disks last
+    /// had room for new data.
     pub(super) spent_with_room: i64,
     /// Since when this node has had no room.
     pub(super) tight_since: Option<Tick>,
-    /// Whether this node has been tight for so long that it no longer keeps old data for lagging
-    /// followers, backups or uploads.
+    /// Whether this node has been short of disk space for so long that it stops keeping old data
+    /// for lagging followers, backups or uploads.
     pub(crate) is_starved: bool,
     pub(super) led_since: Option<Tick>,
     pub(super) handing_over: Option<HandOverAttempts>,
-    /// The bytes that each caller's bookkeeping requests have used during the current second, whose
-    /// number is `rations_second`.
+    /// The log bytes that each caller has used for changes of cursors, groups and locks during the
+    /// current second. `rations_second` is the number of that second.
     rations: HashMap<Arc<str>, i64>,
     rations_second: u64,
 }
@@ -172,8 +188,9 @@ impl Account {
     #[inline]
     pub(crate) fn admit(&self, demand: Demand) -> Result<(), Rejection> {
         let Obligations { margin, working, .. } = self.majority_obligations;
-        // Admit new data that exceeds the remaining room by up to a quarter of the bookkeeping
-        // margin. If it had to fit exactly, small requests would keep taking the room that a larger
+        // Let new data overshoot the remaining room a little: by a quarter of `margin`, the space
+        // set aside for cursors, groups and locks. All requests up to that size are then admitted
+        // alike. If each had to fit exactly, small ones would keep taking the room that a larger
         // one is waiting for.
         let for_data = |bytes: i64| (bytes - margin / 4).max(1);
         let for_tombstones = |bytes: i64| for_data(bytes).min(bytes - working / 16 * 7);
@@ -193,8 +210,9 @@ impl Account {
 
     #[cold]
     fn refuse(&self, demand: Demand, needed: i64) -> Result<(), Rejection> {
-        // A leader cannot hand over to followers that do not report their room. Until they report,
-        // the leader refuses requests only to keep space for pending copies.
+        // At an old feature level, followers do not report their free space, so the leader cannot
+        // pass the leadership to a node that has more. It therefore admits the request, unless
+        // space must be kept to write staged or scheduled records a second time.
         let is_deferred = matches!(demand, Demand::Deferred(_) | Demand::DeferredTombstones(_));
         if !self.is_enforced && self.copies == 0 && !is_deferred {
             return Ok(());
@@ -205,19 +223,19 @@ impl Account {
         Err(if may_fit_soon { Rejection::Transferring } else { Rejection::DiskFull })
     }
 
-    /// Whether tombstones are comfortably admitted: at least a seventh of the space that
-    /// [`Demand::Tombstones`] may use is left.
+    /// Whether the disks have enough space left to advise writing tombstones: at least a seventh of
+    /// the space that [`Demand::Tombstones`] may use.
     pub(crate) fn takes_tombstones(&self) -> bool {
         !self.is_enforced || self.room() + self.majority_obligations.working / 16 * 6 > 0
     }
 
-    /// Rate-limits the bookkeeping requests of the caller `by`, if the disk space that is set aside
-    /// for bookkeeping runs short.
+    /// Rate-limits changes of cursors, groups and locks by the caller `by`, if the disk space that
+    /// is set aside for such changes runs short.
     pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
 
-        // `is_short` counts only log entries, but checkpoints and archive files can use up the
-        // bookkeeping margin too.
+        // Check the remaining space as well as `is_short`, which counts only log entries.
+        // Checkpoints and archive files can also use up the space that is set aside.
         let Obligations { margin, working, .. } = self.majority_obligations;
         let is_nearly_full = self.is_enforced && self.room() + working < margin / 4 * 3;
         if !self.is_short() && !is_nearly_full {
@@ -239,16 +257,17 @@ impl Account {
         Ok(())
     }
 
-    /// Whether log entries have used half of the bookkeeping margin since the room for new data ran
-    /// out. Low room alone does not prove that, because archiving also lowers the room temporarily.
+    /// Whether the space set aside for changes of cursors, groups and locks is running short. That
+    /// is so if log entries have used half of it since the disks stopped taking new data. Low free
+    /// space alone is not enough, because archiving also takes space for a while.
     pub(crate) fn is_short(&self) -> bool {
         let half = self.majority_obligations.margin / 2;
         self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
     }
 
-    /// Notes that old data may be deleted again, because the transaction that kept it was aborted.
-    /// Freeing that data takes time, so [`Account::is_short`] stays false until another eighth of
-    /// the bookkeeping margin is used.
+    /// Called when an aborted transaction stops blocking the deletion of old data. Deleting takes
+    /// time, so this grants a grace period: [`Account::is_short`] stays false until another eighth
+    /// of the space for cursors, groups and locks is used.
     pub(crate) fn note_release(&mut self) {
         self.spent_with_room = self.spent() - self.majority_obligations.margin / 8 * 3;
     }
@@ -267,27 +286,30 @@ impl Account {
         unsigned(self.own_room())
     }
 
-    /// Whether this node's room for new data is smaller than its log. The node should then free log
-    /// segments early.
+    /// Whether disk space is getting scarce: the log takes more bytes than this node has left for
+    /// new data. The node should then free log segments early.
     pub(crate) fn is_pressed(&self) -> bool {
         self.own_room() < self.disk.log
     }
 
-    /// Returns the spare bytes to report to the leader, and remembers the limit as reported. The
-    /// spare bytes are this node's room after its last entry, before pending copies are subtracted.
+    /// Returns the free bytes to report to the leader: those left for new data once this node's
+    /// last entry is stored. Staged and scheduled records that must be written again are not
+    /// subtracted. Also saves `own_limit` as `reported_limit`.
     pub(crate) fn report_spare(&mut self) -> Option<i64> {
         self.reported_limit = self.own_limit;
         Some(self.own_limit? - self.written.total())
     }
 
-    /// Converts a follower's report into its limit on written bytes. The follower had `spare` bytes
-    /// of room after storing the entry `index`.
+    /// Computes the total of bytes written to this leader's log at which a follower has no room
+    /// left for new data. The follower has reported `spare` bytes of room after storing the entry
+    /// `index`.
     pub(crate) fn limit_of(&self, index: Index, spare: i64) -> i64 {
         self.written.at(index) + spare.clamp(-UNLIMITED, UNLIMITED)
     }
 
-    /// Whether a follower whose log ends at `index` lags so far that [`Account::limit_of`] counts
-    /// only a part of the entries that the follower must still store.
+    /// Whether a follower whose log ends at `index` lags so far that [`Account::limit_of`] may
+    /// overstate its free space. That method subtracts only a bounded amount for the entries that
+    /// the follower must still store.
     pub(crate) fn is_far_behind(&self, index: Index) -> bool {
         self.written.has_forgotten(index)
     }
@@ -315,5 +337,6 @@ pub(super) fn unsigned(bytes: i64) -> u64 {
     bytes.max(0).cast_unsigned()
 }
 
-/// When the bookkeeping margin runs short, each caller may use 1/`RATION_PARTS` of it per second.
+/// When the disk space set aside for changes of cursors, groups and locks runs short, each caller
+/// may use 1/`RATION_PARTS` of that space per second.
 const RATION_PARTS: i64 = 16;

@@ -43,7 +43,8 @@ impl Measurement {
     }
 }
 
-/// The obligations that depend on a node's own disk and settings.
+/// The disk space that a node keeps free to finish accepted work. These sizes depend on the node's
+/// own disk and settings.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Obligations {
     /// The size of the next checkpoint.
@@ -54,13 +55,15 @@ pub(super) struct Obligations {
     spacing: i64,
     /// The bytes that are set aside for bookkeeping: changes of cursors, groups and locks.
     pub(super) margin: i64,
-    /// The margin, plus the space that archiving needs before it frees the first segment.
+    /// The working space: the field `margin`, plus the space that archiving needs before it frees
+    /// the first segment.
     pub(super) working: i64,
 }
 
 impl Obligations {
-    /// Computes a node's obligations from sizes in bytes. `capacity` is the node's free space plus
-    /// its data, and `spacing` is the size of the log between two checkpoints.
+    /// Computes how much disk space a node must keep free. All sizes are in bytes. `capacity` is
+    /// the node's free space plus its data, and `spacing` is the size of the log between two
+    /// checkpoints.
     pub(super) fn new(capacity: i64, segment: i64, checkpoint: i64, spacing: i64) -> Obligations {
         let file = segment.min(signed(Tables::FILE_BYTES_MAX));
         let margin = (capacity / MARGIN_PARTS).clamp(MARGIN_MIN.min(4 * segment), MARGIN_MAX);
@@ -69,16 +72,19 @@ impl Obligations {
         // to be deleted.
         let archiving = file + spacing + segment;
 
-        // A disk of only a few segments still takes some records.
+        // Set aside at most half of the capacity. Otherwise a disk that holds only a few segments
+        // would have no room for records at all.
         let working = (margin + archiving).min(capacity / 2);
         Obligations { checkpoint, file, spacing, margin: margin.min(working), working }
     }
 
-    /// Estimates the obligations of a node that has the same data and settings as this node, but
-    /// `shortfall` bytes less room. `capacity` and `segment` are this node's.
+    /// Estimates how much disk space another node must keep free. That node has the same data and
+    /// settings as this one, but `shortfall` bytes less room for new data. `capacity` and `segment`
+    /// are this node's.
     pub(super) fn with_less_room(self, capacity: i64, segment: i64, shortfall: i64) -> Obligations {
-        // Estimate 1/`MARGIN_PARTS` of the other node's capacity. Its margin and its checkpoint
-        // spacing are each taken to be that large, hence the `- 2`.
+        // Assume that the other node's `margin` and `spacing` each equal `part`, which is
+        // 1/`MARGIN_PARTS` of its capacity. That capacity is ours, minus `shortfall`, with our
+        // `margin` and `spacing` replaced by `2 * part`. Solving for `part` gives this formula.
         let part = (capacity - shortfall - self.margin - self.spacing) / (MARGIN_PARTS - 2);
         let margin = part.max(MARGIN_MIN.min(4 * segment)).min(self.margin);
         let spacing = part.max(self.checkpoint).max(segment).min(self.spacing);
@@ -88,14 +94,15 @@ impl Obligations {
     }
 }
 
-/// The obligations that all nodes share: the copies that features will append to the log.
+/// The disk space that every node must keep free for staged and scheduled records, which will be
+/// written to the log a second time.
 pub(super) fn copies(tables: &Tables, segment: i64) -> i64 {
     with_padding(signed(tables.owed_bytes()), segment)
 }
 
-/// Returns the disk space that a copy of `bytes` bytes takes in the log, including the unused ends
-/// of segments. An entry cannot span segments, which wastes most if the copy's entries are about as
-/// large as a segment.
+/// Returns the disk space needed to write `bytes` bytes of staged or scheduled records to the log
+/// again. An entry cannot span segments, so the result includes the unused end of each segment.
+/// That padding is largest if an entry is about as large as a segment.
 pub(super) fn with_padding(bytes: i64, segment: i64) -> i64 {
     if bytes == 0 {
         return 0;
@@ -113,6 +120,7 @@ pub(super) fn signed(bytes: u64) -> i64 {
 pub(super) const UNLIMITED: i64 = 1 << 58;
 
 const MARGIN_PARTS: i64 = 32;
-/// Lower bound of the bookkeeping margin: enough for a few thousand acknowledgements.
+/// Lower bound of the disk space that is set aside for changes of cursors, groups and locks: enough
+/// for a few thousand acknowledgements.
 const MARGIN_MIN: i64 = 1 << 20;
 const MARGIN_MAX: i64 = 256 << 20;

@@ -11,25 +11,28 @@ use graven_protocol::{ErrorCode, Failure};
 
 use crate::shares::{Capacity, Submitter};
 
-/// Each purpose gets one command for every this many bytes in a log segment.
+/// Sets how many commands may be logged while the disks are full. For each `Purpose`, the budget is
+/// the segment size divided by this number.
 const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;
 const COMMANDS_MIN: usize = 32;
 const COMMANDS_MAX: usize = 1024;
-/// The usual size of a command in the log. A larger command counts several times.
+/// The usual size of a command in the log. A larger command is charged to the full-disk budget as
+/// several commands.
 const COMMAND_BYTES: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Purpose {
     AdminDrops,
     AdminChanges,
-    /// Changes of streams by callers other than unrestricted admins, and aborts of transactions.
+    /// The budget for aborting transactions, and for stream changes by anyone but an unrestricted
+    /// admin.
     Others,
 }
 
 /// Counts of the commands that this leader has logged since the disk became full.
 #[derive(Debug, Default)]
 pub(crate) struct ReserveBudget {
-    /// For each purpose, the number of commands that each caller has used.
+    /// The number of commands charged to each caller, kept separately for each `Purpose`.
     commands: HashMap<Purpose, HashMap<Arc<str>, usize>>,
     pub(crate) small_trims: usize,
     pub(crate) large_trims: usize,
@@ -43,11 +46,12 @@ impl ReserveBudget {
         self.large_trims = 0;
     }
 
-    /// Charges a command of the caller `by` to the budget. `extra_bytes` is the amount by which the
-    /// command exceeds the usual size.
+    /// Charges a command of the caller `by` to the budget for commands that are logged on a full
+    /// disk. `extra_bytes` is the amount by which the command exceeds `COMMAND_BYTES`.
     ///
     /// # Errors
-    /// `disk_full`, if the purpose's part of the budget or the caller's share of it is used up.
+    /// `disk_full`, if the budget for `purpose` is used up, or the caller's share of that budget
+    /// is.
     pub(crate) fn spend(
         &mut self,
         by: &Submitter,

@@ -30,9 +30,9 @@ impl Replica {
         let own_limit = account.written.total() + spare;
         account.own_limit = Some(own_limit);
 
-        // Report to the leader early if its estimate of this node's room has drifted. The leader
-        // can predict the space that entries take, but not this node's checkpoints, files and
-        // unused ends of segments. That error grows between two reports.
+        // Report early if the leader's estimate of this node's free space has become too
+        // inaccurate. Between two reports, the leader subtracts only the size of new entries. It
+        // cannot see this node's checkpoints, files and unused ends of segments.
         let tolerance = account.own_room().max(obligations.margin) / NEWS_PARTS;
         match account.reported_limit.map(|reported| reported - own_limit) {
             Some(overestimate) if overestimate > tolerance => self.reports.hurry(),
@@ -122,15 +122,16 @@ impl Replica {
         self.reports.heard().get(&node).filter(|heard| now.since(heard.at.tick) < SILENT_US)?.limit
     }
 
-    /// The limit on written bytes that a follower will still have when it has caught up; `None` if
-    /// the follower is silent or too far behind to tell.
+    /// A cautious estimate of the total of written log bytes at which the follower `node` has no
+    /// room left. It allows for the disk space that the follower needs to catch up. `None` if the
+    /// follower is silent or too far behind to tell.
     fn reliable_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
         let follower = self.ctx.core.progress().find(|follower| follower.node == node)?;
         let is_far_behind = self.reports.heard().get(&node)?.is_far_behind;
         let limit = self.reported_limit(node, now).filter(|_| !is_far_behind)?;
 
-        // Subtract the size of the follower's missing entries. The checkpoints that it writes while
-        // catching up can take as much space as those entries.
+        // Leave space for the checkpoints that the follower writes while catching up. They can be
+        // as large as the entries that it lacks, so lower `limit` by the size of those entries.
         let written = &self.ctx.space.written;
         Some(limit - (written.total() - written.at(follower.matched)))
     }
@@ -148,8 +149,9 @@ impl Replica {
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
         };
 
-        // Assume that a silent or far-behind node has the lowest known limit. Such a node then
-        // cannot replace a node without room in the majority, but causes no refusals by itself.
+        // Assume that a silent or far-behind node has as little disk space as the fullest known
+        // node. It then cannot stand in for a full node to form a majority. But it causes no
+        // refusals by itself either.
         let reported = self.reports.heard().keys().filter_map(|node| self.reported_limit(*node, now));
         let least = reported.fold(own_limit, i64::min);
         let majority = reached(own_limit, least).min(own_limit);
@@ -199,16 +201,19 @@ impl Replica {
     }
 }
 
-/// A follower reports early if its room differs by 1/`NEWS_PARTS` from what the leader expects.
+/// A follower reports its free disk space early if the leader's estimate is off by more than
+/// 1/`NEWS_PARTS` of that space.
 const NEWS_PARTS: i64 = 16;
 /// A follower counts as silent after three lost reports.
 const SILENT_US: u64 = 3_500_000;
-/// How long a new leader waits for its followers' first reports before it refuses for lack of room.
+/// How long a new leader waits for its followers to report their free space. Until then, a request
+/// that does not fit is told to retry, not that the disks are full.
 const FIRST_REPORTS_US: u64 = 1_000_000;
 /// How long the cluster goes on making room for a refused request.
 const WANTED_US: u64 = 10_000_000;
-/// How long callers are told to retry while a leader without room tries to hand over. It is shorter
-/// than their default timeout.
+/// A leader that is out of disk space tries to transfer the leadership. For this long after its
+/// first attempt, it tells callers to retry, and then that the disks are full. The period is
+/// shorter than the callers' default timeout.
 const HAND_OVER_US: u64 = 8_000_000;
 /// How long a node must be without room before it stops keeping old data for followers, backups and
 /// uploads. This exceeds the default pause between uploads, so that a burst of appends leaves no
@@ -234,7 +239,8 @@ mod tests {
         leader
     }
 
-    /// Lets `follower` report that it has `spare` bytes after the entry `index`.
+    /// Lets `follower` report that it has stored the entry `index`, and has `spare` bytes of disk
+    /// space left for new data.
     fn report(leader: &mut TestNode, follower: u64, index: u64, spare: i64) {
         let report = Report { wall_ms: START.wall_ms, snapshot: 0, held: vec![0, index, spare.cast_unsigned()] };
         let message = Message::Report { term: leader.replica.view().term, report };

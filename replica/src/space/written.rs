@@ -9,7 +9,7 @@ use graven_raft::Index;
 #[derive(Debug, Default)]
 pub(super) struct Written {
     last: Sample,
-    /// Samples of the running total at recent log indexes, oldest first.
+    /// The total bytes written up to some recent log indexes, oldest first.
     samples: VecDeque<Sample>,
 }
 
@@ -41,15 +41,17 @@ impl Written {
         self.last = Sample { index, total: self.last.total + bytes };
     }
 
-    /// Whether the entry `index` is so old that [`Written::at`] may return too high a total for it.
+    /// Whether the entry `index` is so old that [`Written::at`] may overstate the bytes written up
+    /// to that entry.
     pub(super) fn has_forgotten(&self, index: Index) -> bool {
         let oldest = self.samples.front().unwrap_or(&self.last);
         index < oldest.index || self.last.total - self.at(index) >= BACKLOG_BYTES_MAX
     }
 
-    /// The approximate total of written bytes just after the entry `index`. The result is at most
-    /// [`BACKLOG_BYTES_MAX`] below the current total, because a node that lags further may never
-    /// receive all later entries.
+    /// The approximate total of bytes written up to and including the entry `index`.
+    ///
+    /// The entries after `index` count as at most [`BACKLOG_BYTES_MAX`]. A follower that lags
+    /// further may never receive them all, so they are not all charged to its disk.
     pub(super) fn at(&self, index: Index) -> i64 {
         if index >= self.last.index {
             return self.last.total;
@@ -61,7 +63,8 @@ impl Written {
     }
 }
 
-/// The largest backlog of entries that is charged to a lagging follower: twice the largest entry.
+/// The most that is subtracted from a lagging follower's free space for the entries that it has yet
+/// to store. This is twice the size of the largest entry.
 const BACKLOG_BYTES_MAX: i64 = 32 << 20;
 const SAMPLE_EVERY_BYTES: i64 = 16 << 10;
 const SAMPLES_MAX: usize = (BACKLOG_BYTES_MAX / SAMPLE_EVERY_BYTES) as usize;

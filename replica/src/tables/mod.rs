@@ -1,8 +1,9 @@
 //! Replicated tables: state that every node derives from the committed log entries in the same way.
 //!
-//! Each feature implements `Table` in its `table.rs`: its commands, their effects, and its
-//! encoding in a checkpoint. `Replicated` implements everything else. To add a table, add it to
-//! `features/list/tables.rs`. This file has what the log does with all tables together.
+//! Each feature implements `Table` in its `table.rs`: its commands, their effects, and its encoding
+//! in a checkpoint. `Replicated` implements everything else. To add a table, add it to
+//! `features/list/tables.rs`. This file has the operations on all tables at once, such as applying
+//! an entry, undoing entries and encoding a checkpoint.
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
@@ -87,10 +88,13 @@ impl Tables {
         std::mem::replace(self, by)
     }
 
-    /// The first offset to show to readers, given that the log on disk begins at offset
-    /// `log_begins`. After a restart, the two offsets can differ until the node learns that its
-    /// last trim is committed. The result is never stored as a trim, because a node with a full
-    /// disk also deletes log segments without a trim, to make room for a checkpoint.
+    /// The first offset to show to readers: normally that of the last committed trim. `log_begins`
+    /// is the offset at which the log on disk begins. After a restart, the node may not know yet
+    /// that its last trim is committed. If that trim reaches `log_begins`, the result is at least
+    /// `log_begins`.
+    ///
+    /// The result is never written to the table of trims. Missing segments do not prove a trim,
+    /// because a node with a full disk also deletes segments to make room for a checkpoint.
     pub(crate) fn first_offset(&self, log_begins: LogOffset) -> LogOffset {
         let is_trimmed = self.trims.latest().first_offset >= log_begins;
         self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { LogOffset::ZERO })

@@ -88,7 +88,8 @@ impl<T: Table> Replicated<T> {
         self.version += 1;
     }
 
-    /// A copy of both versions for reading, without the pending commands.
+    /// A copy of the table's committed and uncommitted state, for reading. It leaves out the list
+    /// of pending commands.
     pub(crate) fn share(&self) -> Replicated<T> {
         Replicated {
             visible: Arc::clone(&self.visible),
@@ -104,7 +105,7 @@ pub(crate) trait LogTable {
     /// Fails if the entry belongs to this table and cannot be decoded.
     fn check(&self, frame: &Frame) -> Result<(), FrameError>;
     /// Applies a newly appended log entry to the table's uncommitted state. Readers see the change
-    /// only after a call of `pass`.
+    /// only once the entry is committed and the replica has called `pass`.
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError>;
     /// Undoes the log entries from `index` on. Those entries must not be visible to readers yet.
     fn truncate(&mut self, index: Index, background: &mut Background);

@@ -10,7 +10,8 @@ use graven_wal::{LogReader, ReadError};
 use crate::features::staged::copy::{PART_BYTES, Part, Progress, WHOLE_BYTES};
 use crate::features::staged::entry::Staged;
 
-/// Maximum number of log indexes of staged entries that a `Copier` caches at a time.
+/// Maximum number of log indexes that a `Copier` caches at a time. Each index locates a *staged
+/// entry*: a log entry with uncommitted records of a Kafka transaction.
 const INDEXES_MAX: usize = 65_536;
 
 /// Why the next part of a transaction cannot be read.
@@ -19,7 +20,8 @@ pub enum CopyError {
     /// The entry with this index is damaged on this node.
     #[error("the staged entry {0} is damaged")]
     Damaged(Index),
-    /// The log no longer has the entry with this index. If the transaction is still unfinished, the
+    /// The log no longer has the entry with this index. Every node that can be elected keeps the
+    /// entries of unfinished transactions. So an unfinished transaction gets this error only if the
     /// cluster was recovered from a node that had not caught up.
     #[error("the staged entry {0} is missing")]
     Lost(Index),
@@ -48,8 +50,9 @@ pub struct Copier {
     at: ReadPosition,
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<Index>,
-    /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
-    /// stack holds the last log index of each run, with the earliest run on top.
+    /// A large transaction has more log entries than fit into `next`. The remaining entries are
+    /// split into runs of `indexes_max`, and `next` is refilled one run at a time. This stack holds
+    /// the last log index of each run; the earliest is on top.
     runs: Vec<Index>,
 }
 
@@ -81,8 +84,9 @@ impl Copier {
     /// # Errors
     /// [`CopyError`].
     pub fn read(&mut self, log: &LogReader, from: &Progress) -> Result<Part, CopyError> {
-        // Rebuild the cached indexes unless this call continues the previous one. Taking `at`
-        // ensures that the call after an error starts over.
+        // Rebuild the cached indexes unless this call continues where the previous call stopped.
+        // `self.at` is cleared here and set again only on success, so the call after an error
+        // rebuilds them too.
         let stopped_at = std::mem::take(&mut self.at);
         if stopped_at.last != from.last || stopped_at.through != from.copied {
             self.next = Vec::new();
@@ -141,7 +145,8 @@ impl Copier {
 fn previous(log: &LogReader, index: Index) -> Result<Index, CopyError> {
     let frame = log.frame(index.0).map_err(|cause| CopyError::of(index, cause))?;
     let previous = Staged::previous_of(&frame).filter(|previous| *previous < index).ok_or(CopyError::Damaged(index))?;
-    // A damaged link must not be mistaken for a lost entry.
+    // If the previous entry seems to be deleted, verify this entry's checksum: the stored index of
+    // the previous entry may be corrupt.
     if (1..log.first_index()).contains(&previous.0) && frame.verify(None).is_err() {
         return Err(CopyError::Damaged(index));
     }

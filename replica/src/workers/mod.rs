@@ -1,8 +1,8 @@
 //! The code that blocks on a disk or a bucket. It is outside the state machine.
 //!
-//! Other threads than the replica's run a worker or a reader. It gets a copy of the replica's
-//! state, such as a task or a survey, and reports back through an input of the replica. Nothing
-//! else in this crate uses this folder.
+//! The workers and readers in this folder do not run on the replica's thread. Each gets a copy of
+//! the state that it needs, and reports its result to the replica as an input. Nothing else in this
+//! crate uses this folder.
 
 pub(crate) mod archive;
 pub(crate) mod bucket;

@@ -1,5 +1,8 @@
-//! Plans the delivery of scheduled records, from a min-heap of the waiting batches of each hidden
-//! stream.
+//! Plans the delivery of scheduled records.
+//!
+//! Scheduled records wait in a *hidden stream*, an internal stream that belongs to their target
+//! stream. A *move* appends the records that are due to the target. To find those records, each
+//! node keeps a min-heap of the undelivered batches in each hidden stream.
 //!
 //! The replica does no I/O, so its host passes each [`DeliveryInput`] to a [`Mover`], on a thread
 //! that may block, and submits the moves. Followers also update their heaps, without planning
@@ -25,18 +28,21 @@ use crate::workers::streams::reader::StreamCursor;
 /// Size limit of one delivery of scheduled records, so that other appends can interleave. The last
 /// batch of records in a delivery may exceed the limit.
 const MOVE_BYTES: u64 = 1 << 20;
-/// Limit on the total size of all deliveries in one round, as a multiple of the limit for a single
-/// delivery. A round's deliveries are all in memory at once.
+/// Size limit of the scheduled records that one call of `Mover::plan` delivers to all streams,
+/// as a multiple of `MOVE_BYTES`. These records are all in memory at once.
 const MOVES_PER_ROUND: u64 = 8;
-/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of the
-/// size limit of one delivery.
+/// Size limit of the newly scheduled records that one call of `Mover::plan` reads for one stream,
+/// as a multiple of `MOVE_BYTES`.
 const SCANS_PER_STREAM: u64 = 4;
+/// Size limit of the newly scheduled records that one call of `Mover::plan` reads for all streams
+/// together, as a multiple of `MOVE_BYTES`.
 const SCANS_PER_ROUND: u64 = 16;
 
 /// Plans the moves that deliver scheduled records from hidden streams to their target streams.
 #[derive(Debug)]
 pub struct Mover {
-    /// For each hidden stream, by id: a heap of its undelivered batches.
+    /// The batches of scheduled records that are not delivered yet. The key is the id of the
+    /// internal stream that stores them until they are due.
     heaps: HashMap<u64, Heap>,
     move_bytes: u64,
 }
@@ -44,7 +50,8 @@ pub struct Mover {
 /// The result of one round of planning deliveries.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The moves for [`Replica::move_scheduled`](crate::Replica::move_scheduled).
+    /// The planned deliveries of scheduled records to their target streams. Submit them with
+    /// [`Replica::move_scheduled`](crate::Replica::move_scheduled).
     pub moves: Vec<Move>,
     /// Whether the round has left work undone, so that the next round should follow at once.
     pub has_more: bool,
@@ -66,8 +73,8 @@ impl Mover {
         Mover { heaps: HashMap::new(), move_bytes }
     }
 
-    /// Updates the heaps to the state in `input`, and plans the deliveries that are due. Blocks on
-    /// the disk.
+    /// Plans the delivery of the scheduled records that are due. First brings the mover's index of
+    /// undelivered records up to date with `input`. Blocks on the disk.
     pub fn plan(&mut self, reader: &RecordReader, input: &DeliveryInput) -> Plan {
         let mut plan = Plan::default();
         let mut entries = Entries::new(reader, input.log_first);
@@ -116,8 +123,8 @@ impl Mover {
             }
             budget = budget.saturating_sub(planner.bytes);
 
-            // Put the batches back on the heap, because the move may fail. If the move commits, the
-            // next round removes them from the heap.
+            // Planning popped the due batches from the heap of undelivered batches. Push them back,
+            // because the delivery may fail. If it commits, the next call of `plan` removes them.
             planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
         }
     }
@@ -130,13 +137,14 @@ struct Waiting {
     place: LogPosition,
 }
 
-/// A min-heap of the waiting batches in the part of a hidden stream that was read so far.
+/// A min-heap of one stream's undelivered batches of scheduled records, by due time. It has only
+/// the batches that were read from the log so far.
 #[derive(Debug, Default)]
 struct Heap {
     waiting: BinaryHeap<Reverse<Waiting>>,
     cursor: Option<StreamCursor>,
-    /// The hidden stream's first offset at the time when trimmed batches were last removed from the
-    /// heap.
+    /// The first offset of the stream that stores the scheduled records, as last seen. When that
+    /// offset changes, the trimmed batches are removed from `waiting`.
     first_offset: StreamOffset,
 }
 
@@ -145,8 +153,9 @@ impl Heap {
         self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.next_offset())
     }
 
-    /// Removes delivered and trimmed batches from the heap, and reads about `max_bytes` bytes of
-    /// new batches into it. Returns the bytes read.
+    /// Updates this heap of scheduled batches from `hidden`, the stream that stores them. Removes
+    /// the delivered and trimmed batches, and reads about `max_bytes` bytes of new ones. Returns
+    /// the bytes read.
     fn scan(
         &mut self,
         entries: &mut Entries<'_>,
@@ -184,7 +193,8 @@ impl Heap {
         Ok(bytes)
     }
 
-    /// The log positions of the `count` oldest waiting batches, in ascending order.
+    /// The log positions of the `count` oldest batches that are not delivered yet, in ascending
+    /// order.
     fn oldest(&self, count: usize) -> Vec<LogPosition> {
         let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
         for Reverse(Waiting { place, .. }) in &self.waiting {
@@ -198,7 +208,7 @@ impl Heap {
     }
 }
 
-/// Plans one `Move`: a delivery of scheduled records from one hidden stream.
+/// Plans one `Move`: a delivery of due scheduled records to one target stream.
 struct Planner<'a, 'b> {
     entries: &'a mut Entries<'b>,
     task: &'a Task,
@@ -208,12 +218,14 @@ struct Planner<'a, 'b> {
     max_bytes: u64,
     /// The size of the records that were added to the planned delivery so far.
     bytes: u64,
-    /// Number of waiting batches that could not be copied, because the log has lost them.
+    /// Number of undelivered batches that could not be read, because a trim of the log has deleted
+    /// them.
     lost: usize,
 }
 
 impl Planner<'_, '_> {
-    /// Plans the move. `log_next` is the log's next offset at the start of the round.
+    /// Plans the delivery of the scheduled records that are due. `log_next` is the log's next
+    /// offset at the time when the planning input was captured.
     fn plan(&mut self, log_next: LogOffset) -> Result<Move, RecordReadError> {
         let Task { hidden, partitions, watermark, .. } = self.task;
         let mut left = hidden.schedule();
@@ -233,8 +245,8 @@ impl Planner<'_, '_> {
             left.bytes = left.bytes.saturating_sub(batch.cost());
         }
 
-        // Use the heap, not the counters in the `Schedule`, to decide whether any records still
-        // wait. Otherwise records that the log has lost would be counted as waiting forever.
+        // Records still await delivery only if `self.heap` has a batch left. The counters in `left`
+        // cannot tell: they would forever include records that a trim of the log has deleted.
         let left = match self.heap.waiting.peek() {
             Some(Reverse(next)) => Schedule { records: left.records.max(1), next_due_ms: next.key.due_ms, ..left },
             None => Schedule { moved: left.moved, ..Schedule::default() },
@@ -266,14 +278,15 @@ impl Planner<'_, '_> {
         })
     }
 
-    /// Plans the compaction of the hidden stream. Returns the batches to copy to the stream's end,
-    /// and the first batch to keep in place.
+    /// Plans the compaction of the stream that stores the scheduled records. Its oldest undelivered
+    /// batches are copied to its end, so that its start can be trimmed. Returns the batches to
+    /// copy, and the first batch to keep in place.
     fn compact(&mut self) -> Result<(Vec<ScheduledBatch>, Option<Mark>), RecordReadError> {
         let max_bytes = if self.task.compacts { self.max_bytes } else { 0 };
         let mut copies = Vec::new();
         let mut bytes = 0;
-        // Fetch enough batches to exceed the size limit `max_bytes`, given that each takes at least
-        // `OVERHEAD_BYTES`. The last fetched batch is therefore not copied.
+        // Fetch enough batches to fill `max_bytes`; each takes at least `OVERHEAD_BYTES`. Fetch one
+        // more, to find the first batch that is not copied: the trim must stop there.
         let oldest = self.heap.oldest(max_bytes.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
@@ -289,13 +302,15 @@ impl Planner<'_, '_> {
             copies.push(batch);
         }
 
-        // If the log has lost some batches, the loop may have ended without finding the first batch
-        // that must stay. In that case, copy and trim nothing.
+        // The loop did not find the batch at which the trim must stop. Either all batches were
+        // visited, and the whole stream can be trimmed. Or a trim of the log has deleted some of
+        // the fetched batches: then copy nothing and trim nothing.
         Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
     }
 
-    /// Reads the batch at the log position `place`, and returns it with the `Mark` for trimming the
-    /// hidden stream up to the batch. `None` if the log has lost the batch.
+    /// Reads the scheduled batch at the log position `place`. Also returns a `Mark`, the trim point
+    /// that would make this batch the first of its stream. `None` if a trim of the log has deleted
+    /// the batch.
     fn read(&mut self, place: LogPosition) -> Result<Option<(ScheduledBatch, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
         let batch =

@@ -193,9 +193,11 @@ impl<D: Disk> Partial<D> {
     }
 }
 
-/// The factor by which direct I/O lengthens the sync interval, [`Options::sync_bytes`]. Direct
-/// writes do not delay the log's syncs, but syncs of this file do. After a power failure, the data
-/// since the last sync must be received again.
+/// With direct I/O, the sync interval [`Options::sync_bytes`] is multiplied by this factor.
+///
+/// Buffered writes need frequent syncs, because a sync of the log waits for their unsynced bytes
+/// too. Direct writes do not delay the log's syncs, but each sync of this file does. Some syncs
+/// remain, because after a power failure the data since the last sync must be received again.
 const DIRECT_STEPS: u64 = 16;
 
 impl<D: Disk> fmt::Debug for Partial<D> {

@@ -293,8 +293,10 @@ pub struct Records<'a> {
 
 impl<'a> Records<'a> {
     /// Describes the append call that wrote the most recently returned record. Returns the call's
-    /// `fence` field (a fencing token or a stream's id), and whether the record is the call's
-    /// first.
+    /// `fence` field, and whether the record is the call's first.
+    ///
+    /// The `fence` field has two uses: it holds a fencing token, or the id of the append's stream.
+    /// `graven_protocol::group_header::Fence` tells which.
     #[inline]
     #[must_use]
     pub fn fence(&self) -> (Option<u64>, bool) {

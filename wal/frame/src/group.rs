@@ -324,8 +324,8 @@ struct RecordAt {
 }
 
 impl RecordCursor {
-    /// A cursor at the first record of the append call whose header is at byte `start`. The call's
-    /// records must lie within the body.
+    /// A cursor at the first record of a group: a header, followed by the records of one append
+    /// call. The group begins at byte `start` of the body, and must lie within the body.
     pub(crate) fn new(place: Place, start: usize, header: &GroupHeader) -> RecordCursor {
         let at = start + GROUP_HEADER_BYTES;
         let end = start + header.len as usize;

@@ -79,10 +79,12 @@ pub enum Kind {
     Session = 5,
     /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot = 6,
-    /// A command that must not use the disk space reserved for a full disk. The body says what the
-    /// command changes: cursors (consumers' stored positions), work queues, keys, locks, streams,
-    /// topics, consumer groups, audit events, the state of Kafka transactions, or expiry times
-    /// after an outage.
+    /// An ordinary command, despite the name. It must not use the reserve, the disk space that is
+    /// kept back for when the disk fills up.
+    ///
+    /// The body says what the command changes: cursors (consumers' stored positions), work queues,
+    /// keys, locks, streams, topics, consumer groups, audit events, the state of Kafka
+    /// transactions, or expiry times after an outage.
     ///
     /// A transaction without records has this kind too; see [`crate::Frame::commands`].
     Cursor = 7,
@@ -92,8 +94,9 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind of any command that must not use the disk space reserved for a full disk. An alias
-    /// of [`Kind::Cursor`], which is named after the first such command.
+    /// The kind of an ordinary command. An entry's kind decides whether it may use the disk space
+    /// that is kept back for when the disk fills up; this kind may not. An alias of
+    /// [`Kind::Cursor`], which is named after the first such command.
     pub const COMMAND: Kind = Kind::Cursor;
     /// The kind of any command that may use the disk space reserved for a full disk. An alias of
     /// [`Kind::Trim`], which is named after the first such command.

@@ -1,10 +1,12 @@
 //! The flag file `mend-at-start` in the data directory. The file is empty, and requests a repair at
 //! the node's next start, while the log is still closed.
 //!
-//! While the log is open, a repair can replace only a single segment. That is not enough if the
-//! damaged segment's last entries were overwritten later. No other node has those entries, yet the
-//! next segment's header names one of them. So the next segment must be replaced too, which needs a
-//! closed log. Losing the flag file is harmless, because the damage is found again.
+//! While the log is open, a repair can replace only a single segment. That is not enough if a later
+//! leader overwrote the damaged segment's last entries. No other node has those entries, so the
+//! repaired segment ends with a different entry. The next segment's header still names the old one
+//! as its predecessor. So that segment must be replaced too, which needs a closed log.
+//!
+//! Losing the flag file is harmless, because the damage is found again.
 
 use std::io;
 

@@ -27,8 +27,9 @@ pub(crate) struct Filling {
     /// the missing range.
     pub(crate) tail: LogBase,
     pub(crate) filled: bool,
-    /// On-disk sizes of those fetched entries that were certainly stored in the damaged bytes. The
-    /// sizes show whether the damaged bytes also had room for a hard state.
+    /// On-disk sizes of the entries fetched from other nodes, for those that were certainly stored
+    /// in the damaged bytes. If these entries fill the damaged bytes, no hard state (term and vote)
+    /// can have been lost there.
     pub(crate) extents: Vec<u64>,
 }
 
@@ -103,8 +104,8 @@ pub(crate) struct Builder<D: Disk> {
     item: usize,
     current: Option<Replacement<D::File>>,
     tail: LogBase,
-    /// The range of missing entries whose remainder goes into the current segment, because the
-    /// previous segment was full.
+    /// The range of missing entries that was being fetched when the previous replacement segment
+    /// filled up. The rest of the range is written to the current segment.
     carried: Option<GapRef>,
     pub(crate) whole: Vec<Replacement<D::File>>,
 }

@@ -21,8 +21,9 @@ impl<D: Disk> LogRepair<D> {
     /// entries supplied earlier may be needed again.
     ///
     /// Call this method only if every other node has reported that it lacks the entries, so that
-    /// the entries cannot have been committed. A wrong report does no harm: after the truncation, a
-    /// marker file keeps this node from voting until a leader has brought the node up to date.
+    /// the entries cannot have been committed. Even if a report was wrong, this node cannot help
+    /// elect a leader that lacks committed entries. After the truncation, a marker file keeps the
+    /// node from voting until a leader has brought it up to date.
     ///
     /// # Errors
     /// [`RepairError::NoTail`] if `hole` is not the hole that is currently wanted, or has entries

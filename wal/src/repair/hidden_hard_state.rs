@@ -20,8 +20,8 @@ pub(crate) struct Hidden {
     pub(crate) ruled_out: bool,
 }
 
-/// First assessment of whether a damaged range may have held a hard state, before the sizes of its
-/// missing entries are known.
+/// Checks whether a damaged byte range has room for a hard state. The result is preliminary: once
+/// the lost entries are fetched, their sizes may show that they filled the range.
 pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
     let gap = gaps.iter().position(|filling| filling.gap.places.contains(broken));
     let alone = gap.filter(|gap| {
@@ -37,8 +37,8 @@ pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
 /// the on-disk sizes of the lost entries.
 pub(crate) fn hides_pair(from: u64, room: u64, extents: &[u64]) -> bool {
     let taken = extents.iter().fold(0_u64, |sum, extent| sum.saturating_add(*extent));
-    // If the fetched entries are larger than the damaged range, some of them were stored elsewhere.
-    // Be conservative and ignore all entry sizes.
+    // If the fetched entries do not fit into the damaged range, some of them lay outside it. Their
+    // sizes then cannot rule out a lost hard state, so ignore all sizes.
     let (rest, extents) = if taken <= room { (room - taken, extents) } else { (room, [].as_slice()) };
 
     let mut start = from;
@@ -65,8 +65,8 @@ mod tests {
     use super::*;
     use crate::repair::NO_LAST;
 
-    /// The two copies of a hard state straddle a block boundary. Damaged bytes can have held a hard
-    /// state only if the lost entries leave enough space around such a boundary.
+    /// The two copies of a hard state straddle a block boundary. So a damaged range can have held a
+    /// hard state only if it has bytes on both sides of a boundary that no lost entry occupied.
     #[test]
     fn a_hidden_hard_state_needs_a_block_boundary_and_enough_bytes() {
         assert!(!hides_pair(4096, 255, &[]), "too little for both copies");

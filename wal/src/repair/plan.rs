@@ -1,10 +1,12 @@
 //! Plans which segments to replace, and with which content.
 //!
-//! A segment is replaced if it is damaged. It is also replaced if its header block names an
-//! overwritten entry as the segment's predecessor, and no node has that entry any more.
+//! A segment is replaced if it is damaged. An intact segment may have to be replaced too, because
+//! its header block names the last entry of the previous segment. If a later leader overwrote that
+//! entry and no node has it any more, the header block would not match the repaired segment.
+//!
 //! Neighbouring segments that depend on each other form a group, which is replaced from the last
-//! segment to the first. So a power failure in between leaves the earlier segments damaged, and
-//! another repair finds the same entries missing.
+//! segment to the first. If power fails halfway, the earlier segments are still damaged. So the
+//! next repair finds the same entries missing.
 
 use crate::error::SegmentId;
 use crate::format::Opening;

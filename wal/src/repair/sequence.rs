@@ -32,8 +32,9 @@ pub(crate) struct Sequence {
     pub(crate) hard_state: HardState,
     /// Damaged ranges that may have held a hard state newer than all readable hard states.
     pub(crate) hidden: Vec<Broken>,
-    /// The highest log index that no entry in the damaged bytes can have overwritten. `Some` only
-    /// from the moment damage is found until later intact data shows which entries were lost.
+    /// Entries above this log index are in doubt: the damaged bytes may have held entries that
+    /// overwrote them. `Some` only from the moment damage is found until later intact data shows
+    /// which entries were lost.
     doubt: Option<u64>,
     /// The damaged ranges that the scan has passed, and that may or may not have destroyed log
     /// entries.
@@ -56,9 +57,9 @@ pub(crate) struct Gap {
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
-    /// The boundary between entries that may be lost and entries that are certainly lost. Entries
-    /// above this index were in the damaged bytes. Entries up to this index may be intact on disk,
-    /// but are fetched again in case a lost entry had overwritten them.
+    /// The missing entries above this index were certainly in the damaged bytes. Those up to this
+    /// index may still be readable, but may be outdated: the damaged bytes may have held newer
+    /// entries with the same indexes. So they are fetched again too.
     pub(crate) only_above: u64,
 }
 
@@ -210,8 +211,8 @@ impl Sequence {
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
         self.cut(from, read_again)?;
-        // `cut` moved this gap's damaged byte ranges to `spare`, the list of harmless damage. Take
-        // them out again, because the gap is added back below.
+        // The call above dropped `gap`, and listed its damaged byte ranges in `spare` as harmless.
+        // Remove them from that list, because `gap` becomes the damaged end of the log.
         self.spare.retain(|broken| !gap.places.contains(broken));
         self.pieces.push(Piece::Gap(Gap { last: None, after: None, ..gap }));
         Ok(true)

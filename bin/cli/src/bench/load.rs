@@ -235,8 +235,8 @@ impl Schedule {
                 return;
             }
 
-            // Sending fails if the client has ended, and the append is then dropped. After the end
-            // of the benchmark, also drop all appends that are still overdue.
+            // Sending fails if the client has ended, and this append is then skipped. If the
+            // benchmark's time is up as well, stop and skip the rest of the schedule.
             if client.blocking_send(at).is_err() && Instant::now() >= self.end {
                 return;
             }

@@ -140,7 +140,8 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
     let syncs = measure_syncs(&config.data_dir);
 
-    // If the log could not be read, skip the checks for conditions that forbid the node to start.
+    // `barred` checks whether an earlier run has forbidden this node to start again. That check
+    // runs only if the log could be read.
     let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
     let files = FileFacts {
         name: config.name.clone(),

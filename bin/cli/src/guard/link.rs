@@ -28,7 +28,8 @@ pub(super) enum Notice {
     Got(Signal, Sent),
 }
 
-/// Which other processes are known to have received a signal that `graven lock` received.
+/// How a signal was sent to `graven lock`. This tells whether the guarded command may have received
+/// the signal too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
     /// A terminal sent the signal to its foreground process group, which does not include the

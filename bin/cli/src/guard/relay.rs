@@ -29,9 +29,9 @@ struct TimedSignal {
     at: Duration,
 }
 
-/// How long forwarding a signal is delayed, to see whether the guard process receives the same
-/// signal. The delay is ample for a service manager, and for a script that signals one process
-/// after another.
+/// How long to wait before forwarding a signal to the command. If the guard process (the command's
+/// supervisor) gets the same signal meanwhile, the command got it too, and it is not forwarded. The
+/// delay is ample for a service manager, and for a script that signals one process after another.
 pub(super) const WITNESS_WITHIN: Duration = Duration::from_millis(500);
 /// How long the guard process remembers a received signal, in case `graven lock` later reports the
 /// same signal.

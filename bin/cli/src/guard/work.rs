@@ -56,8 +56,9 @@ impl WorkGuard {
             let lease = Duration::from_millis(self.lease_ms);
             let mut groups = HashSet::new();
 
-            // A worker renews its leases every third of the lease period, so at least two thirds of
-            // each lease remain when the worker's heartbeats stop.
+            // Kill the commands if the worker writes nothing to the pipe for 3/5 of the lease
+            // period. That is before their leases expire: a worker renews each lease while 2/3 of
+            // it remain.
             loop {
                 // Each `i32` is written atomically, so a timeout never leaves a number partly read.
                 match timeout(lease / 5 * 3, pipe.read_i32_le()).await {
@@ -86,7 +87,8 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
     }
 
     while !left.is_empty() {
-        // An empty process group is dropped from the list at once, because its id may be reused.
+        // Remove a process group from `left` at the deadline, or as soon as the group is empty. An
+        // empty group must not be signalled later, because its id may be reused.
         let is_late = Instant::now() >= deadline;
         let ended = left.extract_if(.., |(group, _)| is_late || test_kill_process_group(*group).is_err());
         for (group, mut members) in ended {
@@ -152,8 +154,8 @@ impl GuardedCommands {
         Ok(())
     }
 
-    /// Writes `number` to the pipe of the guard process. Returns `false` if that process was
-    /// killed.
+    /// Sends a message to the guard process: 0 is a heartbeat, a process group's id adds that
+    /// group, and the negated id removes it. Returns `false` if the guard process was killed.
     fn send(&self, number: i32) -> bool {
         self.pipe.borrow_mut().write_all(&number.to_le_bytes()).is_ok()
     }

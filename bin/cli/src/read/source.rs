@@ -197,8 +197,9 @@ impl<'a> Source<'a> {
     }
 
     /// Checks a record id whose record cannot be read, because it is trimmed, compacted or in
-    /// another stream. Fails if a newer record exists at or before the id's offset. That can happen
-    /// after a restore, and the read would skip that record.
+    /// another stream. Fails if a record at or before the id's offset has a later timestamp than
+    /// the id. A restore can cause that, because offsets are then used again. The read would skip
+    /// such a record.
     async fn check_skipped(&self, id: RecordId, global: &Global) -> CliResult {
         let mut options = SubscribeOptions::new(Start::Time(id.timestamp().saturating_add(1)));
         options.until = Some(id.offset + 1);
@@ -233,9 +234,10 @@ pub(super) async fn partition(client: &Client, topic: &str, number: u32, global:
     }
 }
 
-/// Resolves after [`LEADER_PATIENCE`] if no leader confirms a read in that time. If one does,
-/// resolves `--timeout` later. The short limit applies to this single probe and not to the whole
-/// lookup of the source, whose several round trips add up on a high-latency link.
+/// Resolves when it is time to stop waiting for a leader, and to read one node's local records.
+/// Sends one probe, and resolves after [`LEADER_PATIENCE`] if no leader answers it. If a leader
+/// answers, waits for `--timeout` more: the caller's own lookup takes several round trips, which
+/// add up on a high-latency link.
 async fn no_leader_answers(client: &Client, node: Option<&str>, global: &Global) {
     let deadline = tokio::time::Instant::now() + LEADER_PATIENCE.min(global.timeout);
     if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, client.bounds(Consistency::Linearizable, node)).await {

@@ -71,9 +71,11 @@ impl BucketSource {
         Ok(BucketSource { section, history, has_limit, uses_env, inherits_endpoint })
     }
 
-    /// Downloads the backup from the bucket into `dir`. If the restore ends early (`--until`) or
-    /// has losses, later token revocations and a raised fencing token are carried over, and
-    /// returned in `Undone`.
+    /// Downloads the backup from the bucket into `dir`.
+    ///
+    /// With `--until`, or if parts of the backup are lost, the restored state can be older than the
+    /// newest state in the bucket. Revoked access tokens and a raised fencing token are then copied
+    /// from the newest state. `Undone` lists the permanent changes made after the restored state.
     pub(super) fn fetch(&self, dir: &Path, restore: &Restore, global: &Global) -> CliResult<(Fetched, Undone)> {
         let Restore { cluster, until, allow_loss, .. } = *restore;
         let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;

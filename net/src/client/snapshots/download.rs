@@ -102,7 +102,8 @@ impl Download {
                     }
                     without_state += 1;
                 }
-                // Nodes of earlier versions refuse the empty name as invalid.
+                // A saved state is requested as a snapshot with an empty name. Nodes of earlier
+                // versions refuse that name as invalid.
                 Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => without_state += 1,
                 Ok(Err(failure)) => last_error = Some(failure),
                 Err(cause) => last_error = Some(unavailable(cause.to_string())),
@@ -235,8 +236,8 @@ fn may_succeed_elsewhere(failure: &Failure) -> bool {
 /// node is still writing that state.
 async fn ask_for_state(inner: Arc<Inner>, node: String, min_offset: u64) -> Result<(SnapshotInfo, Incoming), Failure> {
     let request = GetRequest { name: String::new(), id: None, chunk: 0 };
-    // A state machine with its own store may first offer an older state, which it wrote for another
-    // request. So a state before `min_offset` is requested once more.
+    // If the node offers a state before `min_offset`, ask once more. A state machine with its own
+    // store may first offer an older state that it wrote for another request.
     let mut may_be_outdated = true;
     loop {
         let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
@@ -385,8 +386,8 @@ impl SnapshotItem {
         SnapshotItem { name: info.name.clone(), offset: info.offset, info, inner, opened }
     }
 
-    /// Reads the snapshot's data from the beginning. The subscription continues whether or not the
-    /// data is read. Must be called on a tokio runtime.
+    /// Reads the snapshot's data from the beginning. The subscription that delivered this item
+    /// continues whether or not the data is read. Must be called on a tokio runtime.
     ///
     /// The first call uses the download that the subscription has already opened. That download
     /// works even if the snapshot is replaced meanwhile, as long as the node that serves it stays

@@ -27,7 +27,8 @@ pub struct Downloads<'a> {
     pub(super) bucket: Bucket,
     pub(super) dir: PathBuf,
     timeout: Cell<Duration>,
-    /// How long failed requests are retried after the cluster's folder has been listed.
+    /// How long failed requests are retried. This value replaces `timeout` once a listing of the
+    /// bucket has succeeded.
     outage_max: Duration,
     /// Whether an object counts as missing if the server denies access to it. This applies only
     /// while listing the bucket still succeeds.
@@ -61,8 +62,9 @@ impl<'a> Downloads<'a> {
         }
     }
 
-    /// Sets how long failed requests are retried after the cluster's folder has been listed. Until
-    /// then the timeout passed to `new` applies, so that a wrong endpoint is reported early.
+    /// Sets how long failed requests are retried. The value takes effect once a listing of the
+    /// bucket has succeeded. Until then the timeout passed to `new` applies, so that a wrong
+    /// endpoint is reported early.
     #[must_use]
     pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
         Downloads { outage_max, ..self }

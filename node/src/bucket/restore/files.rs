@@ -37,8 +37,9 @@ impl Source<'_> {
                 let linked = fs::hard_link(path, &target).or_else(|_| fs::copy(path, &target).map(drop));
                 linked.map_err(BackupError::io("write", &target))?;
 
-                // If the cluster has recorded a problem with this file, download and verify the
-                // whole file. Its index alone would not reveal the damage.
+                // A restore may download only an archive file's index, which does not reveal
+                // damaged records. If the cluster has recorded a problem with this file, download
+                // and verify all of it.
                 if findings.names(self.cluster, Name::Archive(file.id)) {
                     fetched = self.fetch_file(list, file, History::Fetched).await;
                 }
@@ -91,8 +92,9 @@ impl Source<'_> {
         Ok(list.files.iter().filter_map(describe).collect())
     }
 
-    /// The list of archive files for the restored cluster. A lost file still refers to the old
-    /// cluster's folder in the bucket, so that the object can be put back there.
+    /// Builds the list of archive files for the restored cluster. A file that was missing or
+    /// damaged in the bucket still points to the old cluster's folder. An operator can then repair
+    /// the loss by putting the file back there.
     pub(super) fn restored_list(&self, list: &FileList, lost: &LostFiles) -> FileList {
         if self.history == History::InPlace {
             return list.clone();

@@ -23,7 +23,7 @@ struct Cluster {
     next_offset: LogOffset,
     /// The number of entries that this node has applied or skipped.
     applied: usize,
-    /// The offsets that restored snapshots have covered.
+    /// The offset ranges that this node skipped by restoring a snapshot.
     skipped: Vec<std::ops::Range<LogOffset>>,
     waiting: Arc<Waiting<Bytes>>,
     faults: Faults,

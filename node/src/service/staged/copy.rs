@@ -31,18 +31,18 @@ use crate::service::Admitted;
 /// Pause of the background task that copies committed Kafka transactions, after a round in which it
 /// copied nothing.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Number of Kafka transactions that the background task copies concurrently. Each transaction has
-/// one part of its batches in memory.
+/// Number of committed Kafka transactions whose batches the background task copies into their
+/// streams concurrently. Each transaction is copied in parts, with one part in memory at a time.
 const COPIES_MAX: usize = 4;
-/// How long a client's request to commit a Kafka transaction waits for the leader's disk and for
-/// the batches to be copied. This is shorter than the timeouts of Kafka's clients, so that the
-/// clients get an answer and retry.
+/// How long a request to commit a Kafka transaction waits for the leader's disk, and for the
+/// transaction's batches to be copied into their streams. This is shorter than the timeouts of
+/// Kafka's clients, so that the clients get an answer and retry.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl Admitted {
-    /// Commits the Kafka transaction of the transactional id `id`. This is the transaction that is
-    /// open when the future is first polled. Fails with [`Refusal::Busy`] if copying takes too
-    /// long; the copy then continues in the background.
+    /// Commits the Kafka transaction of the transactional id `id`, by copying its batches into
+    /// their streams. This is the transaction that is open when the future is first polled. Fails
+    /// with [`Refusal::Busy`] if copying takes too long; the copy then continues in the background.
     pub fn commit_transaction<'a>(
         &'a self,
         id: &'a str,
@@ -59,8 +59,8 @@ impl Admitted {
             let from = unconstrained(progress()).await?.for_client();
             let begun = from.begun;
 
-            // Take one of the caller's request slots. The limit on concurrent requests thus also
-            // limits how many transaction parts are in memory.
+            // Hold one of the caller's request slots while the batches read below are in memory.
+            // The limit on concurrent requests then also limits the memory that commits use.
             let turn = context.clients.limits.turn(&self.caller).await;
             let (_, part) = read(&context.log, &context.storage, Copier::default(), from).await?;
             let part = part.map_err(|cause| unread(&context.storage, &cause))?;
@@ -85,8 +85,9 @@ impl Admitted {
     }
 }
 
-/// Reads the next part of a transaction's staged batches, starting at the position `from`. First
-/// waits until the transaction's staged log entries are readable on this node.
+/// Reads the next part of a Kafka transaction's batches from the log, where they are staged until
+/// the commit copies them into their streams. Starts at the position `from`. First waits until the
+/// log entries with these batches are readable on this node.
 async fn read(
     log: &ReplicatedLog,
     storage: &Storage,

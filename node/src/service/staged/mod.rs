@@ -184,8 +184,10 @@ impl NodeHandle {
 /// Pairs of a stream id and the index of the entry that opened a transaction on it.
 type Awaited = BTreeSet<(u64, Index)>;
 
-/// Returns the open transactions on `streams`, limited to those in `before` if that is set. Also
-/// returns each existing stream's end offset, or `None` if one of those transactions affects it.
+/// Returns the open transactions on `streams`, and the end offset of each existing stream. The
+/// offset is `None` for a stream with such a transaction.
+///
+/// `before` is the previous call's set of transactions. If it is given, all others are ignored.
 fn unsettled(
     replica: &Replica,
     streams: &BTreeMap<u64, bool>,

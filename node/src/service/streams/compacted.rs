@@ -25,7 +25,8 @@ impl Execute for DescribeCompacted {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<Compacted>, Refused> {
-        // Catch up first, because the caller may have read its records at a node that is ahead.
+        // Catch up with the leader first. The caller may have read the stream at a node that is
+        // ahead of this one, and a stale answer could hide compaction that affected its read.
         read_index(&context.log).await?;
         Ok(describe(&context.log, caller, self).await?.map(|progress| progress.compacted))
     }
@@ -48,14 +49,16 @@ impl Execute for DescribeTombstones {
 }
 
 impl Admitted {
-    /// How far the streams of `source` are compacted in the files that this node reads.
+    /// How far a stream, a topic or the streams with a prefix are compacted in this node's archive
+    /// files.
     pub fn compacted(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<Option<Compacted>, Failure>> {
         Box::pin(async move {
             Ok(describe(&self.node.context.log, &self.caller, source).await?.map(|progress| progress.compacted))
         })
     }
 
-    /// The tombstones of `source` that compaction has removed from this node's archive files.
+    /// Summarizes the tombstones that compaction has removed from this node's archive files.
+    /// `source` selects a stream, a topic or the streams with a prefix.
     pub fn removed_tombstones(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<RemovedTombstones, Failure>> {
         Box::pin(async move {
             let context = &self.node.context;
@@ -64,10 +67,11 @@ impl Admitted {
         })
     }
 
-    /// Waits for this node to fetch newer archive files, if the cluster has removed tombstones of
-    /// `source` at or after the offset `from` that this node's files still contain. A read of the
-    /// old files would fail as soon as they are replaced. `from` is a stream offset if `source` is
-    /// one stream, and otherwise a log offset.
+    /// Waits until this node has fetched newer archive files, if its own are outdated for a read of
+    /// `source` at `from`. They are outdated if they still contain a tombstone at or after `from`
+    /// that the cluster has removed. A read of such files would fail as soon as they are replaced.
+    ///
+    /// `from` is a stream offset if `source` is one stream, and otherwise a log offset.
     ///
     /// # Errors
     /// `unavailable` if that takes long, so that the client asks another node.
@@ -126,9 +130,10 @@ impl Progress {
     /// Summarizes the removed tombstones for a reader whose archive files have the version
     /// `files_as_of`.
     ///
-    /// The result's `version` is capped at `files_as_of`, so that it grows when the node switches
-    /// to newer files. Older files still have the values that the tombstones delete, and a reader
-    /// that reconnects would otherwise keep those values.
+    /// The result's `version` is capped at `files_as_of`, so that it grows only when this node
+    /// switches to the newer files. A reader of the older files may have seen values whose
+    /// tombstones the newer files lack. When that reader reconnects, the higher `version` tells it
+    /// that it may have missed deletions.
     fn tombstones(self, files_as_of: Index) -> RemovedTombstones {
         RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of.min(files_as_of).0 }
     }
@@ -165,7 +170,7 @@ async fn describe(
     report(log, find).await
 }
 
-/// Notices that the archive has changed between two reads of a subscription.
+/// A detector for changes of the archive between two reads of a subscription.
 #[derive(Debug)]
 pub(super) struct ArchiveWatch {
     as_of: Index,
@@ -177,7 +182,8 @@ impl ArchiveWatch {
     }
 
     /// Returns the previous version of this node's archive files, if the version has changed since
-    /// the last call. A stream with a higher `tombstones_as_of` has lost tombstones meanwhile.
+    /// the last call. If a stream's `tombstones_as_of` is above the returned version, compaction
+    /// has removed tombstones from that stream since then.
     pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<Index> {
         let before = std::mem::replace(&mut self.as_of, files_as_of(context));
         (before != self.as_of).then_some(before)

@@ -74,8 +74,9 @@ async fn create(context: &NodeContext, caller: &Caller, request: CreateForAppend
         caller.check_session(session)?;
     }
 
-    // If the caller may not append, create nothing, but still return an existing stream. That
-    // stream may accept a retried append, or tombstones beyond the caller's quota.
+    // If the caller may not append new records, create nothing, but still return an existing
+    // stream. The append may succeed there all the same: it may be a retry of a stored append, or
+    // consist of tombstones, which have a separate quota.
     if let Err(failure) = check_caller(context, caller, append.form).await {
         let existing = info(&context.log, stream.name).await?.filter(|info| !info.is_dropped);
         return Ok((existing.ok_or(failure)?.id, false));

@@ -11,9 +11,11 @@ use super::feed::{follow, gone, unread};
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 
-/// Computes the position at which a new fork branches off stream `id`. If `counts_records` is true,
-/// `further` is a number of records after `offset`, and must stay within that record's append.
-/// Otherwise `further` is a number of bytes, and must stay within the record at `offset`.
+/// Computes the position at which a new fork branches off stream `id`: `offset` plus `further`.
+///
+/// If `counts_records` is true, `further` is a number of records. It must stay within the append
+/// that contains the record at `offset`. Otherwise `further` is a number of bytes, and must stay
+/// within the record at `offset`.
 pub(crate) async fn fork_point(
     context: &NodeContext,
     id: u64,
@@ -46,11 +48,11 @@ pub(crate) async fn fork_point(
         }
 
         if let Some(last) = StreamOffset(source.next_offset()).checked_sub(1) {
-            // If all records that the fork would inherit are trimmed, the fork needs no link to the
-            // log position of its parent's last append.
+            // Find the log position of the last append that the fork inherits. Readers reach the
+            // inherited records through this link, so none is needed if they are all trimmed.
             let place = if last < stream.first_offset() { None } else { open(last)?.0.next_place() };
-            // The parent may itself be an old fork without appends of its own. The new fork's link
-            // must then not point to a later log position than the parent's link.
+            // The link must not be later than the parent's newest append, or the fork is refused.
+            // That could happen if the parent is itself an old fork without appends of its own.
             source.place = place.unwrap_or(LogPosition::NONE).min(stream.newest()).0;
         }
         Ok(Some(source))

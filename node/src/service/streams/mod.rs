@@ -143,8 +143,9 @@ impl Execute for DescribeLocalStream {
         caller.check_stream(&self.0, Access::Read)?;
         let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
-        // Accept a lower bound for the first offset, so that readers reach new records even while
-        // the bucket is down. Readers send this request while there is no leader.
+        // Finding the exact first offset may need an archive file from the bucket. If the bucket is
+        // down, accept a lower bound, so that readers still reach new records. Readers depend on
+        // this request whenever there is no leader.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first.0, stream.retention())))
     }

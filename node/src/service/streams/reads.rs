@@ -76,7 +76,8 @@ impl StreamReads {
         Waiter::Hurried.run(read)
     }
 
-    /// Completes when a request to the bucket ends after this call; never, without a bucket.
+    /// Returns a future that completes the next time a request to the bucket ends. If this node has
+    /// no bucket, the future never completes.
     pub fn bucket_answered(&self) -> impl Future<Output = ()> + use<> {
         let answers = self.context.bucket.objects.as_ref().map(|objects| objects.hangs.subscribe());
         async move {

@@ -209,9 +209,9 @@ fn first_needed(tables: &TableView, appends: Vec<Append>) -> Option<Append> {
     })
 }
 
-/// Describes the oldest record that is still needed, which keeps the log from being trimmed
-/// further. Returns `None` if that record is archived, or if there is no disk space to reclaim from
-/// dropped or trimmed streams.
+/// Describes the oldest record that is still needed, to explain why the log is not trimmed further.
+/// Returns `None` if there is nothing to explain: that record is archived, or no stream was dropped
+/// or trimmed, so no disk space waits to be freed.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(&context.streams).append.clone() else {
         return Ok(None);

@@ -98,9 +98,9 @@ impl Members {
         self.caller.scope.as_ref().is_none_or(|scope| scope.allows_stream(name, Access::Read))
     }
 
-    /// Prepares `stream` for joining the subscription; `None` if the stream does not belong to the
-    /// subscribed topic or prefix. Fails if the topic was dropped, or if the caller may not read
-    /// this partition.
+    /// Decides from which offset the subscription reads `stream`. Returns `None` if the stream does
+    /// not belong to the subscribed topic or prefix. Fails if the topic was dropped, or if the
+    /// caller may not read this partition.
     fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
         let floor = match &self.set {
             StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
@@ -242,8 +242,8 @@ impl SetFeed {
         self.progress_every = interval;
     }
 
-    /// Returns the first stream from which records that the subscriber asked for were already
-    /// trimmed. The loss is not consumed: the feed also reports it as an item.
+    /// Checks whether records that the subscriber asked for are already trimmed, and returns the
+    /// first stream affected. The feed still reports this loss later, as one of its items.
     pub(crate) async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
         if self.misses == Misses::Nothing {
             return Ok(None);
@@ -269,8 +269,8 @@ impl SetFeed {
         self.reads.spawn(log_offset, search).result().await?.map_err(|error| self.reads.failure(&error))
     }
 
-    /// Charges this subscription's streams with unread records to the node's limit on such streams.
-    /// Fails if the limit is reached.
+    /// Counts the subscribed streams that have unread records against the node's limit on such
+    /// streams. Fails if the limit is reached.
     fn charge(&mut self) -> Result<(), Failure> {
         let streams = self.cursor.pending();
         let caller = &self.members.caller.name;
@@ -283,7 +283,8 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Updates `cursor` with the subscribed streams that have changed, and advances `horizon`.
+    /// Tells `cursor` which subscribed streams have changed. Then advances `horizon`, the log
+    /// offset before which `cursor` knows every append.
     async fn refresh(&mut self) -> Result<(), Failure> {
         let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
         match changes {
@@ -335,8 +336,8 @@ impl SetFeed {
         let streams = look(&self.context.log, find).await??;
 
         if matches!(self.members.set, StreamSet::Prefix(_)) {
-            // Keep in `changed` only the streams that are missing from `streams`. Those streams
-            // have been dropped, so they are removed from the cursor.
+            // A changed stream that the lookup above did not find has been dropped. Reduce
+            // `changed` to these dropped streams, and remove them from the cursor.
             for joined in &streams {
                 changed.remove(&joined.stream.info.id);
             }

@@ -111,8 +111,11 @@ impl Members {
     }
 
     /// The (topic, group) pairs in which a group's members subscribe to the topic, even if the
-    /// group has no cursor there. Members that belong to other restricted callers are ignored,
-    /// because such a caller can subscribe to a topic that it may not read.
+    /// group has no cursor there.
+    ///
+    /// A client that is restricted to certain streams can subscribe to a topic that it may not
+    /// read. Its subscriptions are therefore not trusted, and are listed only to that client
+    /// itself.
     fn subscriptions(&self) -> impl Iterator<Item = (&str, &str)> {
         self.groups.iter().flat_map(|(name, teams)| {
             let trusted = teams.iter().filter(|team| self.are_own || team.restricted.is_none());

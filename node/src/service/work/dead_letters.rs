@@ -3,9 +3,9 @@
 //!
 //! The leader appends each dead letter to that stream, and then acknowledges the record in the work
 //! queue. The leader appends as an idempotent producer, with the letter's serial number as the
-//! epoch. An append that is repeated after a crash is therefore refused, and each dead letter is
-//! stored exactly once. If another writer has fenced that producer, the leader continues under
-//! another producer id.
+//! epoch and 0 as the sequence number. An append that is repeated after a crash has the same two
+//! numbers, so it is refused as a duplicate. Each dead letter is thus stored exactly once. If
+//! another writer has fenced that producer, the leader continues under another producer id.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -43,7 +43,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 const META_BYTES_MAX: usize = 8 << 10;
 /// Upper bound on the encoded size of a dead letter's [`StreamHead`], which contains two names.
 const HEAD_BYTES_MAX: usize = 1 << 10;
-/// Number of producer ids that the leader tries for a cursor's dead letters.
+/// Number of producer ids that the leader tries for a cursor's dead letters. It appends them as an
+/// idempotent producer, and tries the next id if another writer has fenced the current one.
 const PRODUCER_IDS: usize = 4;
 
 /// Starts the task that moves dead letters.
@@ -230,8 +231,8 @@ async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Fai
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
 
-    // The dead-letter stream outlives its source, so it counts against the quota of the source's
-    // creator.
+    // Charge the new stream to the quota of the client that created `source`. Some quota must cover
+    // it, because it remains after `source` is dropped.
     let by = source.creator();
     match ask(log, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new))).await? {
         Answer::StreamOpened { id, .. } => Ok(Target { id, name }),
@@ -256,8 +257,8 @@ async fn append_once(
         let Err(failure) = append(log, target, producer, letter).await else { return Ok(()) };
         let epoch = match failure.reason(numbering) {
             Reason::Fenced { current } => current,
-            // The last append of the dead-letter producer was this dead letter, so the letter is
-            // already stored.
+            // This letter is already stored: no other letter uses this epoch, and the epoch's
+            // append with sequence number 0 has succeeded.
             Reason::Duplicate { last_sequence: 0 } => return Ok(()),
             Reason::Duplicate { .. }
             | Reason::Gap { .. }
@@ -269,9 +270,10 @@ async fn append_once(
             | Reason::Other => return Err(failure),
         };
 
-        // Dead letters are stored in order. This letter is therefore stored if the producer's epoch
-        // is the number of a later letter, or if a concurrent task has already moved this letter.
-        // Any other epoch belongs to another writer.
+        // The producer was fenced by the higher `epoch`. Each letter uses its serial number as the
+        // epoch, and letters are stored in order. So this letter is stored if `epoch` is a later
+        // letter's number, or if a concurrent task has moved this letter. Otherwise another writer
+        // uses this producer id.
         let key = key.clone();
         let is_stored = move |replica: &Replica| {
             let unfinished =

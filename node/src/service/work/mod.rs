@@ -119,8 +119,9 @@ impl Execute for MoveCursor {
         let stream = stream_of(&context.log, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
-            // A conditional advance, as by `graven read --cursor`, must not discard unfinished
-            // work, even for an admin.
+            // Moving a cursor past records that workers have not finished discards that work. Only
+            // an admin may do so, and only without an `expected` offset. A reader such as
+            // `graven read --cursor` sets `expected`, so it never discards work.
             MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance {
                 offset: StreamOffset(offset),
                 expected: expected.map(StreamOffset),
@@ -184,8 +185,8 @@ async fn skip(
             .await?
     };
 
-    // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
-    // can be skipped only if they are consecutive and start at the cursor's next offset.
+    // The caller may skip only offsets below `reach`. That includes records that no worker has
+    // received yet, but only if they are consecutive and start at the cursor's next offset.
     let reach = next.map_or(StreamOffset::MAX, |next| {
         offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end)
     });
@@ -212,7 +213,8 @@ impl Execute for FinishWork {
         let report = CursorChange::Report { hold, offsets: stream_offsets(offsets), report };
         let finished = change(&context.log, caller, &stream, &cursor.name, report).await?.finished;
         if is_failure {
-            // Best effort: on failure, the leader's background task moves the record later.
+            // Move the failed records to the dead-letter stream if they block the queue. If that
+            // fails, the leader's background task moves them later.
             let _ = unblock(context, (stream.info.id, cursor.name)).await;
         }
         Ok(finished)
@@ -277,9 +279,9 @@ fn deliver<'a>(
             CursorCommand::new(stream.info.id, name.to_owned(), report)
         };
 
-        // If this request is cancelled, release the records only if the request has no take number.
-        // A worker retries a numbered request under the same number, and so may already have
-        // received the records.
+        // If this request is cancelled, release the records, unless the worker has numbered the
+        // request (`terms.take`). A retry with the same number gets the same records, and may
+        // already have delivered them to the worker.
         let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
         let loaded = load(context, caller, stream, name, hold, taken).await;
         abandoned.release = None;
@@ -288,8 +290,9 @@ fn deliver<'a>(
             Err(failure) => failure,
         };
 
-        // Delay the redelivery only if the work queue has other records to deliver. Otherwise
-        // workers would be told that the queue is empty.
+        // The records could not be read. Delay their redelivery only if the queue has other records
+        // to deliver. If it has none, workers would wrongly be told during the delay that the queue
+        // is empty.
         let key = (stream.info.id, name.to_owned());
         let end = stream.next_offset();
         let has_more = move |replica: &Replica| {

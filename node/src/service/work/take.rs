@@ -56,8 +56,9 @@ impl Execute for TakeOrdered {
     }
 }
 
-/// Leases records to a worker. If no record is available and the request allows waiting, waits for
-/// records. The reply for a single stream names partition 0, and never reports a full queue.
+/// Leases records of a stream or a topic to a worker. If no record is available and the request
+/// allows waiting, waits for records. Both kinds use the reply type for topics. For a stream, its
+/// `partition` is always 0 and its `is_full` is always false.
 fn serve<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,

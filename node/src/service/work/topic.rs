@@ -28,9 +28,11 @@ use crate::refused::Refused;
 use crate::service::Admitted;
 use crate::service::execute::{Change, Execute, Target};
 
-/// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`. The
-/// cursor must already be permitted in partition 0. A right to the name `T` also covers the streams
-/// `T/1` and `T/failed`, but does not cover partitions of those two streams.
+/// The number of partitions of `topic` in which `scope` permits the cursor `name`: all
+/// (`u32::MAX`), or only the first (1). The cursor must already be permitted in partition 0.
+///
+/// The result is 1 if `topic` is permitted only through another name. For example, a right to `T`
+/// covers the streams `T/1` and `T/failed`, but not `T/1/1` or `T/failed/1`.
 pub(super) fn partitions_max(scope: Option<&Scope>, topic: &str, name: &str) -> u32 {
     if scope.is_none_or(|scope| scope.allows(topic, scope.access_for_cursor(name))) { u32::MAX } else { 1 }
 }
@@ -82,8 +84,8 @@ impl<'a> TopicCursor<'a> {
             let mut first = Arc::clone(&line).lock_owned().await;
             if first.passes == 0 {
                 let records = usize::try_from(self.available(&mut first).await?).unwrap_or(usize::MAX);
-                // Count the waiting workers. Each holds one reference to `line`; the map of lines
-                // and the lock guard hold the other two references.
+                // Count the waiting workers. Each holds one reference to `line`, the mutex at which
+                // they queue. `topic_waiters` and the lock guard hold two more references.
                 first.passes = records.min(Arc::strong_count(&line).saturating_sub(2));
             }
             first.passes = first.passes.saturating_sub(1);
@@ -115,8 +117,8 @@ impl<'a> TopicCursor<'a> {
             line.followed.extend(added);
             match records {
                 Some(0) => {}
-                // A deleted cursor ends the wait too, so that the worker's next request gets the
-                // error.
+                // `None` means that the cursor was deleted. Pretend that one record is available,
+                // so that the worker stops waiting and its next request reports the missing cursor.
                 records => return Ok(records.unwrap_or(1)),
             }
 
@@ -150,8 +152,8 @@ impl Execute for CreateTopicCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
         let cursor = TopicCursor::open(context, caller, &self.cursor).await?;
-        // Try to join the work queue first. Most workers join an existing queue, which avoids
-        // searching each partition for the start offset.
+        // Try to join an existing work queue, and create one only if there is none. Creating is
+        // slower, because it searches each partition for the position `self.start`.
         let Offsets { by_partition, is_new } = match cursor.change(TopicChange::Join).await {
             Err(Refused::Rejected(Rejection::Failed(failure))) if failure.code == ErrorCode::NotFound => {
                 cursor.change(TopicChange::Create(cursor.resolve(self.start).await?)).await?
@@ -208,9 +210,11 @@ impl Admitted {
         Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
     }
 
-    /// Finds the partition for which a worker reports on `offsets` under the lease id `hold`. If
-    /// that lease has no records left, returns a partition that has redelivered one of these
-    /// offsets after a failure, if any. The read is linearizable.
+    /// Finds the partition in which a worker holds the lease `hold`, so that the worker can finish
+    /// or extend its records at `offsets`. The read is linearizable.
+    ///
+    /// The lease may have no records left because they were redelivered after a failure. The result
+    /// is then a partition that has redelivered one of `offsets`, if there is one.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,

@@ -60,6 +60,7 @@ impl Protocol {
     }
 }
 
-/// Capacity of the tables thread's queue. The queue holds at most two reports, one job of each
-/// kind, and a few jobs that free the tables which log truncations have replaced.
+/// Capacity of the background thread's queue. At most, the queue holds two read-only scans of the
+/// tables, one of each kind of `Job`, and a few extra jobs. The extra jobs free tables that were
+/// replaced when the log was truncated.
 const WORK_MAX: usize = 64;

@@ -100,8 +100,8 @@ impl Channels {
 /// the queue holds at most 32 MiB.
 const PEER_EVENTS_MAX: usize = 128;
 /// Capacity of the log thread's job queue, large enough that the queue never fills. The replica
-/// stops accepting entries at 256 pending jobs. After that, the replica queues only writes of
-/// votes, and a disk that hangs for half a minute ends the process.
+/// stops accepting entries at 256 pending jobs, and then adds only writes of votes. These are too
+/// rare to fill the rest within half a minute, after which a hanging disk ends the process.
 const JOBS_MAX: usize = 1024;
 /// Capacity of the queue of disk reads for lagging followers: enough for a few reads for each of at
 /// most six followers.

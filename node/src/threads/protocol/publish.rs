@@ -29,9 +29,11 @@ pub(super) struct Publisher {
     stream_followers: Arc<StreamFollowers>,
     stream_changes: Arc<StreamChanges>,
 
-    // The versions that were last published, kept to detect changes.
+    /// The version of the membership that was last published, kept to detect changes.
     members_version: u64,
+    /// The version of the list of named snapshots that was last published.
     names_version: u64,
+    /// The values from which `leader` was last computed.
     leadership: Option<Leadership>,
 }
 

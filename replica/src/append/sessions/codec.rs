@@ -19,8 +19,9 @@ impl Placed {
     /// result of a session.
     fn before_first(session: u64, last_sequence: u64, results: u64) -> Placed {
         let sequence = last_sequence.wrapping_sub(results);
-        // Use the session id as the baseline for the log index. An id without a tag or a random
-        // part is the index of the entry that opened the session.
+        // Encode the first log index as its difference from the session id. The difference is small
+        // if the id is simply the index of the entry that opened the session. That holds unless the
+        // id includes a hash of the client's name or a random part.
         Placed { sequence, index: Index(session), first: 0, count: 0, term: 0, timestamp_ms: 0 }
     }
 

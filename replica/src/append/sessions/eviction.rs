@@ -29,8 +29,9 @@ impl Eviction {
     }
 }
 
-/// The open sessions, grouped by their caller's tag and ordered by the index of their last append.
-/// Each session appears once.
+/// The open sessions, grouped by client. The key is the client's tag: the upper bits of its session
+/// ids. Each session appears once, and a client's sessions are ordered by the index of their last
+/// append.
 #[derive(Debug, Clone, Default)]
 pub(super) struct IdleSessions(BTreeMap<u64, LowWatermark>);
 

@@ -1,10 +1,10 @@
 //! The log entry that opens a session, and the id that the session gets.
 //!
-//! The upper part of a session id is a tag that identifies a restricted client, or 0. The lower
-//! part is random from the feature level [`RANDOM_IDS_LEVEL`] on, and the entry's index below that
-//! level. Random ids are safer, because indexes repeat when all nodes go back to older copies of
-//! their disks. A client that kept running would then append in the session of another client, and
-//! get that client's results.
+//! The upper part of a session id is a tag that identifies the client, or 0. The lower part is
+//! random from the feature level [`RANDOM_IDS_LEVEL`] on, and the entry's index below that level.
+//! Random ids are safer, because indexes repeat when all nodes go back to older copies of their
+//! disks. A client that kept running would then append in the session of another client, and get
+//! that client's results.
 
 use graven_protocol::SESSION_TAG_SHIFT;
 use graven_protocol::levels::RANDOM_IDS_LEVEL;
@@ -18,7 +18,8 @@ const TAG_VERSION: u32 = 3;
 const SHARED_VERSION: u32 = 4;
 const RANDOM_VERSION: u32 = 5;
 
-/// The highest value of a session id's lower part, which is the part below the client's tag.
+/// The highest value that fits into the lower bits of a session id. The upper bits identify the
+/// client.
 const NONCE_MAX: u64 = (1 << SESSION_TAG_SHIFT) - 1;
 
 /// The content of an entry that opens a session; see `snapshot/FORMAT.md`.
@@ -31,9 +32,11 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// Builds the content of the entry at `index`, which opens a session for the client with `tag`.
-    /// A random session id is derived from `seed`, and differs from the ids of all open `sessions`.
-    /// `seed` must not repeat if the log goes back to an older copy.
+    /// Builds the entry at `index`, which opens a session. `tag` identifies the client, and becomes
+    /// the upper bits of the session id.
+    ///
+    /// A random id is derived from `seed`, and differs from the ids of all open `sessions`. `seed`
+    /// must not repeat, even after the nodes are restored from older copies of their disks.
     pub(crate) fn new(sessions: &Sessions, feature_level: u32, tag: u32, index: Index, seed: u64) -> Opening {
         let rule = if feature_level >= SHARED_SESSIONS_LEVEL { rule_of(tag) } else { Eviction::Global };
         if feature_level < RANDOM_IDS_LEVEL {
@@ -94,8 +97,8 @@ pub(super) fn session_id(lower: u64, tag: u32) -> u64 {
     lower | u64::from(tag) << SESSION_TAG_SHIFT
 }
 
-/// The eviction rule for a session of the client with `tag`. Only restricted clients have a
-/// non-zero tag, and only they are limited to a share of the session table.
+/// The eviction rule for a session of the client with `tag`. Only clients with a non-zero tag are
+/// limited to a share of the session table.
 fn rule_of(tag: u32) -> Eviction {
     if tag > 0 { Eviction::ByCaller } else { Eviction::Global }
 }

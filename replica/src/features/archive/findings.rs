@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::object_names::Name;
 
-/// Maximum number of replicated findings. Further findings are replicated as earlier ones are
-/// repaired.
+/// Maximum number of missing, damaged or unreadable bucket objects that the replicated state lists.
+/// Further objects are added as earlier ones are repaired.
 const FINDINGS_MAX: usize = 256;
 
-/// What is wrong with an object. Part of the log format.
+/// What is wrong with an object in the bucket. The encoding of this type is part of the log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Problem {
     /// The bucket has no such object.
@@ -37,12 +37,13 @@ impl Problem {
     }
 }
 
-/// The missing, damaged or unreadable objects in one cluster's folder of the bucket. Part of the
-/// log format.
+/// The missing, damaged or unreadable objects in one cluster's folder of the bucket.
+///
+/// The encoding of this type is part of the log format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// The id of the cluster that owns the folder. A cluster restored from a backup inherits these
-    /// findings, but has another folder, to which they do not apply.
+    /// The id of the cluster whose folder in the bucket the `objects` belong to. A cluster restored
+    /// from a backup inherits the list but ignores it, because it writes to another folder.
     cluster: u128,
     objects: BTreeMap<Name, Problem>,
 }
@@ -59,13 +60,14 @@ impl Findings {
         self.objects.is_empty()
     }
 
-    /// Whether there is a finding about the object `name` in the folder of `cluster`.
+    /// Whether the bucket object `name` of `cluster` is listed as missing, damaged or unreadable.
     #[must_use]
     pub fn names(&self, cluster: u128, name: Name) -> bool {
         self.cluster == cluster && self.objects.contains_key(&name)
     }
 
-    /// The findings, if they are about the folder of `cluster`.
+    /// Each missing, damaged or unreadable bucket object, with its problem. Empty if the objects
+    /// belong to a cluster other than `cluster`.
     pub(crate) fn of(&self, cluster: u128) -> impl Iterator<Item = (Name, Problem)> + '_ {
         self.objects.iter().filter(move |_| self.cluster == cluster).map(|(name, problem)| (*name, *problem))
     }

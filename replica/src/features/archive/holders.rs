@@ -1,10 +1,11 @@
-//! The replica's side of the archive: which nodes have which files, and when an archive step can be
-//! completed.
+//! The replica's side of the archive: which nodes have which files, and when a change to the file
+//! list (a *step*) can be completed.
 //!
-//! Each node reports a number to the leader: the sum of its file list's fingerprint (a hash) and
-//! the count of the files that it lacks. A node that has all files of the pending step also reports
-//! the fingerprint that the list will have after that step. The numbers travel in the follower's
-//! report, together with the ids of its snapshots.
+//! Each node reports a number to the leader: a hash of its file list (the *fingerprint*), plus the
+//! count of the files that it lacks. So the number equals the fingerprint only if no file is
+//! missing. A node that has all files of the pending change also reports the fingerprint that the
+//! list will have after that change. The numbers travel in the follower's report, together with the
+//! ids of its snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,11 +45,12 @@ pub struct ArchiveTask {
     /// files in the bucket.
     pub(crate) room: u64,
     pub(crate) has_streams: bool,
-    /// The inputs for planning an archive step; `None` if this node may not plan one.
+    /// The state needed to plan a change to the archive's files; `None` if this node may not plan
+    /// one.
     pub(crate) plan_input: Option<PlanInput>,
 }
 
-/// The committed state from which the leader plans an archive step.
+/// The committed state from which the leader plans the next change to the archive's files.
 #[derive(Debug)]
 pub(crate) struct PlanInput {
     /// The index of the log entry whose state the other fields describe.
@@ -56,9 +58,9 @@ pub(crate) struct PlanInput {
     pub(crate) streams: Vec<Arc<Stream>>,
     pub(crate) last_id: u64,
     pub(crate) first_offset: LogOffset,
-    /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
-    /// archiving, `end` for archiving on request.
+    /// Automatic archiving may archive the log up to this offset.
     pub(crate) until: LogOffset,
+    /// Archiving on request may archive the log up to this offset.
     pub(crate) end: LogOffset,
     /// All records from this log offset on must be kept, because a named snapshot needs them.
     pub(crate) keeps_from: LogOffset,
@@ -75,7 +77,7 @@ pub(crate) struct PlanInput {
 }
 
 /// The report that the [`Archiver`](crate::workers::archive::archiver::Archiver) sends to its
-/// replica after a round.
+/// replica each time it has processed an `ArchiveTask`.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.
@@ -85,19 +87,20 @@ pub struct ArchiveReport {
     pub(crate) front: LogOffset,
     /// The size of the archive's files on this node's disk.
     pub(crate) local_bytes: u64,
-    /// For each stream that `step` compacts, how far the stream is then compacted, by stream id.
+    /// How far each stream will be compacted once the proposed archive change (`step`) is applied,
+    /// by stream id.
     pub(crate) removals: BTreeMap<u64, Removals>,
-    /// A new archive step for the leader to propose. The step's file is already durable on this
-    /// node.
+    /// A change to the list of archive files, for the leader to propose. The new file is already
+    /// durable on this node.
     pub step: Option<Step>,
-    /// Whether all records in the archive file written for `step` belong to streams.
+    /// Whether every record in the newly written archive file belongs to a stream.
     pub(crate) has_only_streams: bool,
 }
 
 impl ArchiveTask {
-    /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
-    /// step that archives the log up to that offset. The returned closure adds the list of streams
-    /// to the task, which is the slow part.
+    /// Returns a closure that builds the archiver's task from the committed state. The closure does
+    /// the slow part, listing the streams, so that another thread can run it. If `until` is set, a
+    /// leader may plan to archive the log up to that offset.
     pub(crate) fn deferred(ctx: &Context, tables: &Tables, until: Option<LogOffset>) -> Deferred<ArchiveTask> {
         let mut task = ArchiveTask::without_streams(ctx, tables, until);
         let tables = task.plan_input.is_some().then(|| tables.share());
@@ -159,8 +162,8 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
-/// The highest offset up to which archiving can free space. The log must be kept starting at the
-/// first staged entry of the oldest unfinished transaction.
+/// The highest offset up to which archiving can free space. The log after it must stay on disk,
+/// because an unfinished Kafka transaction has written its records there.
 pub(crate) fn front_max(tables: &Tables) -> LogOffset {
     tables.transactional_ids.latest().held_offset().unwrap_or(LogOffset::MAX)
 }
@@ -176,8 +179,8 @@ fn slowest_cursors(tables: &Tables) -> IdMap<StreamOffset> {
     compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
 }
 
-/// The log entry that records how far the archive step in `report` compacts each stream; `None` if
-/// no such entry is needed. It must be logged before the step is announced.
+/// The log entry that records how far each stream is compacted by the archive change in `report`;
+/// `None` if no such entry is needed. It must be logged before the change itself.
 pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
     let is_news = |(id, removals): &(&u64, &Removals)| {
         let known = tables.streams.latest(**id).and_then(|row| row.removals()).unwrap_or_default();
@@ -190,8 +193,8 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
     is_needed.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_commands(&commands)))
 }
 
-/// The log entry that announces the archive step in `report`; `None` if this node may no longer
-/// propose it.
+/// The log entry that announces the change to the archive's files that `report` proposes; `None` if
+/// this node may no longer propose it.
 pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
     let list = tables.archive.latest().list();
     let end_max = front_max(tables).max(list.front);
@@ -207,8 +210,8 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
     Some(ControlEntry::new(Kind::RESERVE_COMMAND, body))
 }
 
-/// The log entry that completes the pending archive step; `None` until a majority of the voters has
-/// all archive files, including the step's new files.
+/// The log entry that puts the pending change to the archive's file list into effect. `None` until
+/// a majority of the voters has all archive files, including the new ones.
 pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     let archive = tables.archive.latest();
     let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;

@@ -46,7 +46,7 @@ impl LogName {
 /// `index`, or to any later entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BaseName {
-    /// The index of the earliest entry to which the base can restore.
+    /// The index of the earliest entry to which this backup can restore the cluster.
     pub index: Index,
     /// The timestamp of the entry `index`.
     pub timestamp_ms: u64,

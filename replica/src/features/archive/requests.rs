@@ -24,8 +24,8 @@ impl Replica {
         self.deferred_archive_task(until)()
     }
 
-    /// Like [`Replica::archive_task`], but returns a closure that finishes the task. The closure
-    /// does the work that is linear in the number of streams, so that it can run on another thread.
+    /// Like [`Replica::archive_task`], but returns a closure that builds the task. The work that is
+    /// linear in the number of streams is done in the closure, so it can run on another thread.
     #[must_use]
     pub fn deferred_archive_task(&self, until: Option<LogOffset>) -> Deferred<ArchiveTask> {
         ArchiveTask::deferred(&self.ctx, &self.tables, until)

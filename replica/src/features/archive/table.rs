@@ -68,7 +68,8 @@ pub struct ArchiveFile {
     pub bytes: u64,
     /// CRC-32 of each chunk. Empty for a packed file, which stores the checksums in its own footer.
     pub checksums: Vec<u32>,
-    /// The additional fields of a packed file; `None` for format 1.
+    /// Additional metadata of a file in the packed format (sorted by stream, and compressed);
+    /// `None` for the older format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packed: Option<Packed>,
 }
@@ -92,12 +93,14 @@ pub struct Packed {
     pub prefix: u16,
 }
 
-/// The class of an archive file. Each class has its own sequence of files, ordered by offset. The
-/// two sequences cover the same range of the log, but hold different records.
+/// Which records an archive file holds: those of compacted streams, or all others. Each class has
+/// its own sequence of files, ordered by offset, and both sequences cover the same range of the
+/// log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileClass {
-    /// Records outside of streams, and records of streams that never enabled compaction.
+    /// Records that are not subject to compaction: they belong to no stream, or to a stream that
+    /// never enabled compaction.
     Main,
     /// Records of compacted streams. They are kept apart, so that compaction rewrites only these
     /// files.
@@ -125,7 +128,8 @@ impl ArchiveFile {
         ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
     }
 
-    /// The file's class. Format 1 files are always in the main class.
+    /// Whether this file holds the records of compacted streams, or the other records. Always
+    /// `FileClass::Main` for the older format 1.
     #[must_use]
     pub fn class(&self) -> FileClass {
         self.packed.map_or(FileClass::Main, |packed| packed.lane)
@@ -168,19 +172,20 @@ impl ArchiveFile {
 /// The list of archive files. Together they hold all live records before `front`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
-    /// Serial number of the last archive step announced in the log; 0 if the log was never
-    /// archived.
+    /// Serial number of the last change to this list that was announced in the log; 0 if the log
+    /// was never archived.
     pub serial: u64,
     /// The offset up to which the log is archived.
     pub front: LogOffset,
     /// The index of the log entry whose state decided which records are live. Records that were
     /// trimmed or dropped up to that entry may be missing from the files.
     pub as_of: Index,
-    /// The length, in offsets, of the range that ends at `front` and in which the archive has every
-    /// record, including trimmed and dropped ones.
+    /// The length of the archive's complete tail: in this many offsets at its end, the archive has
+    /// every record, even trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub whole_offsets: u64,
-    /// The files, sorted by class and then by offset.
+    /// The files: first those of `FileClass::Main`, then those of compacted streams. Each of the
+    /// two groups is sorted by offset.
     pub files: Vec<ArchiveFile>,
     /// The ids of the clusters whose folders in the [bucket](crate::bucket) hold files of this
     /// list. Empty if the list is part of a backup to a directory.
@@ -193,7 +198,8 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl FileList {
-    /// Whether the files are valid, sorted, and end at or before `front`.
+    /// Whether the files are valid and sorted, and none extends beyond the archived part of the
+    /// log.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.front.checked_sub(self.whole_offsets).is_some() && self.would_accept(self.files.iter(), self.front)
@@ -233,7 +239,7 @@ impl FileList {
         self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())
     }
 
-    /// The files of one class, ascending by offset.
+    /// The files of compacted streams, or the other files, as `class` selects. Sorted by offset.
     #[must_use]
     pub fn files_of(&self, class: FileClass) -> &[ArchiveFile] {
         let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.class() == FileClass::Main));
@@ -274,7 +280,7 @@ impl FileList {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// The file list that results from applying `step`.
+    /// Returns a copy of this file list with the change `step` applied.
     #[must_use]
     pub fn after(&self, step: &Step) -> FileList {
         let mut files = Vec::with_capacity(self.files.len() + 2);
@@ -286,7 +292,8 @@ impl FileList {
         FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
     }
 
-    /// Iterates over the files that the list would have after `step`, without copying the list.
+    /// Iterates over the files that this list would have after the change `step`, without copying
+    /// the list.
     fn files_after<'a>(&'a self, step: &'a Step) -> impl Iterator<Item = &'a ArchiveFile> {
         let spliced = |class, replaces: &Range<LogOffset>, new: Option<&'a ArchiveFile>| {
             let files = self.files_of(class);
@@ -301,8 +308,8 @@ impl FileList {
         })
     }
 
-    /// Whether the range that `step` replaces ends in the middle of a file that the step removes.
-    /// The rest of that file would be lost.
+    /// Whether the change `step` would remove a file that extends beyond the replaced range of
+    /// offsets. The records in the rest of that file would be lost.
     pub(crate) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<LogOffset>| {
             self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
@@ -324,44 +331,48 @@ fn fingerprint_of<'a>(files: impl Iterator<Item = &'a ArchiveFile>) -> u64 {
     files.fold(1 << 63, |sum, file| mix(mix(sum, file.id.serial), file.id.crc.into()))
 }
 
-/// A change of the archive: the live records in a range of offsets move into one new file in each
-/// class.
+/// A change to the list of archive files. The live records in a range of offsets move into at most
+/// two new files: one for compacted streams, and one for all other records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// The step's serial number. The step is ignored unless this is one more than
+    /// The serial number of this change. The change is ignored unless this number is one more than
     /// [`FileList::serial`].
     pub serial: u64,
-    /// The step replaces the main class's files in this range of log offsets. Afterwards the log is
-    /// archived at least up to the end of the range.
+    /// The range of log offsets whose archive files are replaced, except the separate files of
+    /// compacted streams. Afterwards the log is archived at least up to the end of the range.
     pub replaces: Range<LogOffset>,
-    /// The index of the log entry whose state decided which records the step keeps.
+    /// The log index at which this change was planned. The new files keep the records that were
+    /// live at that index.
     pub as_of: Index,
-    /// The new file of the main class; `None` if no record in the range is live.
+    /// The new file that covers `replaces`; `None` if no record in that range is live. The separate
+    /// file for compacted streams is in `packed`.
     pub file: Option<ArchiveFile>,
-    /// The additional fields for packed files; `None` if older nodes must understand the step.
+    /// Additional fields for the newer, packed file format; `None` if nodes that lack this format
+    /// must be able to apply the change.
     pub packed: Option<PackedStep>,
 }
 
-/// The fields that a [`Step`] has only if it writes packed files.
+/// The additional fields of an archive change ([`Step`]) that writes files in the packed format,
+/// which is sorted by stream and compressed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackedStep {
-    /// The step replaces the compacted class's files in this range of log offsets.
+    /// The range of log offsets in which the archive files of compacted streams are replaced.
     pub replaces: Range<LogOffset>,
-    /// The new file of the compacted class.
+    /// The new archive file for the records of compacted streams.
     pub file: Option<ArchiveFile>,
-    /// The log offset after the last record that the step leaves out of its files; 0 if no record
-    /// is left out.
+    /// The log offset after the last record that is left out of the new archive files; 0 if no
+    /// record is left out.
     pub omits_before: LogOffset,
 }
 
 impl Step {
-    /// The step's new files, main class first.
+    /// The archive files that this change adds. The file of compacted streams comes last.
     pub fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
         self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
     }
 
-    /// A log offset that is above every record that this step omits from its files. From this
-    /// offset on, the step keeps even trimmed and dropped records.
+    /// The log offset from which the new archive files omit no record, not even a trimmed or
+    /// dropped one.
     pub(super) fn omits_before(&self) -> LogOffset {
         self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
     }
@@ -370,10 +381,11 @@ impl Step {
 /// A change of the archive table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArchiveCommand {
-    /// Announces a step, replacing any pending step. A step without a file takes effect at once.
+    /// Announces a change to the file list, and cancels any pending change. A change that adds no
+    /// file takes effect at once.
     Offer(Step),
-    /// Completes the pending archive step with this serial number, after a majority of the voters
-    /// has all files.
+    /// Applies the pending change to the file list, if it has this serial number. Written once a
+    /// majority of the voters has all files.
     Complete(u64),
     /// Replaces the whole file list. Written when a backup is restored.
     Set(FileList),
@@ -435,40 +447,43 @@ impl Change {
     }
 }
 
-/// The replicated archive table: the file list and the pending step. Clones share the list.
+/// The replicated archive table: the list of files, and a pending change to that list. Clones share
+/// the list.
 #[derive(Debug, Clone, Default)]
 pub struct Archive {
     list: Arc<FileList>,
     offered: Option<PendingStep>,
-    /// The files, in the file list or in the pending step, whose records are known to all belong to
-    /// streams.
+    /// The files that are known to hold only records of streams. Covers the file list and the
+    /// pending change to it.
     stream_files: Arc<BTreeSet<FileId>>,
     pub(crate) claims: Claims,
     pub(crate) findings: Arc<Findings>,
 }
 
-/// An announced step. It is pending until a majority of the voters has its files.
+/// A change to the file list that the leader has announced in the log. It stays pending until a
+/// majority of the voters has the new files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PendingStep {
     step: Arc<Step>,
-    /// The fingerprint that the file list will have after the step.
+    /// The hash that the file list will have after this change.
     fingerprint: u64,
 }
 
 impl Archive {
-    /// The current file list, before any pending archive step is applied.
+    /// The current file list, without any pending change.
     #[must_use]
     pub fn list(&self) -> &Arc<FileList> {
         &self.list
     }
 
-    /// The archive step that was announced in the log but is not completed yet, if any.
+    /// The pending change to the file list, if any: it was announced in the log, but is not
+    /// completed yet.
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
         self.offered.as_ref().map(|pending| &*pending.step)
     }
 
-    /// The files in the file list, followed by the new files of the pending archive step.
+    /// The files in the file list, followed by those that a pending change will add.
     pub(crate) fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
         self.list.files.iter().chain(self.offered().into_iter().flat_map(Step::files))
     }
@@ -479,18 +494,19 @@ impl Archive {
         file.packed.map_or_else(|| self.stream_files.contains(&file.id), |packed| !packed.has_plain)
     }
 
-    /// The fingerprint that the file list will have once the pending archive step is completed.
+    /// The hash that the file list will have once the pending change is applied; `None` if no
+    /// change is pending.
     pub(crate) fn offered_fingerprint(&self) -> Option<u64> {
         self.offered.as_ref().map(|pending| pending.fingerprint)
     }
 
-    /// The value that [`FileList::whole_from`] will have once the pending archive step is
-    /// completed.
+    /// The log offset from which the archive will have every record, once the pending change to the
+    /// file list is applied. See [`FileList::whole_from`].
     pub(crate) fn next_whole_from(&self) -> LogOffset {
         self.offered().map_or(LogOffset::ZERO, Step::omits_before).max(self.list.whole_from())
     }
 
-    /// Stores `step` as the pending archive step, unless it would result in an invalid file list.
+    /// Stores `step` as the pending change to the file list, unless the list would become invalid.
     fn offer(&mut self, step: Option<Arc<Step>>) {
         self.offered = step.and_then(|step| {
             let list = &self.list;
@@ -500,7 +516,8 @@ impl Archive {
         });
     }
 
-    /// Makes `step` the pending step, unless it was planned against an outdated file list.
+    /// Makes `step` the pending change to the file list, unless it was planned against an outdated
+    /// list.
     fn announce(&mut self, step: &Step) {
         if step.serial.checked_sub(1) == Some(self.list.serial) {
             self.offer(Some(Arc::new(step.clone())));
@@ -513,8 +530,8 @@ impl Archive {
         }
     }
 
-    /// Removes from `stream_files` each file that is neither in the file list nor in the pending
-    /// step.
+    /// Removes from `stream_files` each file that is neither in the file list nor about to be added
+    /// to it.
     fn prune(&mut self) {
         if !self.stream_files.is_empty() {
             let files = self.list.files.iter().chain(self.offered().and_then(|step| step.file.as_ref()));
@@ -610,8 +627,8 @@ impl Table for Archive {
 #[deprecated = "renamed to `FileClass`"]
 pub type Lane = FileClass;
 
-/// The version field that marks a `Trim` entry as a command for the
-/// [archive](crate::archive::table).
+/// The number that begins the body of every [archive](crate::archive::table) command. Other
+/// commands share the entry kind `Trim`, and this number tells the archive's commands apart.
 pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 #[cfg(test)]

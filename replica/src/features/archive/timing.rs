@@ -1,4 +1,4 @@
-//! The schedule of archiving and compaction, which the host gives to the archiver with each task.
+//! The schedule of archiving and compaction. The archiver receives it with each task.
 
 use crate::offsets::LogOffset;
 

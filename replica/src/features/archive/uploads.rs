@@ -9,21 +9,22 @@ use super::findings::Findings;
 use super::object_names::{BaseName, Name};
 use crate::features::archive::table::{ArchiveFile, FileId, FileList};
 
-/// Number of backup manifests (bases) whose announcement the table remembers. An unannounced base
-/// in the bucket reveals that a copy of the cluster writes there too, and the newest bases suffice
-/// to detect that.
+/// How many of this cluster's newest backup manifests (bases) the table remembers. The leader logs
+/// each manifest before it writes it to the bucket. So an unknown manifest reveals that a copy of
+/// the cluster writes there too. Only recent manifests need this check.
 const CLAIMS_MAX: usize = 16;
 
 /// A command that changes the replicated state of the bucket. It needs the feature level
 /// [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketCommand {
-    /// Records that these archive files were uploaded and read back. The number is the id of the
-    /// cluster whose folder holds them. Files that are not in the archive's file list are ignored.
+    /// Marks archive files as uploaded to the bucket and read back. The `u128` is the id of the
+    /// cluster under which the bucket stores them. Files that are not in the archive's file list
+    /// are ignored.
     Uploaded(u128, Vec<FileId>),
     /// Announces that the leader is about to write this backup manifest (base) to the bucket.
     Claim(BaseName),
-    /// Replaces all findings. Needs the feature level 13.
+    /// Replaces the list of missing, damaged or unreadable objects. Needs the feature level 13.
     Findings(Findings),
 }
 
@@ -75,7 +76,7 @@ impl FileList {
         self.home_of(file).map(|home| Name::Archive(file.id).key(home))
     }
 
-    /// Records that the selected files are in the folder of the cluster `home`.
+    /// Marks the selected files as stored in the bucket, in the folder of the cluster `home`.
     pub fn set_home(&mut self, home: u128, is_selected: impl Fn(&ArchiveFile) -> bool) {
         let at = self.homes.iter().position(|known| *known == home).unwrap_or(self.homes.len());
         let Ok(prefix) = u16::try_from(at + 1) else { return };

@@ -77,8 +77,9 @@ impl BucketTask {
 /// The newest of `checkpoints` at which a restore can begin. The restore then replays the log up to
 /// the index `committed`.
 fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: Index) -> Option<&'a Kept> {
-    // A restore has no log before its checkpoint. So all earlier records must be trimmed or
-    // archived, and no unfinished transaction may need an earlier entry.
+    // A cluster that is restored from a checkpoint has no log before that checkpoint. So a
+    // checkpoint qualifies only if all earlier records are trimmed or archived, and no unfinished
+    // transaction needs an earlier entry.
     let max_offset = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
     let first_needed = tables.transactional_ids.visible().first_needed().unwrap_or(committed);
     checkpoints.iter().rfind(|checkpoint| checkpoint.next_offset <= max_offset && checkpoint.index < first_needed)
@@ -89,15 +90,17 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
     by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
-/// The input of [`repair_round`](crate::bucket::BucketUploader::repair_round): a copy of this
-/// node's committed state. Followers repair too, so every node has one.
+/// A copy of this node's committed state, from which
+/// [`repair_round`](crate::bucket::BucketUploader::repair_round) uploads missing or damaged objects
+/// again. Followers make such repairs too.
 #[derive(Debug)]
 pub struct RepairTask {
     pub(crate) cluster: u128,
     /// The last entry that is committed and durable here.
     pub(crate) committed: Index,
     pub(crate) archive: Archive,
-    /// The leader's input for uploads; `None` unless this node leads.
+    /// The additional committed state that a leader needs for its uploads; `None` unless this node
+    /// leads.
     pub(crate) leading: Option<BucketTask>,
 }
 

@@ -14,11 +14,14 @@ use super::subscriptions::subscribed_topics;
 /// by subscribing to made-up names.
 const TOPICS_MAX: usize = 1024;
 
-/// The members of a consumer group that belong to one team and consume one topic. Each restricted
-/// client is a team, and all other clients form one team.
+/// The members of a consumer group that consume one topic.
+///
+/// The members of a client with restricted permissions are listed apart from all others, because
+/// they form a separate group under the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consumers {
-    /// The topic's name; `None` if the topics cannot be determined from the stored members.
+    /// The name of the topic that these members consume; `None` if their stored metadata names no
+    /// topic.
     pub topic: Option<String>,
     /// The name of the client that these members belong to, if that client has restricted
     /// permissions.

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::table::MEMBERS_BYTES_MAX;
 
-/// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
+/// Kafka's protocol type for a group of consumers. In such a group, each member's metadata begins
+/// with the topics that it subscribes to.
 pub const CONSUMER: &str = "consumer";
 /// The first byte of the encoding of a group without members, which stores only its last generation
 /// id. It is unambiguous, because no integer in bincode begins with this byte.
@@ -79,8 +80,11 @@ pub struct Protocol {
     pub metadata: Vec<u8>,
 }
 
-/// Encodes the groups that share a name: the first group, then a list of the others if there are
-/// any. Returns `None` if the result would exceed [`MEMBERS_BYTES_MAX`].
+/// Encodes all groups that use one group name. There can be several, because each client with
+/// restricted permissions gets a separate group.
+///
+/// The encoding is the first group, then a list of the others if there are any. Returns `None` if
+/// the result would exceed [`MEMBERS_BYTES_MAX`].
 #[must_use]
 pub fn encode(groups: &[StoredGroup]) -> Option<Vec<u8>> {
     match groups {

@@ -137,8 +137,8 @@ impl Committed {
         if is_stale { current.unwrap_or(StreamOffset::ZERO) } else { offset.min(end) }
     }
 
-    /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than
-    /// an ordinary cursor's.
+    /// Upper bound of this committed offset's size in a checkpoint. The group's name is counted
+    /// too: it also names the offset's cursor, and may exceed the usual limit for cursor names.
     pub(crate) fn cost(&self, group: &str) -> usize {
         FIXED_BYTES + group.len() + self.text.len()
     }
@@ -190,14 +190,15 @@ impl ConsumerGroups {
         }
     }
 
-    /// The consumer groups in the range of the outage part `part`. Empty if all groups have
-    /// members, because then no group can expire.
+    /// The consumer groups in the range of rows whose expiry the log entry `part` postpones after
+    /// an outage. Empty if all groups have members, because then no group can expire.
     pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a String, &'a ConsumerGroup)> {
         let later = self.rows.range_from(Bound::Included(part.first_group())).map(|(name, group)| (name, &**group));
         later.take_while(|(name, _)| !self.idle.is_empty() && part.ends_after(&Position::Group((*name).clone())))
     }
 
-    /// Subtracts an outage from the idle time of the groups in `part` that have no members.
+    /// Subtracts an outage from the idle time of consumer groups without members. `part` gives the
+    /// outage's length and the range of groups.
     pub(crate) fn exclude_time(&mut self, part: &OutagePart) {
         let idle = self.rows_in(part).filter(|(_, group)| !group.has_members());
 

@@ -2,15 +2,15 @@
 //!
 //! Streams with a time to live expire, and idempotency keys are forgotten, after a period without
 //! use. Outages must not count towards that period: time without a leader, with all nodes stopped,
-//! or before a backup was restored. So a new leader writes an entry that excludes the time since
-//! the log's last entry
-//! ([`StreamCommand::Exclude`](crate::streams::table::StreamCommand::Exclude)). Because the
-//! exclusion is in the log, all nodes compute the same expiry times.
+//! or before a backup was restored. So a new leader writes an entry that postpones expiry by the
+//! time since the log's last entry
+//! ([`StreamCommand::Exclude`](crate::streams::table::StreamCommand::Exclude)). Because that entry
+//! is in the log, all nodes compute the same expiry times.
 //!
 //! A second entry ([`encode_outage`](crate::work::table::encode_outage)) does the same for consumer
-//! groups without members, for records that are kept for replays, and for the leases of workers.
-//! Time with a full disk is an outage too, because no use can be logged. If an outage concerns
-//! many rows, its [`parts`] replace both entries.
+//! groups without members, for records that are kept for a while after they were read, and for the
+//! leases of workers. Time with a full disk is an outage too, because no use can be logged. If many
+//! table rows are affected, a series of entries ([`parts`]) replaces these two.
 //!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
 //! To limit that error, the leader writes timestamp entries while anything can expire. Such an
@@ -27,9 +27,9 @@ use graven_frame::Frame;
 use self::parts::Outage;
 use crate::features::list::Tables;
 
-/// An idle leader writes a timestamp-only log entry after a fraction of the time until the next
-/// stream expiry; this is the fraction's denominator. A time to live of a week causes about forty
-/// such entries.
+/// An idle leader logs the current time, so that its successor does not mistake the idle time for
+/// an outage. It does so whenever 1/`TIME_PARTS` of the time left until the next expiry has passed.
+/// The intervals shrink, so a time to live of a week causes about forty such entries.
 const TIME_PARTS: u64 = 4;
 /// Minimum interval between the timestamp-only log entries that an idle leader writes.
 const TIME_EVERY_MS: u64 = 1_000;
@@ -38,12 +38,13 @@ const TIME_EVERY_MS: u64 = 1_000;
 /// of streams and idempotency keys by the length of that outage.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTime {
-    /// Start of the outage before this leader's election, which is the log's last timestamp at that
-    /// election. `None` once expiry times have been postponed by the outage.
+    /// When the cluster became unavailable; for a new leader, the log's last timestamp at its
+    /// election. `None` once the expiry of streams and idempotency keys has been postponed by the
+    /// length of that outage.
     uncounted_since: Option<u64>,
-    /// Start of the last outage, until a log entry has postponed the expiry of consumer groups, of
-    /// workers' leases, and of records that are kept for a while after they were read. See
-    /// [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
+    /// When the last outage began. Reset to `None` once a log entry has postponed the expiry of
+    /// consumer groups, workers' leases, and records that are kept for a while after they were
+    /// read. See [`OUTAGE_LEVEL`](graven_protocol::levels::OUTAGE_LEVEL).
     pub(crate) outage_since: Option<u64>,
 }
 
@@ -74,19 +75,20 @@ impl IdleTime {
         self.uncounted_since.is_none() && tables.outages.latest().unfinished_since().is_none()
     }
 
-    /// The outage that ends at `time_ms`, if it is not in the log at all. `None` once either of the
-    /// two log entries that record an outage has been written.
+    /// The period in which the cluster was unavailable, ending at `time_ms`. `None` if any expiry
+    /// time has already been postponed for that period.
     pub(crate) fn unlogged(&self, time_ms: u64) -> Option<Outage> {
         let since = self.uncounted_since.filter(|since| self.outage_since == Some(*since) && *since < time_ms)?;
         Some(Outage { ms: time_ms - since, until_ms: time_ms })
     }
 
-    /// Decides whether the leader must now write a log entry that records an outage or the current
-    /// time. Returns the length of the outage, 0 for an entry with only a timestamp, or `None` if
-    /// no entry is due.
+    /// Decides whether the leader must write a log entry now. The entry either postpones expiry
+    /// times after the cluster was unavailable, or only records the current time. Returns the
+    /// length of the postponement, 0 for an entry with only a timestamp, or `None` if no entry is
+    /// due.
     ///
-    /// `time_ms` is the cluster's clock, `last_ms` the log's last timestamp, and `next_end` the
-    /// time of the next expiry.
+    /// `time_ms` is the cluster's clock, and `last_ms` the log's last timestamp. `next_end` is the
+    /// next time at which something expires, such as a stream or a consumer group.
     pub(crate) fn due(&self, time_ms: u64, last_ms: u64, next_end: Option<u64>, has_keys: bool) -> Option<u64> {
         let since = self.uncounted_since.filter(|_| next_end.is_some() || has_keys);
         let excluded = since.map_or(0, |since| time_ms.saturating_sub(since));
@@ -101,7 +103,8 @@ impl IdleTime {
 /// Recognises the log entry that postpones the expiry of consumer groups and workers' leases after
 /// an outage. That entry is encoded as a command of the cursor table.
 pub(crate) trait CursorOutages {
-    /// The length in milliseconds of the outage that `frame` records; `None` for any other entry.
+    /// If `frame` postpones the expiry of consumer groups and workers' leases after an outage,
+    /// returns the outage's length in milliseconds. `None` for any other entry.
     fn cursor_outage_ms(frame: &Frame) -> Option<u64>;
 }
 
@@ -169,8 +172,9 @@ mod tests {
         let mut node = TestNode::open(&disk, Now { wall_ms: stopped_at.wall_ms + 3_600_000, ..stopped_at });
         node.pass(500);
         assert!(node.replica.streams().named("chat").is_some(), "nobody could use it for an hour");
-        // The stream has three to five seconds left to live. It was idle for two seconds before the
-        // node stopped, but that time counts only up to the last timestamp in the log.
+        // The stream's time to live is five seconds, and about three to five are left. It was idle
+        // for two seconds before the node stopped, but any time after the log's last timestamp
+        // counts as an outage instead.
         for _ in 0..5 {
             node.pass(1_000);
         }
@@ -200,8 +204,8 @@ mod tests {
         while node.append() {}
         node.pass(3_600_000);
         disk.full(None);
-        // A trim may use the disk's reserved space. By writing the trim entry, the node learns that
-        // the disk has free space again.
+        // The node still considers its disk full, but it accepts a trim, which may use the reserved
+        // space. When that write succeeds, the node learns that the disk has free space again.
         node.replica.trim(node.now, RequestId(2), LogOffset(1));
         node.pass(2_000);
         assert!(node.append());

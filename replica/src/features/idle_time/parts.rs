@@ -1,10 +1,11 @@
-//! Outages that concern more rows than one log entry may change.
+//! Postpones expiry times after an outage in several log entries, if the tables are large.
 //!
-//! The usual entries for an outage change every stream, group and cursor that can expire. With
-//! large tables, that would stall each new leader for longer than an election takes. So the leader
-//! logs such an outage in *parts*, each for a range of rows, and each after the previous part is
-//! committed. The [`Outages`] table remembers where an outage continues, so a later leader finishes
-//! it. Nothing expires meanwhile.
+//! An outage is a time in which the cluster was unavailable. The usual entries for it change every
+//! stream, group and cursor that can expire. With large tables, that would stall each new leader
+//! for longer than an election takes. So the leader writes a series of entries, called *parts*.
+//! Each covers a range of table rows, and is written after the previous part is committed. The
+//! [`Outages`] table remembers the next row, so that a later leader can continue the series.
+//! Nothing expires meanwhile.
 //!
 //! Parts are `Cursor` entries. The body: version 12 (`u32`, little-endian), then an [`OutagePart`]
 //! in bincode's standard encoding.
@@ -20,8 +21,8 @@ use crate::features::names::CursorKey;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 12;
-/// Maximum number of outages that are only partly logged. At this limit, a new outage is logged at
-/// once instead of in parts.
+/// Maximum number of outages for which expiry times are still being postponed, one range of rows
+/// per log entry. At this limit, a new outage is handled for all rows at once.
 pub(crate) const UNFINISHED_MAX: usize = 8;
 /// Upper bound of the size of the `Outages` table in a checkpoint. Each outage has one `Position`,
 /// which contains a name of at most 255 bytes.
@@ -42,8 +43,9 @@ impl Outage {
     }
 }
 
-/// Identifies a cursor, stream or consumer group. The sort order is the order in which an outage is
-/// applied to these rows. Cursors come first, because workers must wait until the cursors are done.
+/// Identifies a table row: a cursor, stream or consumer group. After an outage, the leader
+/// postpones the rows' expiry times in this sort order. Cursors come first, because workers must
+/// wait until all cursors are updated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Position {
     Cursor(CursorKey),
@@ -52,25 +54,25 @@ pub(crate) enum Position {
     End,
 }
 
-/// The position at which the first part of an outage begins. No cursor has this key, so no later
-/// part begins here.
+/// The position before all rows, at which postponing expiry times begins. No cursor has this key,
+/// so only the first log entry for an outage starts here.
 pub(crate) const START: Position = Position::Cursor((0, String::new()));
 
-/// One part of an outage: a log entry that subtracts `outage` from the idle time of the cursors,
-/// streams and consumer groups in the range `from..to`.
+/// A log entry that subtracts `outage` from the idle time of some cursors, streams and consumer
+/// groups: those whose keys are in `from..to`. A series of such entries covers all rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutagePart {
     pub(crate) outage: Outage,
-    /// Upper limit for a row's time of last use, which this part moves forward. The end of this
-    /// outage would be too low a limit, because a later outage may already have been applied to the
-    /// row.
+    /// The current time. No cursor, stream or group has its time of last use moved beyond this
+    /// limit. The end of `outage` would be too low a limit, because a later outage may already have
+    /// moved that time forward.
     pub(crate) now_ms: u64,
     pub(crate) from: Position,
     pub(crate) to: Position,
 }
 
 impl OutagePart {
-    /// Decodes the part in a log entry; `None` if the entry is of another type, or is malformed.
+    /// Decodes `frame`; `None` if it is another type of log entry, or is malformed.
     pub(crate) fn of(frame: &Frame) -> Option<OutagePart> {
         if !Outages::concerns(frame) {
             return None;
@@ -83,18 +85,20 @@ impl OutagePart {
         [&ENTRY_VERSION.to_le_bytes()[..], &part].concat()
     }
 
-    /// The length of the outage in milliseconds, if this is its first part. Only the first part
-    /// postpones the expiry of idempotency keys and transactional ids.
+    /// The outage's length in milliseconds, if `self` is the first of the log entries for that
+    /// outage. Only the first entry postpones the expiry of idempotency keys and transactional ids.
     pub(crate) fn first_ms(&self) -> Option<u64> {
         (self.from == START).then_some(self.outage.ms)
     }
 
-    /// The lowest cursor key in this part's range; `None` if the range begins after all cursors.
+    /// The lowest cursor key that this log entry covers; `None` if its range of rows begins after
+    /// all cursors.
     pub(crate) fn first_cursor(&self) -> Option<&CursorKey> {
         if let Position::Cursor(key) = &self.from { Some(key) } else { None }
     }
 
-    /// The lowest stream id in this part's range; `None` if the range begins after all streams.
+    /// The lowest stream id that this log entry covers; `None` if its range of rows begins after
+    /// all streams.
     pub(crate) fn first_stream(&self) -> Option<u64> {
         match self.from {
             Position::Cursor(_) => Some(0),
@@ -103,8 +107,8 @@ impl OutagePart {
         }
     }
 
-    /// The lowest consumer group name in this part's range; empty if the range begins before all
-    /// groups.
+    /// The lowest consumer group name that this log entry covers; empty if its range of rows begins
+    /// before all groups.
     pub(crate) fn first_group(&self) -> &str {
         if let Position::Group(name) = &self.from { name } else { "" }
     }
@@ -113,8 +117,8 @@ impl OutagePart {
         *position < self.to
     }
 
-    /// A part whose range includes all rows. It has the same effect as an outage that is not split
-    /// into parts.
+    /// Builds a single entry that subtracts `outage` from the idle time of all cursors, streams and
+    /// consumer groups.
     pub(crate) fn whole(outage: Outage) -> OutagePart {
         OutagePart { outage, now_ms: outage.until_ms, from: START, to: Position::End }
     }
@@ -124,19 +128,19 @@ pub(crate) fn is_outage_part(body: &[u8]) -> bool {
     body.starts_with(&ENTRY_VERSION.to_le_bytes())
 }
 
-/// The outages that are only partly logged, oldest first. Each has the position at which its next
-/// part begins.
+/// The outages for which only some table rows have had their expiry postponed, oldest first. Each
+/// is paired with the next row to update.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outages(pub(crate) VecDeque<(Outage, Position)>);
 
 impl Outages {
-    /// The start time of the oldest outage that is not applied to all rows yet.
+    /// The start of the oldest outage for which some expiry times have yet to be postponed.
     pub(crate) fn unfinished_since(&self) -> Option<u64> {
         self.0.front().map(|(outage, _)| outage.since_ms())
     }
 
-    /// Whether some outage is not applied to all cursors yet, so that it may still count towards
-    /// the expiry of a worker's lease.
+    /// Whether some cursors still wait for their workers' leases to be extended by the length of an
+    /// outage. Until then, those leases could expire too early.
     pub(crate) fn concerns_cursors(&self) -> bool {
         self.0.iter().any(|(_, next)| matches!(next, Position::Cursor(_)))
     }

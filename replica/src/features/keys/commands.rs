@@ -103,8 +103,8 @@ impl KeyBatch {
         if puts().next().is_none() {
             Demand::Owed
         } else if puts().all(|change| change.lease.is_some()) {
-            // Admit leased keys even if disk space is short, because programs register themselves
-            // with such keys before they can begin to work.
+            // Admit leased keys even if disk space is short. Programs register themselves with such
+            // keys before they begin to work, so refusing the keys would keep them from starting.
             Demand::Output(entry_bytes + self.len_bytes())
         } else {
             Demand::Data(entry_bytes + self.len_bytes())

@@ -333,8 +333,8 @@ impl Table for Keys {
             put_key(key, value, &mut out);
         }
 
-        // The list of leased keys is omitted if empty, because members without support for leases
-        // could not read it.
+        // Write the list of leased keys only if it is not empty, or if the keys' owners must follow
+        // it. Members without support for leases could not read the list.
         let has_owners = self.usage != Usage::default();
         if !self.leased.is_empty() || has_owners {
             out.extend((self.leased.len() as u32).to_le_bytes());

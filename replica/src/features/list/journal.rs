@@ -13,8 +13,9 @@ use crate::features::work::table::{CursorChange, CursorEntry};
 use crate::journal::Journal;
 
 impl Journal {
-    /// Writes messages about the changes of access tokens and the deletions in the pending commands
-    /// up to entry `index`.
+    /// Writes journal messages about the pending commands up to the entry `index`. They report
+    /// created and revoked access tokens, timed-out Kafka transactions, and deleted snapshots,
+    /// cursors and consumer groups.
     pub(super) fn note_commands(&mut self, tables: &Tables, index: Index, now: Tick) {
         for command in tables.tokens.pending_up_to(index) {
             match command {

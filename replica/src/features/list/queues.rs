@@ -1,4 +1,5 @@
-//! The list of the leader's queues of commands, and of the requests that get an entry of their own.
+//! Two lists: the leader's command queues, and the kinds of request that need a log entry of their
+//! own.
 
 use crate::commands::Queues;
 use crate::features::audit::commands::AuditQueue;

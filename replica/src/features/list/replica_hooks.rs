@@ -91,8 +91,8 @@ impl ReplicaHooks for Replica {
         self.features.idle_time.pause(time_ms);
     }
 
-    /// Postpones expiry times by the outage before this leader's election. Requests must be checked
-    /// against the postponed times.
+    /// Postpones expiry times by as long as the cluster was unavailable. This comes first, because
+    /// requests must be checked against the postponed times.
     #[inline]
     fn propose_first(&mut self, now: Now, time_ms: u64) -> usize {
         self.propose_outage_part(now, time_ms) + self.propose_time(now, time_ms) + self.propose_outage(now, time_ms)

@@ -22,8 +22,8 @@ pub(crate) struct FeatureState {
     /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
     /// if it has made no such decision.
     pub(crate) schedule_watermark: Option<Watermark>,
-    /// Where the next round of deliveries resumes checking the hidden streams of scheduled records
-    /// for compaction: the due time and id of the next stream to check.
+    /// The due time and id of the next stream to check for compaction, among the streams in which
+    /// scheduled records wait. The leader checks a limited number at a time, and resumes here.
     pub(crate) schedule_check: (u64, u64),
 }
 

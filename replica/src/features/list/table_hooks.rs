@@ -63,8 +63,8 @@ impl TableHooks for Tables {
     }
 
     fn on_replayed(&mut self) {
-        // Discard the list of streams that the replay has dropped. The node reported those drops to
-        // the operator before it restarted.
+        // Replaying the log at startup has filled the list of dropped streams again. Clear the
+        // list, because the node reported those drops to the operator before it restarted.
         drop(self.streams.take_dropped());
     }
 

@@ -144,8 +144,8 @@ mod tests {
             HISTORIES_MAX * 8,
             size_of::<Expiry>(),
             OUTAGES_BYTES_MAX,
-            // Also count the size of open transactions. The consumer offsets that they have staged
-            // become cursors on commit, even if the cursor table is full.
+            // Add `OPEN_BYTES_MAX`, because open transactions can push the cursor table beyond its
+            // limit: their consumer offsets become cursors on commit, even if that table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
             STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];

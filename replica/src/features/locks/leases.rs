@@ -8,7 +8,8 @@
 //! sent the renewal. The client measures the lease's duration from that same moment.
 //!
 //! A new leader gives every lease its full duration again, once an entry of its term is committed.
-//! So a lease may end late, but never early. The leader starts many timers in several steps.
+//! So a lease may end late, but never early. If there are many leases, the leader starts their
+//! timers in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,8 +64,9 @@ struct Renewal {
 }
 
 impl LeaseTimers {
-    /// Starts the next batch of lease timers, once a new leader has committed an entry of its term.
-    /// Also finds the leases that have ended under an earlier leader, and still have keys.
+    /// Starts the lease timers, once a new leader has committed an entry of its term. Each call
+    /// starts a limited number, so that it stays short. Also finds the leases that have ended under
+    /// an earlier leader, and still have keys.
     pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &impl LeasedKeys, now: Tick) {
         if !self.are_running && ctx.leads() && ctx.knows_its_term() {
             self.are_running = true;
@@ -168,13 +170,13 @@ impl LeaseTimers {
 /// Maximum number of expired leases that the leader ends in one log entry. The same entry passes
 /// the locks of those leases on to the next waiting clients.
 const ENDED_AT_ONCE: usize = 512;
-/// Maximum number of lease timers that a new leader starts in one step, which takes about two
-/// milliseconds.
+/// Maximum number of lease timers that a new leader starts at once. Starting this many takes about
+/// two milliseconds.
 const STARTED_AT_ONCE: usize = 2048;
 const LOOK_AGAIN_US: u64 = 10_000;
 
 impl Replica {
-    /// Requests to renew leases of the client `owner`; see `crate::locks::leases`.
+    /// Asks the leader to renew `leases` for the client `owner`; see `crate::locks::leases`.
     pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

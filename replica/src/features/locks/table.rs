@@ -459,9 +459,9 @@ impl Table for Locks {
         let body = frame.body().concat();
         let at_ms = frame.header().timestamp_ms;
         if frame.header().kind == Kind::Membership {
-            // If the feature level is below `LOCKS_LEVEL`, leave the lock table untouched. Raising
-            // the table's counter would add a section to checkpoints that members with older
-            // software cannot read.
+            // Below `LOCKS_LEVEL`, leave the lock table untouched. `LockEntry::Void` would raise
+            // the counter for fencing tokens, and checkpoints would then include the lock table.
+            // Members with older software could not read them.
             let has_locks = Members::decode(&body).ok()?.feature_level >= LOCKS_LEVEL;
             return Some(if has_locks { LockEntry::Void(lifted_revision(at_ms)) } else { LockEntry::Nothing });
         }

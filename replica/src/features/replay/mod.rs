@@ -113,15 +113,16 @@ impl ReplayedState {
         self.tables.archive.visible().list()
     }
 
-    /// Whether a copy of the cluster's data would lack some archived records. The copy's log begins
-    /// at `offset`, and `list` names the archive files that the copy has.
+    /// Whether a backup would lack some archived records. The backup's log begins at `offset`, and
+    /// `list` names the archive files that the backup has.
     #[must_use]
     pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
         self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front.0))
     }
 
-    /// Whether a copy of the log that begins after entry `index` may be incomplete, because it
-    /// lacks batches that were staged by a transaction that is still being committed.
+    /// Whether a backup whose log begins after entry `index` may lack records of a Kafka
+    /// transaction. Such a transaction commits by copying its records from earlier log entries. If
+    /// a commit is in progress, it may still need entries up to `index`.
     #[must_use]
     pub fn lacks_batches_up_to(&self, index: u64) -> bool {
         self.tables.transactional_ids.visible().copies_from(Index(index))
@@ -196,8 +197,9 @@ impl ReplayedState {
             let name = name.to_owned();
             match (named.current.filter(|current| held.contains(&current.id)), named.offered) {
                 (Some(_), None) => vec![],
-                // Cancel the unfinished upload of a replacement snapshot. To do so, log the `Offer`
-                // and `Commit` commands of the name's current snapshot again.
+                // A newer snapshot is being uploaded under this name. Cancel that upload by
+                // offering and committing the current snapshot again: a new `Offer` replaces the
+                // pending one.
                 (Some(current), Some(_)) => {
                     vec![SnapshotCommand::Offer(name.clone(), current), SnapshotCommand::Commit(name, current.id)]
                 }
@@ -217,8 +219,10 @@ impl ReplayedState {
         (ends_something && ms > 0 && feature_level >= IDLE_TIME_LEVEL).then(|| encode_excluded(ms))
     }
 
-    /// Like [`ReplayedState::excluded_until`], but postpones the expiry of consumer groups, of
-    /// workers' leases, and of records that are kept for a while after they were read.
+    /// Encodes a log entry that declares the time from the last entry until `now_ms` an outage,
+    /// like [`ReplayedState::excluded_until`]. This entry keeps the outage from counting towards
+    /// other timeouts: those of consumer groups, of workers' leases, and of records that are kept
+    /// for a while after they were read. Returns `None` if no such entry is needed or possible.
     #[must_use]
     pub fn outage_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
         let since = self.at.timestamp_ms;

@@ -20,12 +20,13 @@ pub struct Undone {
 }
 
 impl ReplayedState {
-    /// Carries security restrictions over from `later`, a later state of the same log: revoked
-    /// access tokens stay revoked, and fenced-off writers stay blocked. Afterwards,
-    /// [`ReplayedState::prohibitions`] returns the entries to write.
+    /// Keeps a restore to this state from undoing security restrictions. `later` is a later state
+    /// of the same log. Access tokens that are revoked there stay revoked, and fenced-off writers
+    /// stay blocked. The log entries that enforce this are stored in
+    /// [`ReplayedState::prohibitions`].
     ///
     /// Returns all irreversible changes between the two states. Trims and dropped streams are only
-    /// reported, not carried over.
+    /// reported; the restore still undoes them.
     pub fn keep_prohibitions(&mut self, later: &ReplayedState) -> Undone {
         let valid = later.tables.tokens.visible();
         let tokens = self.tables.tokens.visible().iter();

@@ -1,4 +1,4 @@
-//! The replica's accessors of the features' tables.
+//! `Replica` methods that read the replicated tables: streams, locks, cursors, keys and others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

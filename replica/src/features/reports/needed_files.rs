@@ -52,8 +52,9 @@ impl Replica {
         match file {
             NeededFile::Checkpoint(index) => self.checkpoint_lost(now, index),
             NeededFile::Snapshot(id) => self.snapshot_lost(now, id),
-            // A checkpoint is being installed, which writes this file with a later index. Do not
-            // overwrite that index with an earlier one.
+            // The file stores the log index up to which entries were deleted. The checkpoint
+            // install in progress writes a higher index to it. Do not overwrite that with the old
+            // index.
             NeededFile::Released if self.installs.is_installing() => {}
             NeededFile::Released => self.ctx.chore(Chore::Release(self.checkpoints.released), After::Nothing),
         }

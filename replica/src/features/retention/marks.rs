@@ -5,10 +5,11 @@
 //! timestamp before it), so that a new leader can decide without reading the log. There are at most
 //! `PLACES_MAX`; a restart loads them from the segments' indexes.
 //!
-//! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
-//! bytes in the log and the archive. This does not depend on clocks. Dead records and streams with
-//! their own retention do not count. If there may be any, a trim goes only as far as a
-//! [`SizeSurvey`] has confirmed.
+//! **By size.** Trims up to the newest waypoint that leaves at least the configured number of bytes
+//! in the log and the archive. This does not depend on clocks. Some records do not count towards
+//! the limit: those of streams with their own retention, and those that a stream has already
+//! deleted. If the log may contain such records, the leader first measures the bytes that do count
+//! ([`SizeSurvey`]), and trims only as far as that measurement allows.
 //!
 //! **By age.** A clock that is years off must not delete anything. So a record is trimmed only if
 //! it is too old by the leader's clock and by the cluster time (`clock.rs`), and a majority of
@@ -56,9 +57,9 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 const STEP_BYTES_AGE: u64 = 1 << 20;
 /// Interval at which the age of records is checked while nothing is appended.
 const LOOK_EVERY_US: u64 = 1_000_000;
-/// Sets the pause after a trim by age that removed the largest share of the log allowed for one
-/// trim. The pause is the maximum record age divided by this number, but at most an hour. It leaves
-/// time to notice a wrong clock or setting.
+/// Retention by age pauses after a trim of the maximum allowed size, to leave time to notice a
+/// wrong clock or setting. The pause lasts the maximum record age divided by this number, but at
+/// most an hour.
 const PAUSE_PARTS: u64 = 16;
 const PAUSE_MAX_US: u64 = 3_600_000_000;
 /// Retention by age is reported as blocked only once records exceed the maximum age by
@@ -80,9 +81,9 @@ pub(crate) struct RetentionMarks {
     looked: Option<Tick>,
     /// No trims by age before this time.
     paused_until: Option<Tick>,
-    /// The highest offset up to which the size and age limits have called for a trim. It ignores
-    /// that snapshots or streams may need the records, and that some bytes do not count towards the
-    /// size limit.
+    /// The highest offset up to which retention has wanted to trim, judging only by the log's age
+    /// and total size. The actual trim may stop earlier: snapshots or streams may need the records,
+    /// and some records, such as those of dropped streams, do not count towards the size limit.
     wanted: LogOffset,
     /// The result of the last `SizeSurvey`, which measures the bytes that count towards the size
     /// limit.
@@ -198,8 +199,8 @@ impl RetentionMarks {
         }
     }
 
-    /// Offset of the last waypoint that satisfies `may_go`. The predicate must hold for a prefix of
-    /// the waypoints, because this is a binary search.
+    /// The offset of the newest sampled log position that satisfies `may_go`. This is a binary
+    /// search, so `may_go` must also hold for all older positions.
     fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<LogOffset> {
         let at = self.places.partition_point(|place| may_go(place));
         let place = at.checked_sub(1).and_then(|at| self.places.get(at)).copied();
@@ -207,13 +208,13 @@ impl RetentionMarks {
         place.map(|place| LogOffset(place.next_offset))
     }
 
-    /// The highest offset up to which the log can be trimmed while keeping the configured size,
-    /// assuming that all bytes count towards that size. Archived records count with the size of
+    /// The highest offset up to which the log can be trimmed while keeping the configured size. All
+    /// records count here, even those of dropped streams. Archived records count with the size of
     /// their archive files, not with their original size in the log.
     ///
-    /// The entries up to the index `released` are deleted, and do not count. The offset
-    /// `archive.front` alone cannot identify them: entries without records, such as key changes,
-    /// all share one offset.
+    /// The entries up to the index `released` are deleted, and do not count. An index is needed to
+    /// identify them, because entries without records, such as key changes, all share one offset.
+    /// So the offset at which the archive ends (`archive.front`) is not enough.
     fn too_much(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
         let keep = self.retention.bytes?;
         let is_in_log =
@@ -236,7 +237,8 @@ impl RetentionMarks {
     }
 
     /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
-    /// because after a restart no waypoints cover the archived part of the log.
+    /// because the log positions that are sampled after a restart do not cover the archived
+    /// records.
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<LogOffset> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
@@ -330,8 +332,9 @@ impl RetentionMarks {
         self.excess.filter(|excess| excess.term == ctx.core.term())
     }
 
-    /// The approximate size of the log from `offset` on, if retention wants to trim the record at
-    /// `offset`; otherwise 0.
+    /// Estimates how many bytes of the log are held back by keeping the record at `offset`. That is
+    /// the size of the log from `offset` on, or 0 if retention does not want to trim that record
+    /// yet.
     pub(crate) fn held_back_from(&self, offset: LogOffset) -> u64 {
         let place = self.places.get(self.places.partition_point(|place| LogOffset(place.next_offset) <= offset));
         place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)
@@ -407,8 +410,9 @@ impl Replica {
     }
 }
 
-/// Whether some of the log's bytes may not count for retention by size. Without an archive, all
-/// bytes count, because only trims free them.
+/// Whether retention by size must measure the log first, because some records may not count towards
+/// the size limit, such as those of dropped streams. Without an archive, such records count too,
+/// because they take up space until the log is trimmed.
 fn needs_survey(ctx: &Context, tables: &Tables) -> bool {
     let may_have_staged_records = !tables.transactional_ids.latest().is_empty();
     ctx.feature_level() >= ARCHIVE_LEVEL && (tables.streams.may_have_uncounted_records() || may_have_staged_records)

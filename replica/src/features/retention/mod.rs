@@ -3,9 +3,9 @@
 //! # Where the code is
 //!
 //! - **Retention of the log**: `marks.rs` (when and how far), `stop.rs` (what is in the way),
-//!   `survey.rs` (which bytes count), `requests.rs` (trims on request, and the streams that are
-//!   due). Elsewhere: `features/expiry.rs`; `workers/archive/size_survey.rs` measures the log, and
-//!   `disk/checkpoint.rs` releases it after a checkpoint.
+//!   `survey.rs` (which bytes count), `requests.rs` (trims on request, and which streams need a
+//!   trim). Elsewhere: `features/expiry.rs`; `workers/archive/size_survey.rs` measures the log, and
+//!   `disk/checkpoint.rs` deletes the trimmed part of the log after a checkpoint.
 
 mod lost;
 pub mod marks;

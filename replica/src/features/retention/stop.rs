@@ -16,7 +16,7 @@ use crate::offsets::LogOffset;
 pub struct RetentionStop {
     /// Whether a stream or a snapshot needs the records.
     pub cause: StopCause,
-    /// The name of the topic or of the snapshot.
+    /// The name of the topic or snapshot that blocks retention.
     pub name: String,
     /// The log offset up to which retention would delete if nothing blocked it.
     pub wanted: LogOffset,
@@ -26,7 +26,8 @@ pub struct RetentionStop {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopCause {
-    /// A stream that an admin created has its own retention setting, which still keeps a record.
+    /// A stream keeps a record because of its own retention setting. Only streams that an admin
+    /// created can block the log's retention in this way.
     Stream,
     /// A named snapshot needs the log from its offset on.
     Snapshot,
@@ -72,8 +73,8 @@ pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> Reach {
     Reach { before, stop }
 }
 
-/// The log offset at which the next snapshot or stream would block retention, once the cause of
-/// `stop` is gone.
+/// The log offset at which retention would be blocked next, if the snapshot or stream that `stop`
+/// names were gone.
 pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffset> {
     let is_cause = |cause: StopCause, name: &str| stop.cause == cause && stop.name == name;
     let mut offsets = Vec::new();
@@ -94,8 +95,9 @@ pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffs
 }
 
 /// Whether `stream` blocks retention only briefly, because the leader clears the obstacle by
-/// itself. The leader copies a hidden stream's scheduled records to the end of the log. After a
-/// client's trim, it soon moves the stream's `Mark` to the new first record.
+/// itself. There are two cases. If the stream holds scheduled records, the leader copies them to
+/// the end of the log. If a client has just trimmed the stream, the leader soon looks up its new
+/// first record, and stops keeping the log before that record.
 fn is_passing(stream: &Stream) -> bool {
     stream.is_hidden() || stream.mark().offset < stream.first_offset()
 }

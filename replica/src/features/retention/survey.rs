@@ -8,7 +8,8 @@ use graven_raft::{Index, Term};
 use crate::features::streams::table::Stream;
 use crate::offsets::LogOffset;
 
-/// The leader's inputs for measuring the bytes that count towards the log's size limit; see
+/// A snapshot of the leader's state, used to measure the log for retention by size. Only some
+/// records count towards the size limit: not those of dropped streams, for example. See
 /// [`crate::Replica::size_survey`].
 #[derive(Debug)]
 pub struct SizeSurvey {
@@ -18,9 +19,9 @@ pub struct SizeSurvey {
     pub(crate) keep_bytes: u64,
     /// The first offset that is neither trimmed nor expired.
     pub(crate) first_offset: LogOffset,
-    /// The offset up to which retention could trim now if all bytes counted towards the size limit.
-    /// `Excess::before` is capped at this offset, so that it stays valid if a stream that blocked
-    /// retention is dropped during the measurement.
+    /// The offset up to which retention could trim when the measurement began, if all bytes counted
+    /// towards the size limit. The measurement allows no trim beyond this offset. Its result thus
+    /// stays safe to use even if a stream that blocked retention is dropped in the meantime.
     pub(crate) before_max: LogOffset,
     /// The streams that follow the log's retention.
     pub(crate) streams: Vec<Arc<Stream>>,

@@ -1,8 +1,9 @@
-//! A scheduled batch: the scheduled records of one request, stored as one append to a hidden
-//! stream. The encoding is in `wal/FORMAT.md`.
+//! A scheduled batch: the scheduled records of one request. Until it is due, a batch is stored as
+//! one append to a *hidden stream*, an internal stream that clients cannot look up. The encoding is
+//! in `wal/FORMAT.md`.
 //!
-//! The append has empty payloads, and the batch is in its metadata. So a reader of the whole log
-//! does not mistake a batch for delivered records.
+//! A reader of the whole log still sees that append. So its payloads are empty and the batch is in
+//! its metadata, where the reader does not mistake it for delivered records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::features::streams::schedule::Key;
 use crate::features::streams::table::Stream;
 
 const VERSION: u8 = 1;
-/// Size of a batch's header: the version, the placement, the key and `bytes_before`.
+/// Size of a batch's header: the version, whether the records are partitioned by key, the due time,
+/// the serial number and `bytes_before`.
 const HEADER_BYTES: usize = 26;
 /// Maximum number of a batch's bytes that are stored in one record. With headers, such a record
 /// stays below 64 KiB, the most that older clients can read.
@@ -32,14 +34,14 @@ pub(crate) const OVERHEAD_BYTES: u64 = 256;
 pub(crate) struct ScheduledBatch {
     pub(crate) key: Key,
     pub(crate) placement: Placement,
-    /// The total size of the hidden stream's records before this batch. Trimming the stream up to
-    /// this batch requires this value.
+    /// The total size of all earlier records in the internal stream that stores this batch.
+    /// Trimming that stream up to this batch requires this value.
     pub(crate) bytes_before: u64,
     pub(crate) records: PackedRecords,
 }
 
 impl ScheduledBatch {
-    /// The bytes that the batch adds to its hidden stream.
+    /// The bytes that the batch adds to the internal stream that stores it.
     pub(crate) fn len_bytes(&self) -> u64 {
         (HEADER_BYTES + self.records.len_bytes()) as u64
     }
@@ -70,7 +72,7 @@ impl ScheduledBatch {
         decode_header(&group.first_record().borrowed_meta()).map(|(header, _)| header.key)
     }
 
-    /// Decodes an append to a hidden stream; `None` if it is malformed.
+    /// Decodes a batch from the append that stores it; `None` if the append is malformed.
     pub(crate) fn decode(group: &Group) -> Option<ScheduledBatch> {
         let meta = group.first_record().borrowed_meta();
         let (header, first) = decode_header(&meta)?;

@@ -1,5 +1,8 @@
-//! The leader's validation of requests to schedule records. A watermark keeps newly scheduled
-//! records from overtaking the records that the leader is already delivering.
+//! The leader's validation of requests to schedule records.
+//!
+//! The leader delivers records in order of due time, up to a time called the *watermark*. A newly
+//! scheduled record is never due before the watermark, so it cannot overtake records that are
+//! already being delivered.
 
 use std::sync::Arc;
 
@@ -21,11 +24,12 @@ const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled recor
 /// The latest allowed due time: the end of the year 9999, which is the latest time that a timestamp
 /// can express.
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
-/// Limits the effect of a fast leader clock on records that are scheduled with a delay. The delay
-/// is added to the leader's time, capped at this much after the time that a majority of the clocks
-/// has reached.
+/// How far the leader's clock is trusted to be ahead of the time that a majority of the clocks has
+/// reached. This limits the effect of a fast leader clock on records that are scheduled with a
+/// delay, because the delay counts from the leader's time.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// The key of the error detail that tells the caller to submit a [`CreateHidden`] first.
+/// The key of an error detail. It tells the caller to first submit a [`CreateHidden`], which
+/// creates the internal stream that stores the scheduled records.
 const NO_HIDDEN: &str = "schedule_of";
 
 /// The [step](crate::transactions::Step::Schedule) of a transaction that schedules records.
@@ -48,8 +52,8 @@ pub struct CreateHidden {
 }
 
 impl CreateHidden {
-    /// The command to submit before retrying, if `rejection` says that the hidden stream is
-    /// missing.
+    /// The command to submit before retrying, if `rejection` says that the internal stream for the
+    /// scheduled records does not exist yet.
     #[must_use]
     pub fn asked_by(rejection: &Rejection) -> Option<CreateHidden> {
         match rejection {
@@ -60,14 +64,14 @@ impl CreateHidden {
     }
 }
 
-/// The watermark: the due time up to which the leader's current round may deliver scheduled
-/// records. It is not replicated, because only the same leader accepts the deliveries of that
-/// round.
+/// The due time up to which the leader may deliver scheduled records. The leader sets a new
+/// watermark each time it looks for due records. The watermark is not replicated, because a
+/// delivery is valid only on the leader that planned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Watermark {
     pub(crate) time_ms: u64,
     pub(crate) term: u64,
-    /// Identifies the round of deliveries that set this watermark. Unique within one Raft term.
+    /// A serial number that distinguishes this watermark from the others of the same Raft term.
     pub(crate) token: u64,
     pub(crate) until: Tick,
 }
@@ -77,8 +81,8 @@ pub(crate) fn watermark_in_force(leader: &Leader<'_>) -> Option<Watermark> {
     features.schedule_watermark.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
 }
 
-/// Validates a request to schedule records. Returns the append that stores the records in the
-/// hidden stream, and the command that updates that stream's `Schedule`.
+/// Validates a request to schedule records. Returns the append that stores the records in an
+/// internal stream until they are due, and the command that updates that stream's `Schedule`.
 pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Result<(Group, Vec<u8>), Rejection> {
     let streams = &leader.tables.streams;
     let &Leader { now, time_ms, .. } = leader;
@@ -90,8 +94,8 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     let wanted_ms = due_ms(new.due, now, time_ms);
     check_due(wanted_ms, target.info.attributes.expires_ms)?;
 
-    // Check the limit and the quota first, so that no hidden stream is created for records that are
-    // refused.
+    // Check the limit and the quota first. A refused request must not cause the creation of
+    // `hidden`, the internal stream that stores the target's scheduled records.
     let hidden = streams.hidden_of(new.target);
     check_room(streams, by, hidden.map_or(0, |hidden| hidden.schedule().records), new.count)?;
     let Some(hidden) = hidden else {
@@ -115,8 +119,9 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     Ok((batch.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
-/// Checks the due time, the limit and the quota as [`admit`] does, for a stream that does not exist
-/// yet. `count` is the number of records to schedule.
+/// Validates a request to schedule `count` records for a stream that does not exist yet. Like
+/// [`admit`], checks the due time, the cluster's limit on scheduled records, and the client's
+/// quota.
 pub(crate) fn check_first(streams: &Streams, by: &Submitter, due_ms: u64, count: u64) -> Result<(), Rejection> {
     check_due(due_ms, None)?;
     Ok(check_room(streams, by, 0, count)?)
@@ -146,9 +151,11 @@ fn check_due(due_ms: u64, expires_ms: Option<u64>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that `count` new records fit the limit on scheduled records, and the client's quota. The
-/// client's usage is the larger of two numbers: the records in hidden streams that the client
-/// created, and `waiting`, the number of records already scheduled for the target stream.
+/// Checks that `count` new records fit the cluster's limit on scheduled records, and the client's
+/// quota. `waiting` is the number of records already scheduled for the target stream.
+///
+/// A stream's scheduled records are all charged to the client that first scheduled records for it.
+/// That may be another client, so this client's usage is taken to be at least `waiting`.
 fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;

@@ -88,7 +88,7 @@ impl Office {
         self.answer().is_ok()
     }
 
-    /// Lets `ms` pass, and runs some rounds.
+    /// Lets `ms` pass, and then delivers the scheduled records that are due, in 8 passes.
     fn run(&mut self, ms: u64) {
         self.node.pass(ms);
         for _ in 0..8 {

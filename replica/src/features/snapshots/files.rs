@@ -40,10 +40,10 @@ const FETCH_AGAIN_US: u64 = 500_000;
 /// files.
 pub const UPLOADS_MAX: usize = 16;
 
-/// The query that named snapshots make of the archive table.
+/// Tells where the gaps in the archive end. A new snapshot's offset must not lie before that point.
 pub(crate) trait ArchiveGaps {
-    /// The log offset from which the archive has every record, and still will once its pending
-    /// change is completed.
+    /// The log offset from which the archive has every record. If a change to the archive files is
+    /// in progress, the records that it will remove already count as missing.
     fn whole_from(&self) -> LogOffset;
 }
 
@@ -282,8 +282,8 @@ impl SnapshotFiles {
             return None;
         }
 
-        // Do not withdraw an upload while its file is being fetched: a slow download may still
-        // succeed.
+        // Do not give up on the snapshot while this leader is still downloading its file from a
+        // peer. A slow download may still succeed.
         let is_orphan = |id: u64| {
             let is_overdue = self.failing_since.get(&id).is_some_and(|since| now.since(*since) >= WITHDRAW_AFTER_US);
             is_overdue && self.fetching != Some(id)
@@ -341,8 +341,9 @@ pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, LogOffset)>
     Some((name.to_owned(), offset))
 }
 
-/// Builds a log entry that trims the records which a majority of the voters has covered with
-/// state-machine snapshots. Returns `None` if there is nothing new to trim.
+/// Builds a log entry that trims the records that the embedded state machine is done with. A record
+/// may go once a majority of the voters has a state-machine snapshot that includes it. Returns
+/// `None` if there is nothing new to trim.
 pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
         return None;

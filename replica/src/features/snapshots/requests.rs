@@ -45,7 +45,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to delete a named snapshot. The request is answered when the deletion is committed.
+    /// Proposes the deletion of the snapshot `name`. The request is answered when the deletion is
+    /// committed.
     pub fn drop_snapshot(&mut self, now: Now, request: RequestId, name: &str) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

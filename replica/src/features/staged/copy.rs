@@ -1,9 +1,10 @@
-//! The commit of a staged transaction: its batches are read back from the log, and appended to
-//! their streams.
+//! The commit of a Kafka transaction. Its batches were *staged*: written to the log, invisibly to
+//! readers. The commit reads them back and appends them to their streams, in one or more *parts*.
 //!
-//! The replica does no I/O, so its host takes a [`Progress`], lets a [`Copier`] read the next
-//! [`Part`], and submits the part with [`Replica::copy`]. A part is accepted only if the progress
-//! has not changed since the part was read, so concurrent and repeated copies cause no duplicates.
+//! The replica does no I/O, so its host does the reading. The host asks how far the commit has come
+//! ([`Progress`]), reads the next [`Part`] with a [`Copier`], and submits it with
+//! [`Replica::copy`]. A part is accepted only if the commit has not advanced since the part was
+//! read, so concurrent and repeated copies cause no duplicates.
 
 use graven_frame::Group;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
@@ -27,7 +28,8 @@ use crate::space::Demand;
 // Re-exported so that the import paths of earlier releases keep working.
 pub use crate::workers::copier::{Copier, CopyError};
 
-/// A transaction up to this size is copied in one entry.
+/// A transaction up to this size is committed by a single log entry, which appends all its records
+/// to their streams.
 pub(crate) const WHOLE_BYTES: u64 = 4 << 20;
 /// A transaction that is too large for one log entry is copied in entries of about this size, so
 /// that other appends can interleave.
@@ -58,9 +60,9 @@ impl Progress {
         }
     }
 
-    /// The `Progress` at which a client's commit request starts to read the staged records. If the
-    /// records are already being copied to their streams, the leader will refuse the request. The
-    /// result is then empty, so that nothing is read.
+    /// The position from which to read the transaction's records, for a client's commit request. If
+    /// the commit has already begun, the leader will refuse that request. The result then describes
+    /// no open transaction, so that nothing is read.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > Index::ZERO { Progress::of(&self.id, None) } else { self }
@@ -71,16 +73,17 @@ impl Progress {
 #[derive(Debug)]
 pub struct Part {
     pub(crate) from: Progress,
-    /// Log index of the last staged entry in this part, and the total size of the part's entries.
+    /// Log index of the last entry whose records are included.
     pub(crate) through: Index,
+    /// Total size of the log entries whose records are included.
     pub(crate) bytes: u64,
     pub(crate) groups: Vec<Group>,
 }
 
 impl Part {
-    /// Whether this part completes the transaction. A part larger than `WHOLE_BYTES` never does,
-    /// because its log entry has no room for the consumer groups' offsets. An additional, empty
-    /// part then completes the transaction.
+    /// Whether appending these records completes the transaction. The completing log entry must
+    /// also commit the transaction's consumer offsets. If the records exceed `WHOLE_BYTES`, those
+    /// offsets do not fit, so an additional, empty `Part` completes the transaction.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES
@@ -122,8 +125,9 @@ impl Replica {
     }
 }
 
-/// The precondition for copying a `Part`: the transaction's progress must still equal `from`. Also
-/// holds the resulting change to the transactional id's state.
+/// The precondition for appending some of a committing transaction's records to their streams: the
+/// commit must not have advanced since the records were read at position `from`. Also holds the
+/// resulting change to the transactional id's state.
 #[derive(Debug)]
 struct Condition {
     client: Option<(Claim, ProducerEpoch)>,

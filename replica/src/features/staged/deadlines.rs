@@ -30,16 +30,17 @@ pub(crate) struct Deadlines {
 #[derive(Debug, Clone, Copy)]
 struct UnloggedOutage {
     term: u64,
-    /// When the outage began.
+    /// When the cluster became unavailable for writes.
     since_ms: u64,
     /// When the leader of `term` first noticed the full disk.
     noticed_ms: u64,
 }
 
 impl Deadlines {
-    /// The current time for checking transaction deadlines, on a full disk, during an outage that
-    /// began at `since_ms`. Other outages stop this clock. Here, the time since this leader noticed
-    /// the full disk still counts, because an abort may be the only way to free space.
+    /// The time to compare with transaction deadlines while the disk is full. The cluster has been
+    /// unavailable for writes since `since_ms`. Such an outage normally does not count towards a
+    /// deadline. But the time since this leader noticed the full disk does count, because an abort
+    /// may be the only way to free space.
     fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
         self.unlogged.take_if(|outage| outage.term != term || outage.since_ms != since_ms);
         let outage = self.unlogged.get_or_insert(UnloggedOutage { term, since_ms, noticed_ms: time_ms });
@@ -70,8 +71,8 @@ impl Replica {
             (Some(Rejection::DiskFull), Some(since_ms)) => {
                 (Kind::RESERVE_COMMAND, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
-            // Abort no transaction yet: either the deadlines have not been extended for the last
-            // outage, or leadership is about to change.
+            // Abort no transaction yet. Either the cluster was just unavailable, and the leader has
+            // yet to extend the deadlines by that time, or leadership is about to change.
             _ => return None,
         };
 
@@ -81,8 +82,9 @@ impl Replica {
 
         let ids = tables.transactional_ids.latest();
         if kind == Kind::RESERVE_COMMAND {
-            // Records cannot be copied on a full disk. But a transaction whose streams are all
-            // dropped has nothing left to copy, so its commit can finish.
+            // A commit appends the transaction's records to their streams, which is impossible on a
+            // full disk. But if all those streams were dropped, nothing is left to append, so the
+            // commit can finish.
             let emptied = ids.unfinished().filter(|(_, row, open)| row.is_copying() && open.counts.is_empty());
             changes.extend(emptied.take(1).map(|(id, ..)| (id.to_owned(), Change::Commit)));
         } else if changes.is_empty()

@@ -15,7 +15,8 @@ use crate::features::groups::table::Committed;
 use crate::features::producers::ProducerEpoch;
 use crate::offsets::StreamOffset;
 
-/// The version field at the start of a `Staged` entry's body.
+/// The format version at the start of a `Staged` log entry, which holds records of an open
+/// transaction.
 const BODY_VERSION: u32 = 1;
 /// Size of a `Staged` entry's header: the version, the index of the previous staged entry, the
 /// length of the transactional id, and the number of batches.
@@ -50,8 +51,8 @@ pub(crate) enum Change {
         group: String,
         offsets: Vec<(u64, Committed)>,
     },
-    /// Records that the staged entries up to the log index `through` have been copied to their
-    /// streams. `bytes` is the size of the entries copied since the previous `Copied`.
+    /// The commit has copied the transaction's records to their streams, up to the log entry
+    /// `through`. `bytes` is the size of the entries copied since the previous `Copied`.
     Copied {
         through: Index,
         bytes: u64,
@@ -80,7 +81,8 @@ impl Changes {
     }
 }
 
-/// Whether the body of a `Cursor` or `Trim` entry has [`Changes`].
+/// Whether `body` holds [`Changes`] to transactional ids. The log entry's kind does not tell,
+/// because many tables share the kinds `Cursor` and `Trim`.
 pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
     body.starts_with(&TRANSACTIONAL_IDS_PREFIX)
 }
@@ -141,7 +143,7 @@ impl Staged {
 
 /// The header of a `Staged` entry's body.
 struct StagedHead {
-    /// See [`Staged::previous`].
+    /// Log index of the same transaction's previous `Staged` entry; see [`Staged::previous`].
     previous: Index,
     id_len: usize,
     /// The number of batches.

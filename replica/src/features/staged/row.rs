@@ -18,8 +18,8 @@ pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
 /// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one
 /// transactional id.
 const ROW_BYTES: usize = 192;
-/// Upper bound of the checkpoint size of one stream's entries in [`Row::sequences`] and
-/// [`Open::counts`].
+/// Upper bound of the checkpoint bytes for each stream that a producer writes to. It covers one map
+/// entry in [`Row::sequences`] and one in [`Open::counts`].
 pub(super) const STREAM_BYTES: usize = 144;
 
 /// The client that has created a transactional id.
@@ -34,8 +34,9 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The previous producer id and epoch. A producer that presents them is told the current epoch,
-    /// because either it is retrying its request for that epoch, or its transaction has timed out.
+    /// The previous producer id and epoch. A producer that presents them is told the current epoch.
+    /// Either it missed the answer that assigned the current epoch, or its transaction has timed
+    /// out.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
     /// When the transactional id entered its current state, measured on a clock that stops during
@@ -76,11 +77,12 @@ pub(crate) struct Open {
     pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
 }
 
-/// The position of a staged entry in the log.
+/// The position of a *staged* entry: a log entry that holds records of an open transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct EntryPosition {
     pub(super) index: Index,
-    /// The log offset of the first record after the staged entry, which itself takes no offsets.
+    /// The log's next record offset at this entry. The entry's own records have no offsets, because
+    /// they are not committed yet.
     pub(super) offset: LogOffset,
 }
 

@@ -27,7 +27,7 @@ use crate::tables::table::Table;
 /// Maximum size of the table in a checkpoint. Above this size, transactional ids without an open
 /// transaction are evicted, starting with the oldest ids of the client that uses the most space.
 pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of the part of this table that describes ids with an open transaction.
+/// Maximum total size of the transactional ids that have an open transaction.
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
 /// A transactional id without an open transaction is removed after this time, as in Kafka.
 const IDLE_MS_MAX: i64 = 7 * 86_400_000;
@@ -53,7 +53,8 @@ pub struct TransactionalIds {
     pub(crate) open_bytes: usize,
     pub(super) open_usage: Usage,
     idle: BTreeMap<Owner, IdleIds>,
-    /// The position of the first staged entry ([`Open::first`]) of each unfinished transaction.
+    /// For each unfinished transaction, the position of the first log entry with its records
+    /// ([`Open::first`]).
     firsts: SharedSet<EntryPosition>,
     staged_bytes: u64,
 }
@@ -98,8 +99,9 @@ impl TransactionalIds {
         self.firsts.first().map(|first| first.index)
     }
 
-    /// The offset from which the log must be kept for unfinished transactions. It is the log offset
-    /// of the first record after their oldest staged entry ([`TransactionalIds::first_needed`]).
+    /// The offset from which the log must be kept for unfinished transactions. It locates the
+    /// oldest log entry with their records ([`TransactionalIds::first_needed`]). That entry takes
+    /// no offsets, so this is the offset of the next record after it.
     pub(crate) fn held_offset(&self) -> Option<LogOffset> {
         self.firsts.first().map(|first| first.offset)
     }
@@ -132,7 +134,8 @@ impl TransactionalIds {
     /// Whether a transaction whose records are being copied to their streams may still need a
     /// staged entry at or before `index`.
     pub(crate) fn copies_from(&self, index: Index) -> bool {
-        // The index of the next uncopied entry is unknown, so assume that it is `copied + 1`.
+        // The commit has copied the records up to the log entry `copied` to their streams. The
+        // transaction's next entry is unknown, so assume that it is `copied + 1`.
         self.unfinished().any(|(.., open)| (Index(1)..index).contains(&open.copied) && open.copied < open.last)
     }
 
@@ -171,8 +174,9 @@ impl TransactionalIds {
                 let mut offsets = Vec::new();
                 for (&stream, &new) in &committed {
                     let Some(old) = staged.get(&stream) else { continue };
-                    // Drop the offset's metadata if it is longer than the staged metadata. The
-                    // transaction must not outgrow the size for which it was admitted.
+                    // The transaction must not outgrow the size for which it was admitted. So drop
+                    // the new consumer offset's metadata if it is longer than the metadata that it
+                    // replaces.
                     let text = if new.text.len() <= old.text.len() { new.text.clone() } else { String::new() };
                     offsets.push((stream, Committed { text, ..new.clone() }));
                 }
@@ -184,11 +188,12 @@ impl TransactionalIds {
         (!changes.is_empty()).then(|| Changes { time_ms: batch.time_ms, changes }.encode())
     }
 
-    /// The unfinished transactions that must finish before the end offsets of `streams` are
-    /// reported. Each is returned as a stream id and the index of the log entry that opened the
-    /// transaction. If `streams` maps a stream id to `true`, all transactions with records for that
-    /// stream count. Otherwise only those count that are being copied to their streams, or have
-    /// staged consumer offsets.
+    /// The transactions that must finish before the end offsets of `streams` are reported. Each is
+    /// returned as a stream id and the index of the log entry that opened the transaction.
+    ///
+    /// If `streams` maps a stream id to `true`, every unfinished transaction with records for that
+    /// stream is listed. If it maps the id to `false`, such a transaction is listed only if its
+    /// commit has begun, or if it includes consumer offsets.
     #[must_use]
     pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, Index)> {
         let mut awaited = BTreeSet::new();
@@ -241,8 +246,8 @@ impl TransactionalIds {
         self.rows.is_empty()
     }
 
-    /// The next time at which a transaction is aborted or an id is removed, in milliseconds since
-    /// 1970.
+    /// The next time at which a transaction times out or an unused transactional id expires, in
+    /// milliseconds since 1970.
     pub(crate) fn next_end(&self) -> Option<u64> {
         self.due.first().map(|(due_ms, _)| self.outages_ms.saturating_add_signed(*due_ms))
     }
@@ -392,8 +397,9 @@ impl TransactionalIds {
     }
 }
 
-/// The deadline of a transactional id, on the clock that stops during outages. `None` while the
-/// id's transaction is being copied to its streams.
+/// The time at which the transaction in `row` times out or, without an open transaction, its id
+/// expires. This time leaves out all periods in which the cluster was unavailable. `None` while the
+/// transaction is being committed.
 fn due_ms(row: &Row) -> Option<i64> {
     let wait_ms = if row.open().is_some() { row.timeout_ms.into() } else { IDLE_MS_MAX };
     (!row.is_copying()).then(|| row.since_ms.saturating_add(wait_ms))
@@ -410,7 +416,8 @@ fn void(row: &mut Row) {
     }
 }
 
-/// Removes the state about these dropped streams from a transactional id's `row`.
+/// Removes the sequence numbers and record counts of the dropped `streams` from a transactional
+/// id's `row`.
 fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
     row.sequences.retain(|stream, _| !streams.contains(stream));
     if let State::Open(open) = &mut row.state {
@@ -423,7 +430,7 @@ fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
 pub(crate) enum IdsEntry {
     /// Changes of transactional ids, with the index of their log entry.
     Changes(Index, Changes),
-    /// A `Staged` entry.
+    /// Batches of records that were added to the open transaction of the transactional id `id`.
     Staged { id: String, at: EntryPosition, bytes: u64, batches: Vec<ProducerBatch> },
     /// The length of a cluster outage, in milliseconds.
     Outage(u64),
@@ -501,8 +508,9 @@ impl Table for TransactionalIds {
 
         self.evict();
         if self.rows.is_empty() {
-            // Reset the outage total, because an empty table is omitted from checkpoints and must
-            // equal the table that a restart would load.
+            // Reset the accumulated cluster downtime, which serves only to postpone the rows'
+            // deadlines. An empty table is omitted from checkpoints, so it must equal the default
+            // table that a restart would load.
             self.outages_ms = 0;
         }
     }

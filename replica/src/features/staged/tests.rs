@@ -155,8 +155,8 @@ impl Shop {
         self.copy(Some(self.producer), self.read(&mut Copier::default()))
     }
 
-    /// Begins the commit: copies only the first staged entry to its stream, which decides the
-    /// transaction.
+    /// Begins the commit, but copies only the records of the transaction's first log entry to their
+    /// stream. After that, the transaction is certain to commit.
     fn decide(&mut self) {
         self.copy(Some(self.producer), self.read(&mut Copier::with_limits(0, 1, 2))).expect("open");
     }
@@ -294,8 +294,9 @@ fn a_delayed_commit_does_not_end_a_transaction_that_has_changed() {
 fn offsets_are_refused_if_a_rebalance_overtakes_them() {
     let mut shop = Shop::begun();
     let (now, offsets) = (shop.node.now, shop.offsets(5));
-    // Start a write, so that the offsets and the rebalance below both queue behind it. The leader
-    // then proposes the rebalance first, because it is a table command.
+    // Start a write, so that the offsets and the rebalance below both have to wait. The rebalance
+    // then overtakes the offsets: the leader proposes changes to groups before it serves the queue
+    // of appends, in which the offsets wait.
     shop.node.replica.append(REQUEST, batch(StreamHead::default(), 1, 300 << 10));
     shop.node.replica.flush(now);
     shop.node.replica.stage(now, REQUEST, claim(), offsets);

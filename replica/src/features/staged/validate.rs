@@ -30,8 +30,8 @@ use crate::space::Demand;
 use crate::space::reserve::Purpose;
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
-/// Limit on a transaction's [`Open::offsets_cost`]. The consumer offsets of a transaction must fit
-/// into one log entry together with the last part of the transaction's records.
+/// Limit on the size of a transaction's consumer offsets ([`Open::offsets_cost`]). They must fit
+/// into the log entry that completes the commit, together with the records in that entry.
 const OFFSETS_BYTES_MAX: usize = 2 << 20;
 
 /// A request in the leader's queue.
@@ -39,8 +39,8 @@ const OFFSETS_BYTES_MAX: usize = 2 << 20;
 pub(crate) struct QueuedAction {
     claim: Claim,
     action: Action,
-    /// For a request that stages offsets: the [`members_crc`] of the group when the request
-    /// arrived.
+    /// If the request adds a consumer group's offsets to the transaction: a checksum of that
+    /// group's members when the request arrived ([`members_crc`]).
     members: u32,
 }
 
@@ -72,9 +72,10 @@ impl Replica {
     /// Submits a request about a transactional id. The request is answered when its log entry is
     /// committed. The caller bounds the total size of queued requests.
     ///
-    /// Staged offsets are refused if their group's members change before the offsets reach the log.
-    /// A caller that has just checked the member's generation can thus rely on later members seeing
-    /// the offsets.
+    /// A request may add a consumer group's offsets to the transaction. It is refused if the
+    /// group's members change before the request reaches the log. So if the caller has just checked
+    /// the member's generation, accepted offsets precede the next rebalance, and later members see
+    /// them.
     pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = QueuedAction { claim, action, members };
@@ -107,8 +108,9 @@ impl Replica {
             Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
         };
 
-        // Charge the abort to the budget for reserved disk space. Once that budget is used up, a
-        // transaction is aborted only at its deadline, when many aborts share one log entry.
+        // On a full disk, only a limited number of commands may use the reserved space. Count the
+        // abort as one of them. If none are left, the transaction stays open until its deadline.
+        // Aborts at the deadline take less space, because many share one log entry.
         let Claim { id, by, .. } = &queued.claim;
         let is_granted =
             aborts && self.ctx.reserve.spend(by, Purpose::Others, id.len(), self.ctx.config.checkpoint_bytes).is_ok();

@@ -102,8 +102,9 @@ pub enum StreamCommand {
     /// Set the partitions and settings of the named stream. Only the leader proposes this command,
     /// after the commands that create the partitions.
     Topic(String, Topic),
-    /// Set the delivery state of a hidden stream, which holds scheduled records. Only the leader
-    /// proposes this command, as part of a transaction.
+    /// Update an internal stream that holds scheduled records: how many are waiting, when the next
+    /// is due, and how far delivery has come. Only the leader proposes this command, as part of a
+    /// transaction.
     Schedule {
         id: u64,
         schedule: Schedule,
@@ -256,8 +257,8 @@ pub fn encode_excluded(ms: u64) -> Vec<u8> {
     encode_commands(&[StreamCommand::Exclude(ms)])
 }
 
-/// The inverse of [`encode_excluded`]: the length of the outage in milliseconds. `None` if `body`
-/// is any other entry.
+/// Decodes an entry from [`encode_excluded`]. Returns how long the cluster was unavailable, in
+/// milliseconds; `None` if `body` is any other entry.
 pub(crate) fn excluded_ms(body: &[u8]) -> Option<u64> {
     let ms = <[u8; 8]>::try_from(body.get(9..)?).ok()?;
     let ms = u64::from_le_bytes(ms);

@@ -31,8 +31,9 @@ pub struct Mark {
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
     /// An upper bound of the log offset at which the stream's trimmed records end; 0 if it is
-    /// unknown. Only compacted streams store it. Other streams do not need it, because their first
-    /// kept append links to the last trimmed append.
+    /// unknown. It tells whether a reader that resumes at a log offset has missed records. Only
+    /// compacted streams store it. In other streams, the first kept append is always present, and
+    /// links to the last trimmed append.
     pub(crate) trimmed_end: LogOffset,
 }
 
@@ -78,12 +79,13 @@ struct Sample {
 pub(crate) struct Reading {
     /// The records before this offset may be trimmed.
     pub(crate) floor: StreamOffset,
-    /// Whether the leader should write the slowest cursor's current offset to the log, as a new
-    /// sample.
+    /// Whether the leader should write the slowest cursor's current offset to the log. The stream
+    /// uses these samples to tell how long ago its records were read.
     pub(crate) needs_sample: bool,
 }
 
-/// Number of times that the slowest cursor is sampled per retention period of [`Keep::AfterRead`].
+/// [`Keep::AfterRead`] keeps records for a period after they were read. To tell when that was, the
+/// leader logs the slowest cursor's offset this many times per period.
 const SAMPLES_PER_AGE: u64 = 4;
 pub(crate) const SAMPLES_MAX: usize = SAMPLES_PER_AGE as usize + 1;
 
@@ -123,15 +125,16 @@ impl Front {
         }
     }
 
-    /// The time at which the oldest sample of the slowest cursor's offset becomes older than the
-    /// [`Keep::AfterRead`] period. The records before that offset may then be trimmed.
+    /// The next time at which records may be trimmed under [`Keep::AfterRead`], which keeps them
+    /// for a period after they were read. That period counts from the oldest stored cursor
+    /// position.
     pub(super) fn replay_end_ms(&self) -> Option<u64> {
         let Keep::AfterRead(age) = self.retention.keep else { return None };
         Some(self.samples.first()?.time_ms.saturating_add(millis(age)))
     }
 
-    /// Subtracts an outage of `ms` milliseconds from the age of each stored sample of the slowest
-    /// cursor's offset.
+    /// Keeps already read records for `ms` milliseconds longer, to make up for a cluster outage.
+    /// This moves forward the stored times at which the records were read.
     pub(super) fn exclude_time(&mut self, ms: u64, now_ms: u64) {
         for sample in &mut self.samples {
             sample.time_ms = sample.time_ms.saturating_add(ms).min(now_ms.max(sample.time_ms));
@@ -147,8 +150,9 @@ impl Front {
     }
 
     /// The log position from which this stream keeps the log from being trimmed; `None` if the
-    /// stream needs no part of the log. A stream needs the log if it has its own retention setting.
-    /// It also does after a client's trim, until the leader has counted the removed bytes.
+    /// stream needs no part of the log. A stream needs the log in two cases: it has its own
+    /// retention setting, or a client has just trimmed it. In the second case, the leader must
+    /// still read the log to count the bytes that the trim removed.
     pub(super) fn pin(&self, info: &StreamInfo) -> Option<LogPosition> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
         (is_needed && !info.is_dropped && self.mark.offset < StreamOffset(info.next_offset)).then_some(self.mark.place)

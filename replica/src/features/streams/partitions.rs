@@ -20,8 +20,8 @@ pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Reje
     Ok(())
 }
 
-/// Fails if `stream` belongs to a topic with several partitions, because an append can close only
-/// its own stream.
+/// Checks that an append may close `stream`. Fails if the stream belongs to a topic with several
+/// partitions: they must be closed together, but an append closes only its own stream.
 pub(crate) fn check_single(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
     if stream.partitions() > 1 {
         let message = "an append cannot close a stream with several partitions; close it with a request of its own";

@@ -1,7 +1,7 @@
-//! The extent of a stream's compaction, for its readers.
+//! Tells a stream's readers up to which offsets compaction has removed records.
 //!
-//! The leader logs the [`Removals`] just before it announces the rewritten archive file. So a node
-//! that reads from the new file already knows which records are missing.
+//! Compaction rewrites an archive file. The leader logs the [`Removals`] just before it logs the
+//! new file. So a node that reads from the new file already knows which records are missing.
 
 use graven_protocol::archive::Compacted;
 use graven_raft::Index;

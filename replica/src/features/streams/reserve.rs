@@ -6,33 +6,37 @@ use super::table::{Stream, Streams};
 use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::space::reserve::{ReserveBudget, count};
 
-/// Maximum number of retention trims on a full disk that free less than a segment.
+/// Maximum number of small trims that retention may log until the full disk has room again. Trims
+/// are small if together they free less than a segment. Further small trims are postponed.
 const SMALL_TRIMS_MAX: usize = 64;
 
-/// On a full disk, the number of large retention trims is limited to the segment size divided by
-/// this number. A trim takes about 50 bytes in the log.
+/// Limits the large trims that retention may log until the full disk has room again: one trim for
+/// every this many bytes of the segment size. Trims are large if together they free at least a
+/// segment. A trim takes about 50 bytes in the log.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 
 /// Number of expired streams that one round of retention drops.
 const EXPIRED_AT_ONCE: usize = 16;
 
 impl ReserveBudget {
-    /// Keeps only the planned trims that justify using the reserved disk space. The others are
+    /// Chooses which of the planned `trims` to log on a full disk, and removes the rest. Logging a
+    /// trim uses up reserved disk space, so trims that free much are preferred. The rest are
     /// planned again later, so small trims accumulate until they free a segment.
     pub(crate) fn select(&mut self, trims: &mut Vec<PlannedTrim>, streams: &Streams, segment_bytes: u64) {
         let freed = |trim: &PlannedTrim| {
             streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
         };
-        // The trims count as large if they free a segment together. A full batch of trims also
-        // counts as large, because a trim that frees much may be waiting behind that batch.
+        // Large trims have their own allowance of the reserved space. The trims are large if
+        // together they free a segment. A batch of the maximum length is treated as large too: it
+        // must get through, because a later batch may hold a trim that frees much.
         let is_large = trims.iter().map(freed).sum::<u64>() >= segment_bytes || trims.len() >= STREAMS_AT_ONCE;
 
         let mut large_left = count(segment_bytes / SEGMENT_BYTES_PER_TRIM).saturating_sub(self.large_trims);
         trims.sort_by_key(|trim| std::cmp::Reverse(freed(trim)));
         for trim in std::mem::take(trims) {
             let Some(row) = streams.latest(trim.id) else { continue };
-            // A client's trim frees no space until the leader has moved the stream's `Mark` up to
-            // the new first offset.
+            // Whether this trim completes a trim that a client requested. The client's trim frees
+            // no space until the leader has logged the position of the stream's new first record.
             let is_requested = row.mark().offset < row.first_offset();
             let pins_log = Some(row.mark().place.offset_or_zero()) <= streams.first_kept();
 

@@ -44,7 +44,8 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// The stream offset after the last record that the fork inherits, in whole or in part.
+    /// The stream offset after the last record that the fork inherits. A fork can branch off in the
+    /// middle of a record; that record then counts as inherited.
     pub(crate) fn next_offset(&self) -> StreamOffset {
         self.end.0.saturating_add(u64::from(self.end.1 > 0))
     }
@@ -80,8 +81,8 @@ pub struct Stream {
     /// Number of appends, including trimmed ones.
     groups: u64,
     /// Skip-list state: the serial number and log position of each append that a future append may
-    /// link to, oldest first. If the newest append has the number n, the list holds n and each
-    /// number that results from clearing the lowest set bits of n one by one.
+    /// link to, oldest first. After 13 appends (binary 1101), these are the appends 8 (1000), 12
+    /// (1100) and 13: clearing the lowest set bit of a number gives the number before it.
     places: Vec<(u64, LogPosition)>,
     /// The number of records of the newest append; 0 if it is unknown.
     pub(crate) newest_count: u32,
@@ -106,14 +107,15 @@ struct Rare {
     producer_bytes: usize,
     /// The producer whose append closed the stream.
     closed_by: Option<Producer>,
-    /// The last ordering key given by an append. The next ordering key must be greater.
+    /// The newest ordering key. An append may carry such a key, and is refused unless its key is
+    /// greater than this one.
     order: String,
     sources: Vec<Limit>,
     /// The topic's partition count and settings. Set only in partition 0, and only if the topic has
     /// several partitions or any settings.
     topic: Option<Arc<Topic>>,
-    /// The delivery state of scheduled records. Set only in a hidden stream in which scheduled
-    /// records are waiting.
+    /// The count and delivery progress of waiting scheduled records. Set only if this is an
+    /// internal stream that holds such records for another stream.
     schedule: Option<Arc<Schedule>>,
     compaction: Option<Compaction>,
 }
@@ -177,8 +179,9 @@ impl Stream {
         &self.rare().sources
     }
 
-    /// The id of the stream to which the record just before `offset` was appended: this stream, or
-    /// one of its fork sources. Streams with the same origin have the same records before `offset`.
+    /// The id of the stream that originally received the record just before `offset`. That is this
+    /// stream, unless it inherited the record as a fork. If two streams return the same id, they
+    /// have the same records before `offset`.
     #[must_use]
     pub fn origin(&self, offset: StreamOffset) -> u64 {
         self.sources().iter().rfind(|limit| offset <= limit.end.0).map_or(self.info.id, |limit| limit.id)
@@ -264,9 +267,9 @@ impl Stream {
             let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
             let removals = self.removals();
             self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since, removals });
-            // Give a compacted stream a `Mark`, the log position of its oldest kept record. That
-            // position stops a trim of the log from removing offsets whose records were compacted
-            // away.
+            // Start tracking the log position of the stream's oldest kept record. The log must not
+            // be trimmed beyond it just to free space, even if compaction removes that record: a
+            // consumer may still resume at its offset.
             self.front.get_or_insert_default();
         }
     }
@@ -419,8 +422,8 @@ impl Stream {
         self.info.source = Some(source);
         self.highest_ms = parent.highest_ms;
 
-        // Put the source's last inherited append into the skip list as append number 0, so that the
-        // fork's appends link back into the source.
+        // Link the fork's appends back into the source. For this, the last append that the fork
+        // inherits becomes append number 0 in its skip list.
         let place = LogPosition(source.place);
         if place.is_some() {
             self.places.push((0, place));
@@ -543,8 +546,8 @@ impl Stream {
     }
 
     /// Approximate size in a checkpoint, charged against the stream table's limit. The size omits
-    /// the owner, the highest timestamp, compaction and the trim state, so that no trim or plain
-    /// append fails because the table is full.
+    /// the owner, the highest timestamp, compaction and the trim state. So it does not grow with a
+    /// trim, or with an append that only adds records, and those cannot fail on a full table.
     pub(crate) fn cost(&self) -> usize {
         let info = &self.info;
         let Rare { order, sources, producer_bytes, closed_by, .. } = self.rare();

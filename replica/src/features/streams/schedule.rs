@@ -1,5 +1,5 @@
-//! What the table of streams knows about [scheduled records](crate::scheduled): the hidden streams
-//! in which they wait.
+//! The stream table's state for [scheduled records](crate::scheduled). Until they are due, a
+//! stream's scheduled records wait in its *hidden stream*, which clients cannot look up.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::scheduled::HIDDEN_PREFIX;
@@ -9,7 +9,7 @@ use super::table::Streams;
 use crate::codec::{Fields, put_varint};
 use crate::effect::Rejection;
 
-/// The name of the hidden stream of the stream with the id `target`.
+/// The name of the internal stream that holds the scheduled records for the stream `target`.
 pub(crate) fn hidden_name(target: u64) -> String {
     format!("{HIDDEN_PREFIX}{target}")
 }
@@ -23,8 +23,8 @@ pub(crate) fn target_of(name: &str) -> Option<u64> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) due_ms: u64,
-    /// The batch's original offset in the hidden stream. It stays the same when compaction copies
-    /// the batch.
+    /// The offset at which the batch was first stored, in the internal stream where it waits. It
+    /// stays the same when the leader copies the batch to the end of the log to free old space.
     pub(crate) serial: u64,
 }
 

@@ -90,8 +90,8 @@ impl From<TableLimit> for Rejection {
             }
         };
 
-        // Do not add the error detail `limit`. Nodes would mistake it for a producer's sequence
-        // number.
+        // Do not add the error detail `limit`. In a `Conflict` error, that detail also carries a
+        // producer's last sequence number, and nodes would read it as such.
         Rejection::refused(ErrorCode::Conflict, message)
     }
 }
@@ -149,8 +149,8 @@ pub(crate) struct Summary {
     due: SharedSet<(u64, u64)>,
     /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
     pins: SharedSet<(LogPosition, u64)>,
-    /// The subset of `pins` that blocks the log's retention: streams that an admin created, and the
-    /// hidden streams of scheduled records.
+    /// The log position and id of each stream that blocks the log's retention. Of the streams in
+    /// `pins`, these are the ones that an admin created or that hold scheduled records.
     admin_pins: SharedSet<(LogPosition, u64)>,
     /// First offset and id of each stream whose records are kept until its cursors have read them.
     until_read: SharedSet<(StreamOffset, u64)>,
@@ -222,8 +222,9 @@ pub struct Streams {
     visible: Rows,
     /// Changes that readers cannot see yet, in log order.
     pending: VecDeque<Change>,
-    /// Changes of the stream id counter that skip ids and are not visible to readers yet. Each has
-    /// the log entry's index and the counter's new value.
+    /// Jumps of the stream id counter that readers cannot see yet, each with the log entry's index
+    /// and the counter's new value. The counter jumps after a disaster recovery, so that the ids of
+    /// lost streams are not reused.
     lifted: VecDeque<(Index, u64)>,
     pub(crate) summary: Summary,
     /// Index of the last log entry applied to `latest`.
@@ -247,7 +248,9 @@ struct Change {
 /// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
-    /// Name and expiry time of each dropped stream. Times are in milliseconds since the epoch.
+    /// The name of each dropped stream, and the time at which it was set to expire; `None` if it
+    /// had no expiry. The time, in milliseconds since the epoch, tells an expiry from a client's
+    /// drop.
     pub(crate) streams: Vec<(Arc<str>, Option<u64>)>,
     /// Number of dropped streams that are not listed, because the list had reached [`DROPPED_MAX`].
     pub(crate) more: usize,
@@ -274,7 +277,8 @@ impl Default for Streams {
 }
 
 impl Streams {
-    /// A cheap copy of both versions for reading, without the pending changes.
+    /// A cheap read-only copy of the table. It has the committed state and the latest state, but
+    /// not the list of changes between the two.
     pub(crate) fn share(&self) -> Streams {
         Streams {
             latest: self.latest.clone(),
@@ -321,8 +325,8 @@ impl Streams {
         let Some(row) = self.committed(id) else { return Vec::new() };
         let own = (!row.info.is_dropped).then(|| row.first_offset()..StreamOffset::MAX);
 
-        // Uncommitted forks can be ignored: a new fork inherits only records that its source still
-        // keeps.
+        // Uncommitted forks need no ranges of their own. A new fork inherits only records that its
+        // source still keeps, and those are in the result already.
         let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
         let inherited = forks.filter(|fork| !fork.info.is_dropped).filter_map(|fork| {
             let (offset, bytes) = fork.sources().iter().find(|limit| limit.id == id)?.end;
@@ -369,26 +373,27 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.offset_or_zero())
     }
 
-    /// Lists the admins' streams that need the log below the offset `limit`, each with the oldest
-    /// offset that it needs (as in [`Streams::first_kept`]), lowest first. Hidden streams are
-    /// listed too, although they block a trim only until their scheduled records are copied to the
-    /// end of the log.
+    /// Lists the streams that block the log's retention below the offset `limit`. Each comes with
+    /// the oldest offset that it needs (as in [`Streams::first_kept`]), lowest first. Only two
+    /// kinds of stream can block: those that an admin created, and the internal streams that hold
+    /// scheduled records. The latter block only until their records are copied to the end of the
+    /// log.
     pub(crate) fn kept_for_admin(&self, limit: LogOffset) -> impl Iterator<Item = (LogOffset, &Arc<Stream>)> {
         let pins = self.summary.admin_pins.iter().take_while(move |(place, _)| *place < LogPosition::of(limit));
         let kept = pins.filter_map(move |(place, id)| Some((place.offset_or_zero(), self.latest(*id)?)));
         kept.filter(move |(offset, _)| *offset < limit)
     }
 
-    /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also
-    /// keep the offsets that compaction has emptied, or a consumer at such an offset would get an
-    /// out-of-range error. Takes time linear in the number of streams.
+    /// The oldest log offset that must stay when the log is trimmed only to remove records that no
+    /// stream needs. Unlike [`Streams::first_kept`], this also protects the offsets of records that
+    /// compaction has removed. Otherwise a consumer at such an offset would get an out-of-range
+    /// error. Takes time linear in the number of streams.
     #[must_use]
     pub fn first_in_use(&self) -> Option<LogOffset> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
 
-        // If compaction has removed records of a stream, keep the whole log. Readers of topics
-        // resume at log offsets, and the stream's `Mark` does not say where in the log the removed
-        // records were.
+        // If compaction has removed records of a stream, keep the whole log. A reader of the topic
+        // may resume at the log offset of a removed record, and those offsets are not known here.
         let first_place =
             |row: &Arc<Stream>| if row.removals().is_some() { LogPosition::NONE } else { row.mark().place };
         let marks = with_gaps.filter(|row| row.mark().offset < row.next_offset()).map(first_place);
@@ -397,7 +402,7 @@ impl Streams {
 
     /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
-    /// `slowest` returns the offset of the slowest consumer of the stream with an id.
+    /// `slowest` takes a stream id, and returns the offset of that stream's slowest consumer.
     pub(crate) fn due(
         &self,
         time_ms: u64,
@@ -467,8 +472,8 @@ impl Streams {
         self.summary.ending.first().map(|(end, _)| *end)
     }
 
-    /// The next time after `after_ms` at which a stream's retention period for already read records
-    /// ends, so that some records may be trimmed.
+    /// Some streams keep records for a set period after all their consumers have read them. Returns
+    /// the next time after `after_ms` at which such a period ends, so that records may be trimmed.
     pub(crate) fn next_replay_end(&self, after_ms: u64) -> Option<u64> {
         self.summary.replays.range_from(&(after_ms.saturating_add(1), 0)).next().map(|(end, _)| *end)
     }

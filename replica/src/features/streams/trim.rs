@@ -35,7 +35,8 @@ pub struct DueStreams {
     /// The log's first offset. A trim of the log has removed all earlier records.
     pub log_first: LogOffset,
     pub(crate) expired: Vec<u64>,
-    /// See [`Replica::expired_before`](crate::Replica::expired_before).
+    /// The log offset before which the log's retention has expired the records; see
+    /// [`Replica::expired_before`](crate::Replica::expired_before).
     pub(crate) expired_before: LogOffset,
 }
 
@@ -54,7 +55,8 @@ pub(crate) struct PlannedTrim {
     /// this offset in the meantime.
     pub(crate) read: StreamOffset,
     pub(crate) mark: Mark,
-    /// Whether the position of the stream's slowest cursor is logged with the trim.
+    /// Whether to log the slowest cursor's current offset with the trim. The stream uses these
+    /// samples to tell how long ago its records were read.
     pub(crate) needs_sample: bool,
 }
 

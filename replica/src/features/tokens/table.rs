@@ -3,11 +3,19 @@
 //! The log contains only a digest of each token. A name refers to one token; to replace a token
 //! without interruption, first create a new token with another name.
 //!
-//! Tokens are stored in `Session` entries, like the minimum fencing token, because older backup
-//! software can read that kind of entry. The body, little-endian: version (4: 2), command (1: 1
-//! add, 2 revoke), role (1: 1 read, 2 append, 3 admin), length of the scope (2), creation time in
-//! milliseconds since the epoch (8), SHA-256 of the token (32), the scope as in a certificate's
-//! URI, name. The fields between command and name are zero for a revocation. Checkpoint format:
+//! Tokens are stored in `Session` log entries, because older backup software can read that kind of
+//! entry. (It holds the minimum fencing token too.) The body's fields, little-endian:
+//!
+//! - version (`u32`): always 2
+//! - command (`u8`): 1 for add, 2 for revoke
+//! - role (`u8`): 1 for read, 2 for append, 3 for admin
+//! - length of the scope (`u16`)
+//! - creation time in milliseconds since the epoch (`u64`)
+//! - SHA-256 of the token (32 bytes)
+//! - the scope, as in a certificate's URI
+//! - the name
+//!
+//! In a revocation, the fields between command and name are zero. Checkpoint format:
 //! `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;

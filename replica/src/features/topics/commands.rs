@@ -112,9 +112,9 @@ pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<
     }
 }
 
-/// The command that drops a stream whose time to live has expired. For a topic, the command
-/// restarts the time to live instead if another partition was used after partition 0, or if
-/// scheduled records wait for the topic.
+/// The command that drops a stream whose time to live has expired. A topic's time to live is
+/// tracked only in partition 0, so the topic may still be in use. The command restarts the time to
+/// live instead if another partition was used more recently, or if scheduled records are waiting.
 pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
     let is_used = streams.latest(id).is_some_and(|first| {
         let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);

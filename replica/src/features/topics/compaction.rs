@@ -1,8 +1,8 @@
 //! Turns the compaction of a topic's partitions on and off.
 //!
-//! Compaction is enabled only by a request that asks for it or changes `cleanup.policy`, never by a
-//! value that is already stored. Earlier versions stored the value `compact` but promised to keep
-//! all records.
+//! Compaction is enabled only by a request that asks for it or changes the setting
+//! `cleanup.policy`. It is not enough that a topic already has `cleanup.policy=compact`, because
+//! earlier versions accepted that setting but promised to keep all records.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::archive::{CLEANUP_POLICY, asks_for_compaction, cleanup_policy};
@@ -24,8 +24,9 @@ pub(crate) fn change_of(first: &Stream, is_on: bool) -> ChangeTopic {
     ChangeTopic { id: first.info.id, settings: Some(settings), ..ChangeTopic::default() }
 }
 
-/// The compaction commands to log after the commands that create or change a topic. `asked`, if
-/// set, overrides the topic's settings.
+/// Builds the commands that turn compaction on or off for each partition. They must follow
+/// `commands`, which create or change a topic. `asked` is set if the client explicitly asked to
+/// turn compaction on or off; it overrides the topic's settings.
 pub(crate) fn commands_after(
     commands: &[StreamCommand],
     streams: &Streams,

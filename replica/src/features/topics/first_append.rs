@@ -63,7 +63,8 @@ impl Replica {
             return self.ctx.admit(Demand::Data(frame_len), frame_len);
         };
         scheduled::check_first(&self.tables.streams, by, scheduled::due_ms(due, now, now_ms), count.into())?;
-        // Scheduled records wait in a second, hidden stream.
+        // Two streams must fit: the requested one, and an internal one that holds the scheduled
+        // records until they are due.
         check_room(&self.tables.streams, by, 2)?;
         self.ctx.admit(Demand::Deferred(frame_len), frame_len)
     }

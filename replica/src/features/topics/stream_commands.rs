@@ -38,9 +38,9 @@ use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
 
-/// Once a log entry has this many commands for requests, or this many for expiries, no more of that
-/// kind are added. With the longest names, this many commands take 400 KiB. A request about a topic
-/// has a command for each partition.
+/// A log entry takes no more client requests once they have added this many commands. The same
+/// limit applies separately to the commands for expired streams. With the longest names, this many
+/// commands take 400 KiB. A request about a topic has a command for each partition.
 const COMMANDS_MAX: usize = 512;
 /// The bytes that each partition adds to a command for a topic.
 const PARTITION_BYTES: usize = 25;
@@ -78,8 +78,8 @@ impl Command for StreamCommand {
 
     fn demand(&self) -> Demand {
         match self {
-            // Admit a new stream like a consumer's output, because a work queue may need a stream
-            // for its dead letters.
+            // A new stream may use the disk space that is set aside for consumers' output, because
+            // a work queue may need a stream for its dead letters.
             StreamCommand::Create(_) => Demand::Output(COMMAND_BYTES_MAX),
             StreamCommand::Drop(_) => Demand::Owed,
             _ => Demand::COMMAND,
@@ -263,9 +263,9 @@ impl StreamQueue {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
         let Leader { ctx, tables, time_ms, .. } = leader;
         let slowest = Slowest::new(&tables.streams, tables.stream_cursors.latest());
-        // While an outage is not yet excluded from all streams' timers, evaluate retention as of
-        // the outage's start. Otherwise the outage would shorten the time in which read records can
-        // be replayed.
+        // Some streams keep records for a period after they were read, and time in which the
+        // cluster was unavailable must not count. Until the leader has extended these periods in
+        // all streams, evaluate retention as of the outage's start.
         let replay_ms = tables.outages.latest().unfinished_since().map_or(*time_ms, |since| since.min(*time_ms));
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
             tables.streams.latest(id).is_some_and(|row| {
@@ -374,7 +374,8 @@ impl Queue for StreamQueue {
     }
 }
 
-/// Checks that the table, and the share of `by`, have room for `count` new streams.
+/// Checks that `count` new streams fit into the stream table, and into the quota of the client
+/// `by`.
 pub(super) fn check_room(streams: &Streams, by: &Submitter, count: usize) -> Result<(), Rejection> {
     Validator::new(streams).grow(by, count, count * COMMAND_BYTES_MAX)
 }

@@ -25,7 +25,8 @@ const STAMP_VERSION: u32 = 256;
 pub struct Attempt {
     /// The id of the client's session, or the digest of the transaction's idempotency key.
     pub session: u64,
-    /// The sequence number within the session, or the digest of the transaction's content.
+    /// With a session: the transaction's sequence number in it. With an idempotency key: the digest
+    /// of the transaction's content.
     pub sequence: u64,
 }
 
@@ -73,14 +74,15 @@ impl Stamp {
         [[STAMP_VERSION, self.steps].map(u32::to_le_bytes).concat(), numbers.map(u64::to_le_bytes).concat()].concat()
     }
 
-    /// The append result that the session table stores for this transaction. The result's field for
-    /// the number of records holds the number of steps instead.
+    /// The result that the session table stores for this transaction, to answer retries. It has the
+    /// form of an append's result, but `count` is the number of the transaction's changes and
+    /// conditions (its steps), not of records.
     pub(crate) fn placed(self, entry: &Header) -> Placed {
         let Header { timestamp_ms, base_offset, .. } = *entry;
         let index = Index(entry.index);
-        // A session's sequence numbers serve both appends and transactions, so mark this result as
-        // a transaction's. No mark is needed with an idempotency key, because appends and
-        // transactions never share a key.
+        // Appends and transactions share a session's sequence numbers, so a retry must be able to
+        // tell which of them used a number. `TRANSACTION_TERM`, which is no real Raft term, marks a
+        // transaction. An idempotency key needs no mark, because the two never share a key.
         let term = if has_key(&self.attempt.as_group()) { entry.term } else { Placed::TRANSACTION_TERM };
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }
     }

@@ -78,12 +78,12 @@ pub enum Step {
     Refuse(Failure),
 }
 
-/// Extends a transaction with a precondition and commands for a replicated table that has no
-/// variant in `Step`.
+/// Lets another feature add its own precondition and commands to a transaction. It is for changes
+/// to replicated tables that the transaction's regular operations (`Step`) cannot express.
 pub(crate) trait Extension: Debug + Send {
-    /// Checks the extension's precondition before the transaction's steps are validated. The method
-    /// may add or remove steps. Returns commands for the transaction's log entry, each encoded like
-    /// the body of a `Cursor` entry.
+    /// Checks the additional precondition, before the transaction's own steps are validated. The
+    /// method may add or remove steps. Returns additional commands for the transaction's log entry,
+    /// each encoded like the body of a `Cursor` entry.
     fn validate(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
 
     /// What the transaction needs disk space for.
@@ -95,13 +95,13 @@ pub(crate) trait Extension: Debug + Send {
 /// The answer to a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Transacted {
-    /// This request has committed the transaction.
+    /// The transaction was committed by this attempt, not by an earlier one.
     Committed(Effects),
     /// An earlier attempt has already committed the transaction, in the log entry with this index;
     /// see [`entry::effects_of`].
     Repeated(Index),
-    /// The transaction was cancelled: an earlier, empty transaction has used up the same sequence
-    /// number.
+    /// The transaction was cancelled, and can never commit. A client cancels a transaction by
+    /// committing an empty one with the same sequence number, which uses that number up.
     Cancelled,
 }
 

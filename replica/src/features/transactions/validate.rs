@@ -118,8 +118,8 @@ impl Replica {
     }
 
     /// Validates a transaction. Returns its log entry, if an entry is needed, and the answer for
-    /// the client. The transaction's appends are applied to the stream table even if a later check
-    /// fails.
+    /// the client. Validation applies the transaction's appends to the stream table, so the caller
+    /// must undo them after an error.
     fn draft_transaction(
         &mut self,
         now: Now,

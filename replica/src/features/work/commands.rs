@@ -42,7 +42,8 @@ pub struct StreamCursorQueue {
     /// for.
     waiting: Waiting<(Submitter, Queued, Order)>,
     rotation: Rotation,
-    /// The highest stream id that this leader has checked for [`inherited_cursors`].
+    /// The highest stream id for which this leader has checked whether it is a new partition that
+    /// needs copies of its topic's cursors ([`inherited_cursors`]).
     known_id: u64,
 }
 
@@ -66,8 +67,9 @@ impl Command for CursorCommand {
 
 /// Validates a change of the cursor `name`, as far as that is possible without the cursor table.
 fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
-    // Accept group names too, because a consumer group's cursors have the group's name. `Validator`
-    // refuses to create a cursor with such a name.
+    // A consumer group's cursors have the group's name, which need not be a valid cursor name. So
+    // `Set` and `Drop` accept group names too, but only for existing cursors: `Validator` checks
+    // the name of each new cursor.
     if !(matches!(change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(name)) {
         check_name(name)?;
     }
@@ -161,8 +163,8 @@ impl Queue for StreamCursorQueue {
     }
 
     fn deposed(&mut self) -> Vec<RequestId> {
-        // This node is no longer the leader, so the ids of uncommitted streams may be reassigned.
-        // Check all streams again when it next leads.
+        // This node has lost leadership, so the ids of uncommitted streams may be reassigned. When
+        // it next leads, it must check all streams again for new partitions that need cursors.
         self.known_id = 0;
         Vec::new()
     }
@@ -211,10 +213,11 @@ pub(super) struct Trial<'a> {
     commands: Vec<CursorCommand>,
 }
 
-/// A request that has run in a [`Trial`], with its answer.
+/// A request and its answer, computed by a dry run on copies of the cursors ([`Trial`]).
 pub(super) struct Answered {
     request: RequestId,
-    /// The range of the request's commands among those of the trial.
+    /// The positions of this request's commands in `Trial::commands`, the list for the whole log
+    /// entry.
     commands: Range<usize>,
     answer: Result<Answer, Rejection>,
 }
@@ -242,7 +245,8 @@ impl<'a> Trial<'a> {
         self.touched.get(key).map_or_else(|| self.validator.room.latest.get(key), Option::as_ref)
     }
 
-    /// Validates a command against its cursor's state in this trial; see [`Validator::admit`].
+    /// Validates a command against its cursor, as changed by the commands that have run so far; see
+    /// [`Validator::admit`].
     pub(super) fn admit(&mut self, by: &Submitter, command: &mut CursorCommand) -> Result<(), Rejection> {
         let latest = self.validator.room.latest;
         let row = self.touched.get(&command.key).map_or_else(|| latest.get(&command.key), Option::as_ref);
@@ -329,8 +333,9 @@ impl Validator<'_> {
         let streams = &self.tables.streams;
         let latest =
             streams.latest(command.key.0).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
-        // Workers are given only committed records. Cursor moves are checked against the end of the
-        // log instead, because a reader on another node may be ahead of this node.
+        // `readable` is the end of the committed records; workers are given only those. Cursor
+        // moves are checked against `latest`, which includes uncommitted records, because a reader
+        // on another node may be ahead of this node.
         let readable = streams.get(command.key.0).map_or(StreamOffset::ZERO, |stream| stream.next_offset());
 
         let creates = row.is_none() && command.creates_at().is_some();

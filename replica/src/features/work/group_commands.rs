@@ -28,13 +28,14 @@ const COMMAND_BYTES_MAX: usize = 2 * MEMBERS_BYTES_MAX;
 /// consumer group does not expire.
 const REFRESH_MS: u64 = 3_600_000;
 
-/// Commands for consumer groups that are not in the log yet.
+/// The queue of consumer group commands that wait to be written to the log.
 #[derive(Debug, Default)]
 pub struct GroupQueue {
     waiting: Waiting<(Submitter, GroupCommand)>,
 }
 
-/// What the commands of groups need to know of the offsets that open transactions have staged.
+/// Access to *staged* offsets: consumer group offsets that are part of an open transaction, and
+/// take effect when it commits.
 pub(crate) trait StagedOffsets {
     fn has_staged_offsets(&self, group: &str) -> bool;
     /// Builds the command that overwrites the offsets staged by open transactions with the offsets

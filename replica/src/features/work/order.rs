@@ -2,8 +2,9 @@
 //!
 //! Invariants of an ordered [`WorkQueue`]:
 //!
-//! - A worker's take request leases the first unfinished records, and only if no lease is running.
-//!   It invalidates all earlier lease ids (holds), so at most one lease is valid.
+//! - A worker's request for records (a *take*) leases the first unfinished records, and only if no
+//!   lease is running. The take also invalidates the ids of expired leases, so that their workers
+//!   cannot report late. So at most one lease is valid.
 //! - A record is acknowledged only together with or after all earlier records, except those that
 //!   have failed permanently.
 //! - A record that has failed permanently blocks later takes until it has been moved to
@@ -118,8 +119,8 @@ impl Trial<'_> {
 }
 
 impl WorkQueue {
-    /// The queue's delivery order; `None` until a worker first takes records. While the feature
-    /// level is below [`ORDERED_LEVEL`], takes do not log an order.
+    /// The queue's delivery order; `None` until a worker first asks for records. Below the feature
+    /// level [`ORDERED_LEVEL`] no order is logged, so a queue with workers defaults to `Any`.
     pub(super) fn order(&self) -> Option<Order> {
         self.decided.or(self.has_workers.then_some(Order::Any))
     }
@@ -137,9 +138,9 @@ impl WorkQueue {
         self.is_ordered() && self.blocking().next().is_some_and(|(_, delivery)| delivery.is_failed())
     }
 
-    /// The unfinished records that block the delivery of later records. Trimmed records do not
-    /// block. Otherwise the queue could stall forever, with retention trimming more records while
-    /// each dead letter is being moved.
+    /// The unfinished records that block the delivery of later records. Trimmed records become dead
+    /// letters, but do not block. Otherwise the queue could stall forever: while it waits for one
+    /// dead letter to be moved, retention could trim more records and so create the next.
     fn blocking(&self) -> impl Iterator<Item = (&StreamOffset, &Delivery)> {
         self.unfinished.iter().filter(|(_, delivery)| !(delivery.is_failed() && delivery.error == TRIMMED))
     }

@@ -5,10 +5,11 @@
 //! the next take notices an expired lease. Times come from the logged commands, so every node
 //! computes the same state, and a change of leader affects no lease.
 //!
-//! A record that kills its worker also ends the leases of the worker's other records, and the queue
-//! cannot tell which leases belong to one process. So if the lease of a record's last attempt
-//! expires while it overlaps other leases, the attempt is *excused*: it does not count, and is
-//! repeated while the queue gives out nothing else.
+//! Processing one record may crash a worker, and then all leases of that worker expire. The queue
+//! cannot tell which record was at fault, or which leases belong to one process. So when a record's
+//! final allowed attempt expires, the queue checks whether other leases ran at the same time. If
+//! so, the attempt is *excused*: it does not count, and is repeated while the queue gives out
+//! nothing else.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,8 +32,9 @@ pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
 pub const TRIMMED: &str = "trimmed before it was handled";
 /// The error text for a record whose lease expired before the worker reported a result.
 const LEASE_ENDED: &str = "the lease ended";
-/// The error text that marks a record as waiting to be retried in isolation, because its last
-/// attempt did not count.
+/// The error text of a record that waits to be retried alone. Its lease expired on the final
+/// allowed attempt, possibly because of another record. The queue recognises this state by
+/// comparing the error text.
 const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
 /// The error text that marks a leased record whose last attempt is being repeated in isolation.
 const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
@@ -111,11 +113,13 @@ pub enum State {
     },
 }
 
-/// The policy for a record whose last allowed attempt ends by lease expiry while other leases were
-/// running. Another record may have crashed the worker.
+/// What to do if a record's lease expires on its final allowed attempt, while other records were
+/// leased too. The record may not be at fault: processing one of the others may have crashed the
+/// worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blame {
-    /// The record becomes a dead letter. This policy is used only below feature level 9.
+    /// The expired attempt counts, even if another record was at fault, so its record becomes a
+    /// dead letter. This policy is used only below feature level 9.
     Shared,
     /// The record gets another attempt, during which the queue delivers no other record.
     Isolated,
@@ -131,8 +135,8 @@ pub(super) enum Turn<K> {
 }
 
 impl<K> Turn<K> {
-    /// Determines the `Turn` from the unfinished records of one queue, or of all partitions of a
-    /// topic.
+    /// Determines which records may be delivered now: any, only one, or none. `records` are the
+    /// unfinished records of one queue, or of all partitions of a topic.
     pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
         let mut leased = records
             .clone()
@@ -164,9 +168,10 @@ impl TimeSpan {
     }
 }
 
-/// The time span covered by the expired leases among `records`; `None` unless several leases
-/// overlap that span. A lease that overlaps the span may belong to the same crashed worker, even if
-/// it has not expired yet.
+/// The time span in which a worker may have crashed while it held several leases. It is the span
+/// that the expired leases among `records` cover. Any lease that overlaps it may belong to that
+/// worker, even if it has not expired yet. `None` if fewer than two leases overlap the span,
+/// because there is then no doubt which record to blame.
 pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<TimeSpan> {
     let expired = records.clone().filter(|delivery| delivery.has_expired(now_ms));
     let spans = expired.map(|delivery| TimeSpan { since_ms: delivery.since_ms, until_ms: delivery.until_ms });
@@ -228,7 +233,8 @@ impl Delivery {
         self.retry_ms.saturating_mul(1 << failures.min(32)).min(DELAY_MS_MAX)
     }
 
-    /// Leases the record to the worker of `terms`, under the lease id `hold`.
+    /// Leases the record to a worker, under the lease id `hold`. `terms` holds the worker's name
+    /// and retry policy.
     fn lease(&mut self, hold: u64, terms: &Terms, span: TimeSpan) {
         self.state = State::Held;
         self.hold = hold;
@@ -268,8 +274,9 @@ impl Delivery {
         }
     }
 
-    /// Marks the current lease so that its expiry will not count as a failed attempt. A lease of a
-    /// batch needs no mark, because its expiry never counts.
+    /// Marks the current lease so that its expiry will not count as a failed attempt. A record that
+    /// was leased together with others needs no mark. Its expiry never counts, because any of those
+    /// records may be at fault.
     fn excuse(&mut self) {
         if !self.is_in_batch {
             self.is_in_batch = true;
@@ -277,9 +284,10 @@ impl Delivery {
         }
     }
 
-    /// Whether the current lease may expire without counting as a failed attempt. The checkpoint
-    /// format has no flag for this state. It is encoded by setting both `is_suspect` and
-    /// `is_in_batch`, a combination that cannot otherwise occur.
+    /// Whether the current lease may expire without counting as a failed attempt, because an outage
+    /// or another record may be the cause. The checkpoint format has no flag for this state, so two
+    /// other flags encode it. They are never both set otherwise: a record that has failed before
+    /// (`is_suspect`) is not leased together with others (`is_in_batch`).
     fn is_excused(&self) -> bool {
         self.is_in_batch && self.is_suspect
     }
@@ -399,8 +407,9 @@ impl WorkQueue {
             if turn != Turn::Any {
                 RUNS_ALONE.clone_into(&mut delivery.error);
             } else if blame == Blame::Isolated && delivery.error == RUNS_ALONE {
-                // The worker released the record during its isolated attempt, so clear the
-                // isolation mark.
+                // The record was being retried alone, but its worker released it. This is an
+                // ordinary lease, so replace the error text `RUNS_ALONE`, which would pause the
+                // queue.
                 LEASE_ENDED.clone_into(&mut delivery.error);
             }
             taken.push((offset, delivery.failures + 1));
@@ -430,8 +439,9 @@ impl WorkQueue {
         self.next = next;
     }
 
-    /// Finds the records on their last attempt whose leases overlap `span` (see [`shared_span`]).
-    /// Marks them so that an expiry of the lease does not count as a failed attempt.
+    /// Protects the records on their final attempt whose leases overlap `span`: if such a lease
+    /// expires, the attempt does not count. A worker may have crashed during `span` because of
+    /// another record (see [`shared_span`]).
     fn excuse_last_attempts(&mut self, span: TimeSpan) {
         for delivery in self.unfinished.values_mut().filter(|delivery| delivery.overlaps(span)) {
             if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
@@ -440,8 +450,9 @@ impl WorkQueue {
         }
     }
 
-    /// Ends the expired leases without leasing any record. `span` is the [`shared_span`] of all
-    /// partitions of a topic, or empty.
+    /// Ends the expired leases without leasing any record. A record's final attempt does not count
+    /// if its lease overlaps `span`, the time in which another record may have crashed the worker.
+    /// `span` is computed by [`shared_span`] over all partitions of a topic, and may be empty.
     pub(crate) fn end_leases(&mut self, span: TimeSpan, clock: &mut Clock<'_>) {
         self.excuse_last_attempts(span);
         self.notice_losses(StreamOffset::ZERO, clock);

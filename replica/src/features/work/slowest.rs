@@ -68,9 +68,10 @@ impl<'a> Slowest<'a> {
         by_topic
     }
 
-    /// Whether several work queues write to the dead letter stream `letters`, and only some of them
-    /// have a cursor on that stream yet. The stream must not be trimmed then, because the existing
-    /// cursors also advance past the dead letters of the other queues.
+    /// Whether the dead letter stream `letters` must wait for a queue to reprocess its dead
+    /// letters. Several work queues can share that stream, and each reprocesses its own dead
+    /// letters with a cursor there, skipping the others. If only some of the queues have a cursor
+    /// yet, a trim up to those cursors would delete dead letters of the rest.
     fn awaits_redrive(&self, letters: &Stream) -> bool {
         // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
         // N`.
@@ -84,7 +85,7 @@ impl<'a> Slowest<'a> {
 /// Checks that `by` may create or advance the cursor `name`.
 ///
 /// If the stream deletes records once they are read, a read-only caller may move only its own
-/// cursors, and may create a cursor only if the stream already has one.
+/// cursors. Nor may it create the stream's first cursor, because that would let the deletion begin.
 pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name: &str) -> Result<(), Rejection> {
     if by.may_consume || !tables.streams.latest(stream).is_some_and(|row| row.is_kept_until_read()) {
         return Ok(());

@@ -1,10 +1,12 @@
 //! The cursors of all streams; each is a [`WorkQueue`].
 //!
-//! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
-//! `Batch` in bincode's standard encoding. Checkpoint format: `snapshot/FORMAT.md`.
+//! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a time
+//! and a list of commands (`Batch`) in bincode's standard encoding. Checkpoint format:
+//! `snapshot/FORMAT.md`.
 //!
-//! An entry that drops a stream hides its cursors at once. If they are many, each node frees them
-//! in steps, at its own pace. Neither commands nor checkpoints depend on how far it has come.
+//! When a stream is dropped, its cursors become invisible at once. If there are many, each node
+//! frees their memory gradually, at its own pace. This cleanup affects neither commands nor
+//! checkpoints.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -77,23 +79,24 @@ pub enum CursorChange {
     },
     Retry(Vec<StreamOffset>),
     Moved(u64),
-    /// Like `Take`, but retries a record in isolation before making it a dead letter, if a
-    /// different record may have crashed the worker. The leader logs this command in place of
-    /// `Take`.
+    /// Like `Take`, but gives a record one more attempt, alone, if its final attempt expired while
+    /// other records were leased. One of those may have crashed the worker, and a retry alone shows
+    /// whether this record is at fault. The leader logs this command in place of `Take`.
     TakeIsolating {
         terms: Terms,
         first: StreamOffset,
         end: StreamOffset,
     },
-    /// Takes the cursor over from the consumer group with the same name, until the group's next
-    /// commit. Only the leader proposes this command.
+    /// Marks the cursor as used by a non-Kafka consumer. The Kafka consumer group that has the
+    /// cursor's name then loses the cursor, until its next commit. Only the leader proposes this
+    /// command.
     Claim,
     /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. The command
     /// applies to all cursors. Only the leader proposes it.
     Outage(u64),
-    /// Ends the expired leases. `since_ms..until_ms` is a time span in which leases of several
-    /// partitions of the topic overlapped. A record's last attempt does not count as a failure if
-    /// its lease overlaps that span. Only the leader proposes this command.
+    /// Ends the expired leases. During `since_ms..until_ms`, several records of the topic were
+    /// leased, and any of them may have crashed the worker. So a record's final attempt does not
+    /// count as a failure if its lease overlaps that span. Only the leader proposes this command.
     EndLeases {
         since_ms: u64,
         until_ms: u64,
@@ -257,7 +260,7 @@ pub struct StreamCursors {
     pub(crate) usage: Usage,
     /// The cursors that have failed records which are not yet moved to the dead letter stream.
     failing: SharedSet<CursorKey>,
-    /// The cursors that have unfinished records.
+    /// The cursors of work queues that have given out records which are not acknowledged yet.
     busy: SharedSet<CursorKey>,
     groups: ConsumerGroups,
     /// The ids of dropped streams whose cursors are not all freed yet.
@@ -325,12 +328,15 @@ impl StreamCursors {
         (group.offsets.get(&stream)?.cursor == row.offset() && !row.has_workers).then_some(group)
     }
 
-    /// Whether any group or lease has a timeout that an outage could affect.
+    /// Whether any consumer group or worker's lease can expire. Such timeouts must be adjusted
+    /// after a cluster outage.
     pub(crate) fn has_timeouts(&self) -> bool {
         self.groups.next_end().is_some() || !self.busy.is_empty()
     }
 
-    /// The cursors that have unfinished records and lie in the key range of `part`.
+    /// The cursors that `part` covers and whose workers have unacknowledged records. After a
+    /// cluster outage, timeouts may be adjusted in several log entries (*parts*), each for a range
+    /// of cursors.
     pub(crate) fn busy_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = (&'a CursorKey, &'a WorkQueue)> {
         let later = part.first_cursor().into_iter().flat_map(|first| self.busy.range_from(first));
         let covered = later.take_while(|key| part.ends_after(&Position::Cursor((*key).clone())));

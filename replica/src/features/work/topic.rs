@@ -1,4 +1,4 @@
-//! Requests for a cursor name in all partitions of a topic.
+//! Requests that act on a named cursor in all partitions of a topic at once.
 //!
 //! The table knows only the cursors of single streams. The leader translates a request into
 //! commands for the partitions, all in one entry. Together, the cursors behave as one queue:
@@ -6,10 +6,13 @@
 //! - The cursor exists if any partition has it. When a worker joins or takes records, the cursor is
 //!   created at offset 0 in each partition that lacks it, so that no record of a newer partition is
 //!   skipped.
-//! - A take leases records of one partition. The partitions with available records take turns.
-//! - The limit [`UNFINISHED_MAX`] and the [isolation](super::queue) of a last attempt apply to the
-//!   topic as a whole. Beyond `UNFINISHED_MAX`, an [ordered](super::order) queue still gives out
-//!   single records, so that a few failed batches do not hold up all partitions.
+//! - A request for records (a *take*) leases records of one partition to a worker. The partitions
+//!   with available records take turns.
+//! - The limit [`UNFINISHED_MAX`] applies to the topic as a whole. Beyond it, an
+//!   [ordered](super::order) queue still gives out single records, so that a few failed batches do
+//!   not hold up all partitions.
+//! - While a record's last attempt is repeated in [isolation](super::queue), no partition gives out
+//!   other records.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,8 +35,9 @@ use crate::shares::Submitter;
 /// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;
 
-/// A request for a cursor in all partitions; see [`Replica::submit`](crate::Replica::submit). The
-/// answer is a [`TakenFrom`] for a take, otherwise [`Offsets`].
+/// A request that acts on a cursor in all partitions of a topic; see
+/// [`Replica::submit`](crate::Replica::submit). A request to lease records is answered with
+/// [`TakenFrom`], any other with [`Offsets`].
 #[derive(Debug, Clone)]
 pub struct TopicCursorCommand {
     /// The id of partition 0, and the cursor's name.
@@ -64,14 +68,14 @@ pub enum TopicChange {
     Take {
         /// The worker's name, lease duration and other parameters of the take.
         terms: Terms,
-        /// A partition's number and its true first offset. Set if an earlier take request leased
-        /// only records of that partition that a trim of the log had removed. This take tries that
-        /// partition first.
+        /// A partition to try first, and the offset of its first untrimmed record. A trim of the
+        /// whole log does not update the work queue, so the queue can lease records that are
+        /// already deleted. The caller then repeats the request with this field set.
         trimmed: Option<(u32, StreamOffset)>,
     },
 }
 
-/// The result of a [`TopicChange`] other than a take.
+/// The result of any [`TopicChange`] except `Take`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Offsets {
     /// The cursor's offset in each partition; `None` where the cursor does not exist. For a drop,
@@ -84,7 +88,8 @@ pub struct Offsets {
 /// The result of [`TopicChange::Take`].
 #[derive(Debug, Clone, Default)]
 pub struct TakenFrom {
-    /// The partition whose records were leased, as its number and its stream, and the lease.
+    /// The partition's number, the partition's stream, and the new lease. `None` if no records were
+    /// leased.
     pub leased: Option<(u32, Arc<Stream>, Applied)>,
     /// Whether all partitions are closed, and all of their records acknowledged.
     pub is_drained: bool,
@@ -160,9 +165,9 @@ impl TopicCursorCommand {
     }
 }
 
-/// For each topic cursor, a cached list of the partitions with unacknowledged records. The take
-/// requests of one log entry share this cache. Leasing or finishing records does not invalidate it,
-/// because neither adds records to an idle partition.
+/// A cache of the partitions that have unacknowledged records, for each topic cursor. It is shared
+/// by the lease requests of one log entry. Leasing or finishing records does not invalidate it,
+/// because neither gives new records to a partition that had none.
 pub(super) type Backlogs = HashMap<CursorKey, Backlog>;
 
 /// The partitions of a topic that may have records to lease.
@@ -239,9 +244,9 @@ impl Request<'_, '_> {
         Ok(Offsets { by_partition, is_new })
     }
 
-    /// Creates the cursor in each partition whose element of `offsets` is `None`. Also takes over
-    /// the cursors that belong to a consumer group. Otherwise the cursors of idle partitions would
-    /// be deleted when the group expires.
+    /// Creates the cursor in each partition whose element of `offsets` is `None`. Where a consumer
+    /// group owns the cursor, the work queue takes it over. Otherwise the group's expiry would
+    /// delete the cursor in each partition that no worker has used since.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<StreamOffset>]) -> Result<(), Rejection> {
         let groups = self.trial.validator.tables.stream_cursors.latest().groups();
         let group = groups.get(self.name).filter(|_| self.trial.validator.isolates);
@@ -250,8 +255,8 @@ impl Request<'_, '_> {
         self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(StreamOffset::ZERO))).collect())
     }
 
-    /// Creates the cursor and sets its delivery order in the partitions that lack them. Returns the
-    /// partitions that have unacknowledged records.
+    /// Prepares all partitions for leasing: creates the cursor where it is missing, and sets its
+    /// delivery order where it has none. Returns the partitions that have unacknowledged records.
     fn prepare_take(&mut self, partitions: &[&Arc<Stream>], order: Order) -> Result<Backlog, Rejection> {
         let state = |row: Option<&WorkQueue>| (row.map(WorkQueue::offset), row.and_then(WorkQueue::order));
         let (offsets, orders): (Vec<_>, Vec<_>) = self.rows(partitions).into_iter().map(state).unzip();
@@ -305,8 +310,9 @@ impl Request<'_, '_> {
 
             let mut command = self.command(&busy.stream, change.in_partition(busy.number));
             if let Err(rejection) = self.trial.admit(self.by, &mut command) {
-                // The take was refused in this partition. If the queue has unfinished records,
-                // report the queue as full instead of returning the refusal.
+                // This partition refused the lease, for example because the cursor table is full.
+                // If the queue has unfinished records, tell the worker that the queue is full
+                // instead of returning the error.
                 is_full = true;
                 refusal = refusal.or((unfinished == 0).then_some(rejection));
                 continue;
@@ -314,8 +320,8 @@ impl Request<'_, '_> {
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
                 &mut command.change
             {
-                // If the cursor table is too full to lease new records, `admit` has lowered `end`
-                // below the partition's committed end.
+                // Detect a full cursor table. `admit` normally sets `end` to the partition's
+                // committed end, but lowers it if the table has no room to track more leases.
                 is_full |= *end < busy.readable;
                 if is_full {
                     *first = StreamOffset::ZERO;
@@ -343,9 +349,10 @@ impl Request<'_, '_> {
         backlog.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
-    /// Ends the expired leases in all partitions before a partition is chosen. Otherwise, when a
-    /// record crashes its worker, a record that the worker held in another partition could be
-    /// blamed and become a dead letter.
+    /// Ends the expired leases of all partitions together, so that overlapping leases are noticed
+    /// across partitions. A crashed worker may have held records of several partitions. Judged by
+    /// its own partition alone, a harmless record could be blamed for the crash and become a dead
+    /// letter.
     fn end_leases(&mut self, backlog: &Backlog) -> Result<(), Rejection> {
         if !self.trial.validator.isolates {
             return Ok(());
@@ -360,7 +367,8 @@ impl Request<'_, '_> {
     }
 }
 
-/// The unfinished records of several queues, each with its queue's label.
+/// Iterates over the unfinished records of all `queues`. Each record comes with the `K` that its
+/// queue is paired with.
 fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<Item = (K, &'a Delivery)> + Clone {
     queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |delivery| (*label, delivery)))
 }
@@ -368,8 +376,9 @@ fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<It
 /// A partition that may have records for a take request.
 struct Candidate<'s> {
     busy: &'s Busy,
-    /// Whether the partition has unfinished records to give out, because they are due or the
-    /// request is a retry. Such records may be leased even when the queue is full.
+    /// Whether the partition has records to deliver again: either their redelivery is due, or the
+    /// worker is retrying the request that leased them. Such records may be leased even when the
+    /// queue is full.
     is_urgent: bool,
 }
 
@@ -397,8 +406,9 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
     next: HashMap<CursorKey, u32>,
-    /// The number of times that the map `next` was cleared. A queue that is not in the map starts
-    /// at the partition with this number, so that no partition starves.
+    /// The number of times that the map `next` was cleared. It also picks the first partition for a
+    /// queue that is not in the map. Always restarting at partition 0 could starve the later
+    /// partitions.
     clears: u32,
 }
 
@@ -454,9 +464,9 @@ impl StreamCursors {
         streams.iter().map(queue).collect()
     }
 
-    /// Estimates how many records the cursor `name` of these partitions can give out at `now_ms`.
-    /// For an ordered queue, returns the number of take requests that would get records. `None` if
-    /// no partition has the cursor.
+    /// Estimates how many records the work queue `name` can lease to workers at `now_ms`, over all
+    /// `partitions`. An ordered queue allows one lease per partition, so for such a queue the
+    /// result is the number of partitions that are ready. `None` if no partition has the cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);

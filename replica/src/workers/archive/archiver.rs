@@ -29,8 +29,8 @@ use crate::features::streams::trim::PlannedTrims;
 use crate::offsets::LogOffset;
 
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
-/// file. There are three, because segments are deleted only up to a checkpoint: it may take three
-/// archive steps to free the first segment.
+/// file. There are three, because the log is deleted only up to a checkpoint. Three archive files
+/// may have to be written before a checkpoint is reached and the first segment is freed.
 const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
 /// The reserve files are created when the log has this many segments, and deleted when the log
 /// shrinks to half as many. They are also kept while the archive is at least as large as one
@@ -117,13 +117,14 @@ pub struct Archiver<D> {
 struct Sampling {
     /// Position in the file list of the next file to sample.
     next_file: usize,
-    /// The state that the last search examined.
+    /// The inputs of the last search for dead records.
     state: SampledState,
     /// The number of files sampled since `state` last changed.
     sampled: usize,
 }
 
-/// The inputs of a search for dead records. While they stay the same, each file is sampled once.
+/// The inputs of a search for dead (trimmed or dropped) records. The search checks each archive
+/// file once, and starts again only when these inputs change.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SampledState {
     as_of: Index,
@@ -132,8 +133,9 @@ struct SampledState {
 }
 
 impl Sampling {
-    /// Plans an archive step that reclaims the space of dead records; `None` if too little would be
-    /// freed. Without a `Packer`, the step writes a file of format 1.
+    /// Plans a change to the archive files that frees the space of trimmed or dropped records;
+    /// `None` if too little would be freed. If `packer` is `None`, the new file has the old,
+    /// uncompressed format 1.
     fn next<D: Disk>(
         &mut self,
         planner: &Planner<'_, D>,
@@ -146,8 +148,8 @@ impl Sampling {
         let until = input.until.min(input.keeps_from);
         let state = SampledState { as_of: input.as_of, until, is_pressed: planner.is_pressed };
 
-        // Taking `state` and `sampled` resets them, so the search starts over after an early
-        // return.
+        // Taking `state` and `sampled` resets them. So if this function returns early, the next
+        // call starts checking the files afresh.
         let last = std::mem::take(&mut self.state);
         let sampled = std::mem::take(&mut self.sampled);
         let sampled = if last == state { sampled } else { 0 };
@@ -322,8 +324,8 @@ impl<D: Disk> Archiver<D> {
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
 
         match &task.plan_input {
-            // An earlier leader announced an archive step, but no node can supply the step's file.
-            // Cancel the step.
+            // An earlier leader announced a change to the list of archive files, but no node can
+            // supply the new file. Cancel the change.
             Some(_) if lacks_offered && round.fetched == 0 => {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
@@ -342,16 +344,17 @@ impl<D: Disk> Archiver<D> {
                     round.damaged.push(id);
                 }
             } else if self.indexes.get(&id) == Some(&true) && !has_intact_index(&self.disk, id) {
-                // Readers also report failures of the bucket, so the index counts as damaged only
-                // if its checksum is wrong.
+                // Only the file's index is on this disk, and its data is in the bucket. The read
+                // may have failed because of the bucket, so blame the index only if its checksum is
+                // wrong.
                 self.indexes.insert(id, false);
                 round.damaged.push(id);
             }
         }
     }
 
-    /// Plans an archive step that drops a file which no node can supply, provided that none of the
-    /// file's records is live.
+    /// Plans to remove a lost file from the list of archive files. This happens only if no node can
+    /// supply the file, and none of its records is still needed.
     fn maybe_forget(&self, task: &ArchiveTask, input: &PlanInput, round: &mut Round) {
         let list = task.archive.list();
         let mut needed = None;
@@ -395,7 +398,9 @@ impl<D: Disk> Archiver<D> {
     }
 
     fn has(&self, file: &ArchiveFile) -> bool {
-        // Readers prefer a whole file to its index, even if the whole file is damaged.
+        // A file's index is enough if its data is in the bucket. But if the whole file is on the
+        // disk, readers use it even if it is damaged. So an intact index counts only if there is no
+        // whole file.
         if self.is_stored(file.id) {
             self.has_whole(file.id)
         } else {
@@ -520,7 +525,8 @@ impl<D: Disk> Archiver<D> {
         Ok(())
     }
 
-    /// Plans the next archive step, if any is worthwhile, and writes its files.
+    /// Plans the next change to the list of archive files, if any is worthwhile, and writes the new
+    /// files.
     fn maybe_step(
         &mut self,
         task: &ArchiveTask,
@@ -627,8 +633,9 @@ impl<D: Disk> Archiver<D> {
         Ok(())
     }
 
-    /// Recreates deleted reserve files as soon as they fit. Otherwise the log would take the freed
-    /// space, and the next rewrite would have no room.
+    /// Recreates the placeholder files that were deleted to make room on a full disk, as soon as
+    /// they fit. Otherwise the log would grow into their space, and leave no room to rewrite the
+    /// next archive file.
     fn refill_reserve(&mut self) -> io::Result<()> {
         for _ in 0..self.spent {
             if self.disk.free_bytes()? >= self.reserve_bytes() {

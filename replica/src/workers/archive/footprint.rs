@@ -1,8 +1,9 @@
-//! Measures what takes the space of the log and the archive, and why it is not freed.
+//! Measures which records use the disk space of the log and the archive, and why they are kept.
 //!
-//! The tables know neither how well a stream compresses, nor how much of it a trim of the log has
-//! taken. So a measurement samples the log and reads the indexes of archive files. It asks
-//! [`LiveRecords`] about each piece, as the archiver does. Its cost does not grow with the log.
+//! The replicated tables cannot tell: they know neither how well a stream compresses, nor how many
+//! of its bytes a trim of the log has deleted. So a measurement samples the log and reads the
+//! indexes of archive files. Like the archiver, it asks [`LiveRecords`] whether the records that it
+//! finds are still needed. Its cost does not grow with the log.
 //!
 //! Everything here blocks on the disk. Unreadable data is left out.
 
@@ -23,45 +24,52 @@ use crate::offsets::{LogOffset, StreamOffset};
 const LOG_SAMPLES: u64 = 512;
 /// Maximum number of archive files that one measurement reads. A larger archive is sampled.
 const FILES_READ_MAX: u64 = 64;
-/// The number of samples in an archive file of format 1, which has no index.
+/// The number of samples to take from an archive file of format 1, which has no index of its
+/// streams.
 const FILE_SAMPLES: u64 = 16;
 
 /// A portion of the log or archive whose bytes all stay on the disk for the same reason.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Piece {
-    /// Why the piece's records are live; `None` for dead records, and for entries without records.
+    /// Why these records are still needed. `None` if they are not, for example after a trim, or if
+    /// the bytes belong to an entry without records.
     pub(crate) keeper: Option<Keeper>,
     pub(crate) place: Place,
-    /// The offsets after the piece's last record, in its stream and in the log.
+    /// The stream offset after the last of these records.
     pub(crate) stream_end: StreamOffset,
+    /// The log offset after the last of these records.
     pub(crate) log_end: LogOffset,
     pub(crate) bytes: f64,
 }
 
-/// Where a [`Piece`] is stored.
+/// Where the measured bytes of a [`Piece`] are stored: in the log or in the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// The log entry `index`, which is not archived.
+    /// The bytes are in the log entry `index`, and are not archived yet.
     Log {
         index: Index,
     },
-    /// The log entry `index`, which is trimmed or archived, and awaits its deletion.
+    /// The bytes are in the log entry `index`, which only awaits its deletion: its records are
+    /// already trimmed, or replaced by their copy in the archive.
     Replaced {
         index: Index,
     },
     Archive,
 }
 
-/// How to count the dead records in an archive file that is mostly live.
+/// How to count dead (trimmed or dropped) records in an archive file that has too few of them to be
+/// worth rewriting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dead {
-    /// Count the dead records as live, because they stay on the disk as long as the live ones.
+    /// Add their bytes to those of the file's records that are still needed, because the whole file
+    /// stays on the disk for those.
     WithLive,
     Apart,
 }
 
-/// Samples the log, and calls `visit` for each `Piece` of the sampled entries. The records before
-/// the offset `front` are trimmed or archived.
+/// Estimates what uses the log's disk space by sampling its entries. Calls `visit` with each
+/// portion that it finds. `front` is the offset before which all records are already trimmed or
+/// archived.
 pub(crate) fn of_log(log: &LogReader, live: &LiveRecords, front: LogOffset, visit: &mut dyn FnMut(Piece)) {
     let bytes = log.stats().bytes;
     // A large entry is decoded once for all its samples.
@@ -84,7 +92,8 @@ pub(crate) fn of_log(log: &LogReader, live: &LiveRecords, front: LogOffset, visi
     }
 }
 
-/// Visits the content of `files`.
+/// Estimates what uses the disk space of the archive `files`. Calls `visit` with each portion that
+/// it finds, scaled so that the portions stand for all the files.
 pub(crate) fn of_files(
     records: &RecordReader,
     files: &[&ArchiveFile],
@@ -126,8 +135,8 @@ fn sample_files<'a>(files: &[&'a ArchiveFile]) -> Vec<(&'a ArchiveFile, u64)> {
     sampled
 }
 
-/// Divides an archive file into `Piece`s. Also returns the uncompressed size of the file's dead
-/// records.
+/// Divides an archive file's bytes into portions, each with the reason why it is kept, if any. Also
+/// returns the uncompressed size of the file's trimmed or dropped records.
 fn pieces_in(records: &RecordReader, file: &ArchiveFile, live: &LiveRecords) -> Option<(Vec<Piece>, u64)> {
     let mut pieces = Vec::new();
     if file.packed.is_none() {
@@ -159,7 +168,8 @@ fn pieces_in(records: &RecordReader, file: &ArchiveFile, live: &LiveRecords) -> 
     Some((pieces, dead_bytes))
 }
 
-/// Divides `bytes` among the appends of `entry`.
+/// Calls `visit` for each append of `entry`. `bytes` is the disk space that the sampled entry
+/// stands for, and is divided among the appends in proportion to their sizes.
 fn of_entry(entry: &Frame, live: &LiveRecords, place: Place, bytes: f64, visit: &mut dyn FnMut(Piece)) {
     let mut log_end = LogOffset(entry.header().base_offset);
     if entry.header().kind != Kind::Records || entry.header().count == 0 {

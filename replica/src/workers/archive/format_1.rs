@@ -68,8 +68,8 @@ impl Frames {
         }
 
         let (head, body) = self.bytes[at..].split_at_mut(HEADER_BYTES);
-        // Keep the original entry's index, term, timestamp and chain value, because receipts refer
-        // to them.
+        // Keep the original entry's index, term, timestamp and running hash of the log. A client's
+        // receipt, which proves that its append was acknowledged, refers to them.
         let header = Header {
             required_features: entry.required_features & !FEATURE_COMMANDS,
             base_offset: first_offset.0,

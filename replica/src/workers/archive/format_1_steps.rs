@@ -1,4 +1,5 @@
-//! Builds archive steps with files of format 1, until all nodes support packed files.
+//! Writes and rewrites archive files in the old format 1, which is used until all nodes support
+//! packed files (format 2).
 
 use std::ops::Range;
 
@@ -14,8 +15,8 @@ use crate::features::archive::table::{ArchiveFile, FILES_MAX, Step};
 use crate::offsets::LogOffset;
 
 impl<D: Disk> Planner<'_, D> {
-    /// Builds an archive step that archives the log up to the offset `target`, or less if the step
-    /// reaches its size limits first.
+    /// Copies the log's records up to the offset `target` into a new archive file, or stops earlier
+    /// at a size limit. Returns the file and the change to the list of archive files.
     pub(super) fn advance(&self, target: LogOffset, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
         let log = self.records.log();
         let from = self.from();
@@ -83,8 +84,8 @@ impl<D: Disk> Planner<'_, D> {
         Built { step: Step { replaces, file, ..Step::default() }, bytes: Vec::from_iter(bytes), has_only_streams }
     }
 
-    /// If at least half of the archive file at position `at` of the file list is dead, rewrites the
-    /// file, merging it with small neighbouring files.
+    /// Rewrites the archive file at position `at` of the file list, if trimmed, expired or dropped
+    /// records fill at least half of it. Merges small neighbouring files into the new file.
     pub(super) fn rewrite(&self, at: usize) -> Result<Option<Built>, RecordReadError> {
         let files = &self.list.files;
         let file = &files[at];

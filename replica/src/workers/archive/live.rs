@@ -1,4 +1,5 @@
-//! Decides which records are live: those that the plain log, a stream or a fork can still return.
+//! Decides which records are *live*: those that a client can still read from the log, a stream or a
+//! fork. All other records are *dead*.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
@@ -20,7 +21,7 @@ use crate::trims::table::Trims;
 pub(crate) struct LiveRecords {
     first_offset: LogOffset,
     last_id: u64,
-    /// The live offsets of each stream, by its id.
+    /// By stream id: the offsets that can still be read, from the stream itself or from its forks.
     ranges: HashMap<u64, Vec<Range<StreamOffset>>>,
     /// For each fork: the log offset of the source stream's append that the fork links to, and the
     /// stream offset at which the fork's inherited records end.
@@ -42,7 +43,8 @@ pub(crate) enum Keeper {
     Stream(u64),
     /// The records can be read only from forks of the stream with this id.
     Forks(u64),
-    /// No reader can get the records, but they are kept because they follow a named snapshot.
+    /// No reader can get the records. They are kept because a named snapshot needs all records from
+    /// its offset on.
     Snapshot,
 }
 
@@ -50,8 +52,9 @@ impl LiveRecords {
     /// Computes the live records. `last_id` is the highest stream id assigned so far, and
     /// `first_offset` is the log's first offset.
     pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: LogOffset) -> LiveRecords {
-        // Start at each stream's `Mark`, which may lag behind its first offset: after a client's
-        // trim, the leader still reads the trimmed records to count their bytes.
+        // Keep each stream's records from its `Mark` (its oldest kept record) on, not from its
+        // first offset. After a client's trim, the mark lags behind, because the leader still has
+        // to read the trimmed records to count their bytes.
         LiveRecords { first_offset, ..LiveRecords::starting_at(streams, last_id, |stream| stream.mark().offset) }
     }
 
@@ -131,12 +134,13 @@ impl LiveRecords {
         appends
     }
 
-    /// The range of log offsets from the append that a fork links to, up to the last live append
-    /// that the fork inherits.
+    /// The log offsets that a fork needs from one log entry's `appends`. The range starts at
+    /// `link`, the append of the source stream that the fork points to. It ends at the last
+    /// inherited append that the fork can still read.
     ///
-    /// A fork created by an older release links to the source's first append in the entry, not to
-    /// the append at the fork point. Readers find the later appends only within the same frame, so
-    /// this whole range is kept, including dead appends.
+    /// A fork created by an older release points to the source's first append in the entry, not to
+    /// the append at the fork point. A reader finds the later appends only if they are in the same
+    /// frame, and a gap would split the frame. So even unneeded appends in the range are kept.
     fn linked(
         &self,
         appends: &[(LogOffset, Group)],
@@ -166,7 +170,7 @@ impl LiveRecords {
         self.keeper(stream, offsets, log_end).is_some()
     }
 
-    /// Why `stream` has a live record in `offsets`; `None` if it has none.
+    /// The reason to keep the records of `stream` in `offsets`; `None` if none of them is needed.
     pub(super) fn keeper(&self, stream: u64, offsets: Range<StreamOffset>, log_end: LogOffset) -> Option<Keeper> {
         if log_end <= self.first_offset {
             return None;
@@ -177,7 +181,8 @@ impl LiveRecords {
 
         let overlaps = |live: &Range<StreamOffset>| live.start.max(offsets.start) < live.end.min(offsets.end);
         let ranges = self.ranges.get(&stream).map_or(&[][..], Vec::as_slice);
-        // A stream's own live range is unbounded, whereas a range that a fork inherits has an end.
+        // A range without an end can be read from the stream itself. A range with an end is
+        // inherited by a fork.
         if ranges.iter().any(|live| live.end == StreamOffset::MAX && overlaps(live)) {
             Some(Keeper::Stream(stream))
         } else if ranges.iter().any(overlaps) {
@@ -194,8 +199,8 @@ impl LiveRecords {
         ranges.any(|live| live.end != StreamOffset::MAX && live.start < end && end <= live.end)
     }
 
-    /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
-    /// them.
+    /// Estimates how many bytes a rewrite of an archive file would remove from the appends that
+    /// `row` describes. `row` is an entry in that file's index.
     pub(super) fn dead_bytes(&self, row: &Row) -> u64 {
         if !self.has_any(row.stream, row.offsets.clone(), row.log_end) {
             return row.stored_bytes;
@@ -224,8 +229,8 @@ impl LiveRecords {
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
 
-        // The share is computed from the appends alone, and applied to the whole entry. So if half
-        // of a transaction's records are dead, half of its commands count as dead too.
+        // Compute the fraction from the appends alone, ignoring the entry's commands. So if half of
+        // a transaction's records can be removed, half of its whole entry counts as removable.
         let all: usize = frame.groups().map_while(Result::ok).map(|group| group.body().len()).sum();
         1.0 - live as f64 / all.max(1) as f64
     }

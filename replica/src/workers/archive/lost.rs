@@ -1,8 +1,8 @@
 //! Decides whether an archive file that cannot be read is still needed.
 //!
-//! A stream has records in the file if the back links of its appends lead into the file. Records
-//! outside of streams have no such links, so a file that may contain them is needed until the log
-//! is trimmed.
+//! Each append to a stream stores the positions of earlier appends to that stream. If these links
+//! lead into the file, the stream has records there. Records outside of streams have no such links,
+//! so a file that may contain them is needed until the log is trimmed.
 
 use graven_protocol::streams::StreamStart;
 

@@ -2,16 +2,16 @@
 //!
 //! # Where the code is
 //!
-//! - **Steps**, whose stages `features/archive` describes: `archiver.rs`, `plan.rs` and `steps.rs`
-//!   (when), `packer.rs` and `packed/` (files), `lost.rs` (whether a lost file is needed),
-//!   `footprint.rs` (who takes the disk space); `workers/streams/archived.rs` (cursors in the
-//!   index).
+//! - **Steps**, the changes to the list of archive files (`features/archive` describes their
+//!   stages): `archiver.rs`, `plan.rs` and `steps.rs` (when a change is due), `packer.rs` and
+//!   `packed/` (building the files), `lost.rs` (whether a lost file is needed), `footprint.rs` (who
+//!   takes the disk space); `workers/streams/archived.rs` (cursors in the index).
 //! - **Compaction**: `compaction/mod.rs` (passes; `compact` removes tombstones,
 //!   `has_expired_tombstones` makes a pass due), `compaction/policy.rs` (settings),
-//!   `packed/batch.rs` and `row.rs` (tombstones' ages), `features/topics/compaction.rs` (on and
-//!   off), `features/streams/removals.rs` (what readers may have missed). Elsewhere:
-//!   `node/src/service/streams/feed.rs` (gaps); replays in `net/src/client/replay.rs` and
-//!   `node/http/src/replay.rs`.
+//!   `packed/batch.rs` and `row.rs` (tombstones' ages), `features/topics/compaction.rs` (enabling
+//!   and disabling compaction), `features/streams/removals.rs` (what readers may have missed).
+//!   Elsewhere: `node/src/service/streams/feed.rs` (gaps); replays in `net/src/client/replay.rs`
+//!   and `node/http/src/replay.rs`.
 //! - **Reads from the bucket**: `archiver/placement.rs` (which files stay on the disk), `remote.rs`
 //!   (index files). Elsewhere: `node/src/bucket/objects.rs` (read-ahead).
 

@@ -22,16 +22,18 @@ use crate::offsets::{LogOffset, LogPosition};
 /// rewrite.
 const RAW_FACTOR: u64 = 4;
 
-/// Builds the packed files of one archive step.
+/// Builds the new files for one change to the list of archive files. The files are *packed*: sorted
+/// by stream, and compressed.
 pub(super) struct Packer<'a, D> {
     pub(super) planner: &'a Planner<'a, D>,
     /// The ids of the streams whose new records are archived in the compacted class, a separate
     /// sequence of files.
     pub(super) compacted: IdMap<()>,
-    /// The log offset after the last record that this archive step has left out of its files so
-    /// far.
+    /// The log offset after the last record that was left out of the new files so far, for example
+    /// because it was trimmed.
     pub(super) omits_before: Cell<LogOffset>,
-    /// The files whose live records were all read into new files. A step may replace only those.
+    /// The old files whose needed records were all copied into new files. No other file may be
+    /// replaced.
     pub(super) copied: RefCell<BTreeSet<FileId>>,
 }
 
@@ -40,7 +42,8 @@ pub(super) type Edit<'a> = &'a mut dyn FnMut(ArchivedBatch) -> Option<ArchivedBa
 /// A new file with its bytes.
 type NewFile = (ArchiveFile, Vec<u8>);
 
-/// The change that an archive step makes to the files of one class.
+/// A change to one of the archive's two sequences of files (main or compacted): the old files to
+/// remove, and the new file to add.
 #[derive(Default)]
 struct Replacement {
     /// The files that begin in this range of log offsets are removed.
@@ -48,7 +51,8 @@ struct Replacement {
     new: Option<NewFile>,
 }
 
-/// A rate limiter that pauses after each unit of work that its [`Pace`] has admitted.
+/// Throttles archiving. It asks its [`Pace`] for a budget of bytes, and asks again when that budget
+/// is spent. Each request may block.
 pub(super) struct Paced<'a> {
     pace: &'a mut dyn Pace,
     /// Bytes left until the next pause; `None` before the first pause.
@@ -79,8 +83,8 @@ impl<'a> Paced<'a> {
 }
 
 impl<D: Disk> Packer<'_, D> {
-    /// Builds an archive step that archives the log up to the offset `target`, or less if the step
-    /// reaches its size limits first.
+    /// Copies the log's records up to the offset `target` into new archive files, or stops earlier
+    /// at a size limit. Returns the files and the change to the list of archive files.
     pub(super) fn advance(&self, target: LogOffset, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let log = records.log();
@@ -106,7 +110,8 @@ impl<D: Disk> Packer<'_, D> {
                 }
 
                 pace.spend(bytes)?;
-                // Verify dead entries too, because corruption could make a live entry look dead.
+                // Verify even the entries that will not be archived, because corruption could make
+                // a needed entry look unneeded.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
                 assert!(LogOffset(entry.header().base_offset) <= front, "the archive would skip the offset {front}");
                 self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut builders);
@@ -124,8 +129,8 @@ impl<D: Disk> Packer<'_, D> {
         let main = self.finish(main, FileClass::Main);
         let compacted = self.finish(compacted, FileClass::Compacted);
 
-        // The new files of both file classes together must fit into the space that is reserved for
-        // a full disk.
+        // The two new files (main and compacted) must together fit into the space that is reserved
+        // for a full disk.
         let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
         let room = file_bytes.saturating_sub(size(&compacted));
         let (main_from, main) = self.merge_with_previous(main, list.front, room, pace)?;
@@ -152,7 +157,7 @@ impl<D: Disk> Packer<'_, D> {
         self.omit(reached..LogOffset(entry.next_offset()));
     }
 
-    /// Records that the archive step leaves out the records at these log offsets.
+    /// Notes that the records at these log offsets are left out of the new files.
     pub(super) fn omit(&self, offsets: Range<LogOffset>) {
         if !offsets.is_empty() {
             self.omits_before.set(self.omits_before.get().max(offsets.end));
@@ -189,11 +194,13 @@ impl<D: Disk> Packer<'_, D> {
         Ok(self.built(by_class))
     }
 
-    /// Merges the file `new` with the archive files that precede it (those that begin before the
-    /// offset `from`). Merging continues while the next file is at most twice as large as the
-    /// result so far. This keeps both the number of small files and the number of rewrites per
-    /// record logarithmic. Returns the first replaced offset, and the merged file of at most about
-    /// `room` bytes.
+    /// Merges the file `new` with the archive files that begin before the offset `from`, going
+    /// backwards. An older file is included as long as it is at most twice as large as the result
+    /// so far. This keeps both the number of small files and the number of rewrites per record
+    /// logarithmic.
+    ///
+    /// Returns the first offset of the oldest merged file (`from` if there is none), and the
+    /// resulting file of at most about `room` bytes.
     fn merge_with_previous(
         &self,
         new: Option<NewFile>,
@@ -236,7 +243,8 @@ impl<D: Disk> Packer<'_, D> {
         Ok((start, self.finish(builder, new.class())))
     }
 
-    /// Adds the index rows of `file` that have live records, with their appends, to `builder`.
+    /// Copies the appends that are still needed from `file` into `builder`, together with their
+    /// rows in the file's index.
     fn copy(
         &self,
         file: &PackedFile,
@@ -248,8 +256,8 @@ impl<D: Disk> Packer<'_, D> {
         let damaged = || records.damaged(file.id, file.first_offset);
         let rows = file.rows().ok_or_else(damaged)?;
 
-        // Read only the index of a file without live records, so that the file can be removed even
-        // if its object in the bucket is lost.
+        // If none of the file's records is still needed, read nothing but its index. The file can
+        // then be removed even if its object in the bucket is lost.
         let has_live = rows.iter().any(|row| live.has_any(row.stream, row.offsets.clone(), row.log_end));
         let entries = if has_live { file.entries().ok_or_else(damaged)? } else { Vec::new() };
         let chain_of = |index| {
@@ -278,8 +286,9 @@ impl<D: Disk> Packer<'_, D> {
         let is_live =
             |batch: &ArchivedBatch| self.planner.live.has_any(batch.stream, batch.number..batch.end(), batch.log_end());
 
-        // Remove the dead appends after the last live one. They exist only in a stream that has
-        // been forked, and such a stream is never compacted.
+        // Remove the unneeded appends after the last needed one. This case arises only if a fork
+        // still reads the earlier part of its source stream. A forked stream is never compacted, so
+        // rows with gaps from compaction can be skipped.
         if let Some(last) = batches.iter().rposition(is_live).filter(|last| last + 1 < batches.len() && !row.has_gaps())
         {
             self.omit(LogOffset::ZERO..row.log_end);
@@ -288,8 +297,9 @@ impl<D: Disk> Packer<'_, D> {
             batches.truncate(last + 1);
         }
 
-        // Forks created by older releases link to an entry's first append, even if that append is
-        // dead.
+        // At the start of the row, remove only the appends from log entries before the first needed
+        // append. A fork of this stream that an older release created points to the stream's first
+        // append in an entry, even if nobody can read that append.
         let live_index = batches.iter().find(|batch| is_live(batch)).map_or(Index::MAX, |batch| batch.index);
         let first = batches.partition_point(|batch| batch.index < live_index);
         if let Some(dead) = batches[..first].last() {
@@ -312,8 +322,8 @@ impl<D: Disk> Packer<'_, D> {
         builder.finish(self.planner.list.serial + 1, class)
     }
 
-    /// Builds an archive step from the replaced offset range and the new file of each of the two
-    /// file classes.
+    /// Combines the replacements for the main files and for the compacted files into one change to
+    /// the list of archive files.
     fn built(&self, by_class: [Replacement; 2]) -> Built {
         for file in &self.planner.list.files {
             let replaces = &by_class[file.class() as usize].replaces;

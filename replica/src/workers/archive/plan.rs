@@ -1,4 +1,4 @@
-//! Finds dead records on the leader.
+//! Finds *dead* records on the leader: those that were trimmed, expired or dropped.
 //!
 //! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
 //! evenly spaced byte positions, so that an estimate costs the same for a log of any size.
@@ -13,22 +13,25 @@ use crate::offsets::LogOffset;
 
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;
-/// A prefix of the log is archived if at least this fraction of it is dead, after subtracting the
-/// sampling error. For the whole log, this means that about 50 % of the samples must be dead.
+/// A prefix of the log is archived if at least this fraction of it is dead (trimmed, expired or
+/// dropped). A margin for the sampling error comes on top: about 10 percentage points if the prefix
+/// is the whole log, so that about 50 % of the samples must be dead.
 const DEAD_SHARE: f64 = 0.4;
-/// Minimum number of segments that an archive step must be expected to free.
+/// A prefix of the log is archived to free space only if that is expected to free at least this
+/// many segments.
 const GAIN_SEGMENTS: u64 = 2;
 /// Limit on the log bytes that one archive step reads, as a multiple of the file size limit.
 const READ_FACTOR: u64 = 8;
-/// Lower bound of the limit on the log bytes that one archive step reads, so that small segments do
-/// not cause many small steps.
+/// One archiving run may always read this many bytes of the log. Its read limit otherwise scales
+/// with the file size, so small segments would cause many small runs.
 const READ_BYTES_MIN: u64 = 256 << 20;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// One day. Files of the main class are merged only if they end on the same day, because after a
-/// restart the log's retention can remove only whole files.
+/// One day. Archive files, except those of compacted streams, are merged only if they end on the
+/// same day. This keeps retention precise: after a restart, it knows only the end time of each
+/// archive file, and so can remove only whole files.
 pub(super) const DAY_MS: u64 = 86_400_000;
 
-/// Plans the next archive step.
+/// Plans the next change to the list of archive files.
 pub(super) struct Planner<'a, D> {
     pub(super) disk: &'a D,
     pub(super) records: &'a RecordReader,
@@ -44,8 +47,8 @@ pub(super) struct Planner<'a, D> {
     pub(super) file_bytes: u64,
 }
 
-/// A planned archive step with the contents of its new files. The step's serial number and index
-/// are filled in later.
+/// A planned change to the list of archive files, with the contents of its new files. The fields
+/// `step.serial` and `step.as_of` are filled in later.
 pub(super) struct Built {
     pub(super) step: Step,
     pub(super) bytes: Vec<Vec<u8>>,
@@ -66,16 +69,17 @@ impl<D: Disk> Planner<'_, D> {
         self.list.front.max(self.first_offset)
     }
 
-    /// Maximum number of log bytes that one archive step reads.
+    /// Maximum number of log bytes that are read for one change to the list of archive files.
     pub(super) fn read_bytes_max(&self) -> u64 {
         (READ_FACTOR * self.file_bytes).max(READ_BYTES_MIN)
     }
 
-    /// Finds the prefix of the log that is most worth archiving because its records are mostly
-    /// dead. Returns the prefix's end offset, which is at most `until`.
+    /// Finds the prefix of the log that is most worth archiving, because most of its records are
+    /// trimmed, expired or dropped. Returns the prefix's end offset, which is at most `until`.
     ///
-    /// Entries without visible records are dead too. They count only when disk space is short,
-    /// because archiving limits how far back a backup can be restored.
+    /// Archiving also frees entries without visible records, such as commands. They count only when
+    /// disk space is short. Otherwise they are not worth the cost, which is that a backup cannot be
+    /// restored as far back.
     pub(super) fn dead_prefix(&self, until: LogOffset) -> Result<Option<LogOffset>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
@@ -117,7 +121,8 @@ impl<D: Disk> Planner<'_, D> {
         Ok(best.map(|(_, end)| if end == last { offsets.end } else { end }))
     }
 
-    /// Estimates the dead bytes in a file of format 1.
+    /// Estimates how many bytes of `file` belong to trimmed, expired or dropped records. `file`
+    /// must be in the old, uncompressed format 1.
     pub(super) fn sampled_dead_bytes(&self, file: &ArchiveFile) -> Result<u64, RecordReadError> {
         let mut dead = 0.0;
         for position in positions(file.bytes, FILE_SAMPLES) {

@@ -1,8 +1,9 @@
 //! How far back a backup can be restored, given its archive.
 //!
 //! A restore truncates the log after some entry, but keeps the whole archive. So the restored log
-//! must include every archived record. It must also include each entry that removed a record which
-//! the archive omits.
+//! must include every archived record. The archive also omits records that a later entry removed,
+//! for example by a trim. The restored log must include that entry too, or else the restored
+//! cluster would expect records that it does not have.
 
 use std::collections::HashSet;
 
@@ -18,7 +19,8 @@ use crate::features::streams::table::StreamCommand;
 use crate::offsets::{LogOffset, LogPosition};
 
 /// The earliest time to which a backup of `log` and of the archive files in `list` can be restored.
-/// Blocks on the disk. If the search would read too much, the result is later than necessary.
+/// Scans the log, and so blocks on the disk. After 256 MiB, the scan gives up and returns a safe
+/// time that may be later than necessary.
 ///
 /// # Errors
 /// The log cannot be read.
@@ -49,7 +51,8 @@ pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: LogOffset) ->
 
 const SEARCH_BYTES_MAX: usize = 256 << 20;
 
-/// Finds the entries that an archive depends on. It must see the entries in the order of the log,
+/// Finds the log entries that a restore must not cut off: those with archived records, and those
+/// that may have removed records from the archive. The caller must pass the entries in log order,
 /// up to [`FileList::as_of`].
 #[derive(Debug)]
 pub struct Reach {
@@ -61,15 +64,16 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Begins a search for the entries that the archive files in `list` depend on. The log is
-    /// trimmed up to `first_offset`.
+    /// Begins a search for the log entries that must be restored along with the archive files in
+    /// `list`. The log is trimmed up to `first_offset`.
     #[must_use]
     pub fn new(list: &FileList, first_offset: LogOffset) -> Reach {
         let has_omissions = first_offset > LogOffset::ZERO || list.whole_from() > LogOffset::ZERO;
         Reach { front: list.front, has_omissions, beyond: HashSet::new() }
     }
 
-    /// Whether every restore must include `entry`.
+    /// Whether a restore with this archive must include `entry`, because the entry's records are
+    /// archived, or because it may have removed records that the archive omits.
     pub fn needs(&mut self, entry: &Frame) -> bool {
         let is_archived = entry.header().count > 0 && LogOffset(entry.header().base_offset) < self.front;
         (self.has_omissions && self.may_remove_archived(entry)) || is_archived

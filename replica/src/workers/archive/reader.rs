@@ -199,9 +199,9 @@ impl RecordReader {
         LogOffset(self.log.base().next_offset)
     }
 
-    /// The verified entry with the record at `offset`. An entry from the archive has only the run
-    /// of live appends around that record. `None` if the record is not written yet, or was trimmed
-    /// and is deleted.
+    /// Reads and verifies the entry that holds the record at `offset`. An archived entry may be
+    /// partial: it has only the consecutive appends around that record that the archive has kept.
+    /// Returns `None` if the record is not written yet, or has been deleted after a trim.
     ///
     /// # Errors
     /// [`RecordReadError`].
@@ -288,8 +288,9 @@ impl RecordReader {
     /// offset of the archive files that cover `offset`.
     pub(crate) fn file_begins(&self, offset: LogOffset) -> LogOffset {
         let list = self.list();
-        // A node that is catching up may not know the archive file yet. Return 0 then, so that a
-        // search fails instead of skipping records.
+        // A node that is catching up may not know the archive file yet. Use offset 0 as the bound
+        // then. A search from there hits the missing file and fails, whereas a higher bound could
+        // make it skip records silently.
         let bound = if offset < list.front { offset } else { LogOffset::ZERO };
         files_at(&list, offset).map(|file| file.first_offset).fold(bound, LogOffset::min)
     }
@@ -346,8 +347,8 @@ impl RecordReader {
         if log_begins <= self.first_offset() {
             return Err(ReadError::Trimmed { index: base.index, first: base.index + 1 }.into());
         }
-        // Stop where the log begins, because a reader can switch to the log only at an entry
-        // boundary.
+        // A reader can switch from the archive to the log only at an entry boundary. The start of
+        // the log is such a boundary, so stop there.
         self.archived_in(offset..log_begins, max_bytes)
     }
 
@@ -359,7 +360,7 @@ impl RecordReader {
             return Err(RecordReadError::Missing { offset });
         }
 
-        // Stop reading at the next offset where an archive file of either class begins or ends.
+        // Stop reading at the next offset where any archive file begins or ends.
         let edges = next_files(&list, offset)
             .map(|file| if file.first_offset > offset { file.first_offset } else { file.next_offset });
         let end = edges.fold(offsets.end.min(list.front), LogOffset::min);
@@ -371,7 +372,8 @@ impl RecordReader {
             let damaged = || self.damaged(file.id, file.first_offset);
             match opened.ok_or_else(damaged)? {
                 Opened::Packed(file) => packed.push(file),
-                // A format 1 file never overlaps a file of the compacted class.
+                // No other file has records in this range, because a format 1 file never overlaps a
+                // file of compacted streams.
                 Opened::Mapped(mapped) => {
                     let is_wanted = |header: &Header, _| LogOffset(header.next_offset()) > offset;
                     let mut frames =
@@ -435,7 +437,8 @@ impl RecordReader {
         self.file_table().lost.get(&id).cloned().map(RecordReadError::Bucket)
     }
 
-    /// Makes reads of the archive file `id` fail with `fault`, until this node has stored the file.
+    /// Notes that neither the bucket nor another node can supply the archive file `id`. Reads of
+    /// its records fail with `fault` until this node has stored a copy.
     pub(super) fn note_loss(&self, id: FileId, fault: ObjectFault) {
         self.file_table().lost.insert(id, fault);
     }
@@ -477,8 +480,9 @@ impl RecordReader {
     pub(super) fn set_list(&self, list: &Arc<FileList>) {
         let mut file_table = self.file_table();
         if !Arc::ptr_eq(&file_table.list, list) {
-            // Close the files that are no longer listed, or whose object was copied to another
-            // folder. An open index file caches its object's key.
+            // Close the files that are not in the new list. Also close those that were copied to
+            // another folder of the bucket, because an open file would keep reading from the old
+            // key.
             let object =
                 |list: &FileList, id| list.files.iter().find(|file| file.id == id).map(|file| list.home_of(file));
             let FileTable { list: old, open, .. } = &mut *file_table;
@@ -493,7 +497,8 @@ impl RecordReader {
     }
 }
 
-/// For each of the archive's two file classes, the first file that ends after `offset`.
+/// The first file that ends after `offset`, in each of the archive's two sequences of files (main
+/// and compacted).
 fn next_files(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
     let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class));
     classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))

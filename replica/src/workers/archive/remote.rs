@@ -1,9 +1,9 @@
 //! Files of which a node has only the index, and whose blocks it reads from the bucket.
 //!
-//! An index file has the end of a packed file (the pages of its index and the root), and then a
-//! CRC-32 of those bytes. The file list has the root's checksum, the root has each page's checksum,
-//! and a row has its block's checksum. So every byte from the bucket is verified. Format:
-//! `snapshot/FORMAT.md`.
+//! A local *index file* holds the end of an archive file: the pages of its index, and its footer. A
+//! CRC-32 of those bytes follows. Every byte from the bucket is verified by a chain of checksums:
+//! the file list has the footer's, the footer has each page's, and the pages have each block's.
+//! Format: `snapshot/FORMAT.md`.
 
 use std::cell::Cell;
 use std::io;
@@ -104,7 +104,8 @@ impl Remote {
         self.objects.get().map(Arc::as_ref).ok_or_else(unset)
     }
 
-    /// Opens the index file of `file`, whose object is `key`.
+    /// Opens the archive file `file` for reading from the bucket. The index is read from the local
+    /// index file, and the blocks from the object `key`.
     pub(super) fn open<D: Disk>(self: &Arc<Self>, disk: &D, file: &ArchiveFile, key: String) -> Option<PackedFile> {
         let opened = disk.open(&file.id.index_name(), None).ok()?;
         let remote = Arc::clone(self);
@@ -134,7 +135,7 @@ fn damaged(key: &str, Range { start, end }: &Range<u64>) -> ObjectFault {
 }
 
 impl FileId {
-    /// The name of the file's index in a data directory.
+    /// The name of the local file that holds only the index of this archive file.
     #[must_use]
     pub fn index_name(self) -> String {
         format!("{}.index", self.name())
@@ -155,7 +156,8 @@ impl ArchiveFile {
         self.bytes.saturating_sub(self.packed.map_or(0, |packed| packed.index_bytes))..self.bytes
     }
 
-    /// Whether `bytes` are the range [`ArchiveFile::index`] of this file.
+    /// Whether `bytes` are an intact copy of this file's index, which is stored at the byte range
+    /// [`ArchiveFile::index`].
     #[must_use]
     pub fn has_index(&self, bytes: &[u8]) -> bool {
         rows_in(self, bytes).is_some()
@@ -181,8 +183,9 @@ fn index_file(file: &ArchiveFile, mut index: Vec<u8>) -> Option<Vec<u8>> {
     Some(index)
 }
 
-/// Verifies `index`, which has the bytes [`ArchiveFile::index`] of the file's object, and stores it
-/// durably. The node then reads the file from the bucket.
+/// Verifies `index`, and stores it durably as the local index file of `file`. The node then reads
+/// the rest of `file` from the bucket. `index` must have been read from the byte range
+/// [`ArchiveFile::index`] of the file's object.
 ///
 /// # Errors
 /// A disk error, or `InvalidData` if the bytes are not the file's.

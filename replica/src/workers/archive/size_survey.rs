@@ -1,8 +1,12 @@
 //! Measures the bytes that count for `retention.bytes`.
 //!
-//! Retention keeps the newest `bytes` of the data that it governs: live records outside of streams
-//! and in streams without a retention of their own, and commands. Other records do not count, so
-//! that neither writing nor removing them deletes anything else.
+//! Retention keeps the newest `retention.bytes` bytes. These count towards that limit:
+//!
+//! - untrimmed records outside of streams;
+//! - untrimmed records in streams without a retention of their own;
+//! - commands, that is, log entries that change the cluster's tables.
+//!
+//! Other records do not count. So writing or removing them never makes retention delete anything.
 //!
 //! The replica knows only the total size of the log. If some of it may not count, the leader trims
 //! by size only as far as a survey has confirmed. A survey blocks on the disk. It reads the indexes
@@ -22,11 +26,12 @@ use crate::features::archive::table::{ArchiveFile, FileId};
 use crate::features::retention::survey::{Excess, SizeSurvey};
 use crate::offsets::{LogOffset, StreamOffset};
 
-/// The number of samples in the newest `retention.bytes` bytes of the log. The distance between
-/// samples doubles each time this many were taken, so that their total is logarithmic in the size
-/// of the log.
+/// How many log entries are sampled from the newest `retention.bytes` bytes of the log. Further
+/// back, the distance between samples doubles each time this many were taken. So their total is
+/// logarithmic in the size of the log.
 const SAMPLES_PER_STRIDE: u64 = 256;
-/// The number of samples in an archive file of format 1, which has no index.
+/// How many entries are read to estimate the contents of an archive file in the old format 1, which
+/// has no index of its streams.
 const FILE_SAMPLES: u64 = 32;
 /// The number of standard errors by which an estimate is lowered.
 const MARGIN_ERRORS: f64 = 3.0;
@@ -76,8 +81,9 @@ impl SizeSurveyor {
         self.last_id = survey.last_id;
     }
 
-    /// Goes through `files`, newest first, until `missing_bytes` bytes count towards
-    /// `retention.bytes`. Returns the end offset of the next older file; 0 if there is none.
+    /// Returns the log offset before which the archive exceeds `retention.bytes`; 0 if it does not.
+    /// `missing_bytes` is the part of that limit that the log has not filled. `files` fill it,
+    /// newest first, and the result is the end of the first file that is left over.
     fn excess_in_files<'a>(
         &mut self,
         files: impl Iterator<Item = &'a ArchiveFile>,
@@ -128,9 +134,11 @@ fn counted_share(entry: &Frame, counted: &LiveRecords) -> f64 {
 }
 
 enum LogSample {
-    /// The log from the offset `before` on is enough to fill `retention.bytes`.
+    /// The log alone fills `retention.bytes`. The records below the offset `before` exceed that
+    /// limit, and may be trimmed.
     Exceeds { before: LogOffset },
-    /// The log does not fill `retention.bytes`. `bytes` is a lower bound of how much of it counts.
+    /// The log does not fill `retention.bytes`. At least `bytes` bytes of the log count towards
+    /// that limit.
     Has { bytes: u64 },
 }
 
@@ -152,8 +160,8 @@ fn sample_log(survey: &SizeSurvey, counted: &LiveRecords, log: &LogReader, from:
             None => 0.0,
             Some(entry) if LogOffset(entry.header().base_offset) < from => break,
             Some(entry) if estimate.lower_bound() >= survey.keep_bytes => {
-                // Keep this sample's whole entry, because some of the bytes counted so far may be
-                // in it.
+                // The limit is reached. Allow a trim only up to the start of `entry`, because some
+                // of the bytes counted so far may be in that entry.
                 return LogSample::Exceeds { before: LogOffset(entry.header().base_offset) };
             }
             Some(entry) if sampled == Some(entry.header().index) => estimate.last_share,

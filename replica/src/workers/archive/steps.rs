@@ -1,4 +1,6 @@
-//! Schedules the leader's archive steps: by the log's age and size, on request, and for compaction.
+//! Schedules the leader's archive *steps*. A step changes the list of archive files: it archives
+//! more of the log, or rewrites files. Steps are due by the log's age and size, on request, and for
+//! compaction.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +21,12 @@ use crate::offsets::LogOffset;
 const SLACK_PARTS: u64 = 8;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
-/// The leader's scheduling state for archive steps.
+/// The leader's state for deciding when to archive the log, and when to rewrite archive files.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     compaction: Compaction,
-    /// Whether the last step archived more of the log. If so, compaction goes next.
+    /// Whether the last change to the archive added records from the log. If so, compaction gets
+    /// the next turn.
     has_advanced: bool,
     /// The archive files that were not rewritten because too little space would be freed, each with
     /// its estimated dead bytes.
@@ -35,8 +38,8 @@ impl Steps {
         self.compaction.is_under_way()
     }
 
-    /// Builds the next archive step that is due according to `timing`. If no step is due, records
-    /// in `round` whether compaction is still in progress.
+    /// Builds the next change to the list of archive files, if `timing` makes one due. Otherwise,
+    /// updates `round` to say whether compaction is still in progress.
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -49,8 +52,8 @@ impl Steps {
         let policies = Policies::of(input);
         let timing = &Timing { time_ms: timing.time_ms.max(input.timestamp_ms), ..*timing };
 
-        // If there is no room for another file, save the reserve files for steps that are likely to
-        // free space.
+        // Without room for another archive file, writing one uses up the disk space that is
+        // reserved for emergencies. Do that only on request, or if it is likely to free space.
         let is_promising = (timing.drops_files && timing.after_ms.is_some()) || !policies.is_empty();
         if !input.pressure.affords_step && !is_promising && timing.demand.is_none() {
             return Ok(None);
@@ -85,7 +88,7 @@ impl Steps {
         }
     }
 
-    /// Rewrites `file` if at least half of its bytes belong to dead records.
+    /// Rewrites `file` if at least half of its bytes belong to trimmed, expired or dropped records.
     pub(super) fn rewrite_dead<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -117,7 +120,8 @@ impl Steps {
     }
 }
 
-/// Whether at least half of `file` is dead. `dead_bytes` is an uncompressed size.
+/// Whether a rewrite would remove at least half of `file`. `dead_bytes` is the uncompressed size of
+/// the file's trimmed, expired or dropped records.
 pub(super) fn is_worth_rewriting(file: &ArchiveFile, dead_bytes: u64) -> bool {
     2 * dead_bytes >= file.raw_bytes()
 }
@@ -143,8 +147,9 @@ fn regular_target<D: Disk>(
     Ok(target.max(target_for_size(planner, timing.log_bytes)?))
 }
 
-/// The largest log size, in bytes, for which the nodes have disk space. The limit falls to 0 as
-/// that space runs out, so that all dead bytes are freed before a disk is full.
+/// The largest log size, in bytes, for which the nodes have disk space. The excess is archived,
+/// which discards the records that nobody can read. The limit falls to 0 as space runs out, so all
+/// such records are discarded before a disk is full.
 pub(super) fn log_bytes_max(input: &PlanInput) -> u64 {
     input.pressure.room.saturating_mul(2)
 }

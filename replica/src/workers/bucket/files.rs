@@ -1,4 +1,5 @@
-//! The task that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
+//! The task that uploads backup manifests (called *bases*), archive files and named snapshots. It
+//! also deletes unneeded objects, in [sweeps](super::sweep).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -68,13 +69,13 @@ pub struct FileUploads {
     /// The jobs that failed in the last round. Their backoff delays start with the next round,
     /// because the failed attempt may have taken longer than the delay.
     just_failed: Vec<Job>,
-    /// The earliest time at which a quiet log gets another `Claim` command to advance its
-    /// timestamp. These commands are rate-limited, because the log's timestamps may not follow a
-    /// leader whose clock is ahead.
+    /// The earliest time for the next `Claim` command whose only purpose is to advance an idle
+    /// log's timestamp. If the leader's clock is ahead, the log's timestamps might not catch up
+    /// with it. The log would then always look idle, and get such commands without pause.
     next_repeat_ms: u64,
-    /// The files inherited from another cluster that its newest backup manifest (base) still refers
-    /// to. They are copied last, because that cluster deletes the other files first. Each listing
-    /// of the bucket resets this to `None`.
+    /// The archive files that another cluster's newest backup manifest still refers to. When files
+    /// are copied from that cluster's folder, these go last, because that cluster deletes the
+    /// others first. Each listing of the bucket resets this to `None`.
     pub(super) lasting: Option<BTreeSet<FileId>>,
     pub(super) inherited: InheritedFiles,
     /// Whether the last round has done something, so that the next should follow soon.
@@ -137,9 +138,9 @@ fn first_part(meta: &SnapshotMeta) -> Name {
     Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part: 0 }
 }
 
-/// For each cluster from which archive files are inherited, collects the files that its newest
-/// backup manifest (base) refers to. Errors are ignored, because the result only decides the order
-/// of copying.
+/// The archive files that other clusters still need for their newest backup manifests. After a
+/// restore, this cluster copies archive files from those clusters' folders to its own. The result
+/// only decides which files are copied last, so errors are ignored.
 async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId> {
     let list = task.archive.list();
     let mut files = BTreeSet::new();
@@ -155,8 +156,9 @@ async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId>
     files
 }
 
-/// Copies `file` from the folder of `home` to that of `cluster`, unless an intact copy is already
-/// there. An operator may have supplied that copy because the source is damaged.
+/// Copies `file` from the bucket folder of another cluster, `home`, to the folder of `cluster`.
+/// Does nothing if an intact copy is already there: an operator may have supplied it because the
+/// source is damaged.
 async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &ArchiveFile) -> Result<(), BucketError> {
     match read_file(store, cluster, file).await {
         Err(cause) if cause.is_loss() => {}
@@ -167,15 +169,17 @@ async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &Arc
     store.copy(name.key(home), name.key(cluster)).await?;
     let Err(cause) = read_file(store, cluster, file).await else { return Ok(()) };
 
-    // The copy is bad. If the source object is bad too, report the source, because only the source
-    // has an earlier version that an operator could restore.
+    // The new copy in this cluster's folder is missing or damaged. If the source object is bad too,
+    // report the source instead. An operator could restore an earlier version of the source, but
+    // the new copy has none.
     read_file(store, home, file).await?;
     Err(cause)
 }
 
 impl<D: Disk> BucketUploader<D> {
-    /// Runs one job. `task` must have been created after the previous call ended. Returns a command
-    /// for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
+    /// Does the next piece of work, such as listing the bucket or uploading one file. `task` is a
+    /// copy of the leader's committed state, and must have been created after the previous call
+    /// ended. Returns a command for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
     pub async fn files_round(
         &self,
         uploads: &mut FileUploads,
@@ -195,7 +199,8 @@ impl<D: Disk> BucketUploader<D> {
         uploads.is_busy = false;
         if uploads.is_due(Job::Listing, time) {
             let listed = self.list_or_evaluate(uploads, store, task, time).await;
-            // Record a listing's success only in the next round, which evaluates the listing.
+            // A new listing is evaluated only in the next call of this function. That can still
+            // fail, so do not count the job as successful until then.
             uploads.is_busy = uploads.sweeps.has_listing() || uploads.record(Job::Listing, listed);
         }
         if !uploads.is_busy {
@@ -207,7 +212,8 @@ impl<D: Disk> BucketUploader<D> {
         command
     }
 
-    /// Updates the upload progress after a round, and chooses the command to propose to the log.
+    /// Ends a call of `files_round`: updates the upload progress, and chooses the command to
+    /// propose to the log.
     fn conclude(&self, uploads: &mut FileUploads, task: &BucketTask, time: Time) -> Option<BucketCommand> {
         let mut shared = self.shared(task)?;
         shared.progress.files_problem = uploads.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
@@ -219,8 +225,8 @@ impl<D: Disk> BucketUploader<D> {
         let unlisted = objects.map(|objects| uploads.inherited.unlisted(list, objects)).unwrap_or_default();
         let snapshots =
             task.snapshots.iter().filter(|meta| objects.is_some_and(|objects| objects.parts_of(meta).is_none()));
-        // Do not count a lost file that only older backup manifests need as waiting for upload. It
-        // is already reported as a finding.
+        // Leave a file out of the upload backlog if it is lost and only older backup manifests need
+        // it. It is already reported as a missing or damaged object.
         let findings = shared.inventory.as_ref().map(|inventory| &inventory.findings);
         let is_lost = |file: &ArchiveFile| findings.is_some_and(|found| found.contains_key(&Name::Archive(file.id)));
         let files = elsewhere().chain(unlisted.iter().map(|inherited| &inherited.file).filter(|file| !is_lost(file)));
@@ -244,8 +250,9 @@ impl<D: Disk> BucketUploader<D> {
             return Some(command);
         }
 
-        // Backup manifests (bases) are written and expire by the log's timestamps. So if the log is
-        // quiet, repeat the last `Claim` command, which appends an entry with a newer timestamp.
+        // The log's timestamps decide when backup manifests are written and when they expire. So an
+        // idle log needs an entry with a newer timestamp. To append one, repeat the `Claim` command
+        // that announced the newest manifest.
         let is_quiet = time.wall_ms.saturating_sub(task.at.timestamp_ms) >= self.settings.base_ms;
         let newest = inventory.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= uploads.next_repeat_ms)?;
         uploads.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
@@ -303,8 +310,9 @@ impl<D: Disk> BucketUploader<D> {
         let list = task.archive.list();
         let job_of = |file: &ArchiveFile| Job::Upload(Name::Archive(file.id));
         let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
-        // A file is lost if its object is bad and this node has no copy. Only another node or an
-        // operator can bring it back, so no base waits for it.
+        // A file is lost if it is missing or damaged in the bucket, and this node has no copy. Only
+        // another node or an operator can bring it back, so it does not delay the next backup
+        // manifest.
         let is_lost = |file: &ArchiveFile| {
             list.home_of(file) == Some(task.cluster)
                 && inventory.findings.contains_key(&Name::Archive(file.id))
@@ -428,8 +436,8 @@ impl<D: Disk> BucketUploader<D> {
         let logged_age_ms = task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms);
         let age_ms = logged_age_ms.max(sweeps.counted_age_ms(base.name, time).unwrap_or(0));
 
-        // A new base is due if it halves the log that a restore replays. Both entries and records
-        // are counted, because entries differ in size and some have no records.
+        // A new backup manifest is due if it halves the log that a restore replays. Both entries
+        // and records are counted, because entries differ in size and some have no records.
         let halves = |saved: u64, left: u64| saved > 0 && saved >= left;
         let new_index = task.checkpoint.unwrap_or(Index::ZERO);
         let old_offset = base.checkpoint.map_or(LogOffset::ZERO, |checkpoint| checkpoint.next_offset);
@@ -448,14 +456,15 @@ impl<D: Disk> BucketUploader<D> {
             || (!is_own(&base.list) && is_own(list))
     }
 
-    /// Estimates the size of the entries between the checkpoints of `base` and of `task`. Uses the
-    /// log's average entry size, because those entries may already be deleted.
+    /// Estimates the size of the log entries between two checkpoints: that of the backup manifest
+    /// `base`, and the newest local one, `task.checkpoint`. Uses the log's average entry size,
+    /// because those entries may already be deleted.
     fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
         let entry_bytes = self.log.stats().bytes / task.at.index.since(Index(self.log.base().index)).max(1);
         task.checkpoint.unwrap_or(Index::ZERO).since(base.name.checkpoint).saturating_mul(entry_bytes)
     }
 
-    /// Prepares the next backup manifest (base), and uploads the checkpoint that it refers to.
+    /// Prepares the next backup manifest, and uploads the checkpoint that it refers to.
     async fn plan_base(
         &self,
         uploads: &mut FileUploads,
@@ -516,8 +525,9 @@ impl<D: Disk> BucketUploader<D> {
         Ok(checkpoint)
     }
 
-    /// Writes the planned backup manifest (base), once the `Claim` command that announces it is
-    /// committed, and the log is uploaded up to its index.
+    /// Writes the planned backup manifest once two conditions hold. The `Claim` command that
+    /// announces the manifest must be committed. The log must be uploaded up to the earliest entry
+    /// to which the manifest can restore.
     async fn maybe_write_base(
         &self,
         uploads: &mut FileUploads,
@@ -525,8 +535,9 @@ impl<D: Disk> BucketUploader<D> {
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
         let Some(PlannedBase { base, bytes }) = &uploads.planned else { return Ok(false) };
-        // Abandon the planned base if its log has a gap before the point from which log uploads
-        // continue (the anchor). Such a gap would never be filled.
+        // Abandon the planned manifest if the uploaded log has a gap between the manifest's
+        // checkpoint and the point from which uploads continue (`anchor`). Such a gap would never
+        // be filled.
         let is_viable = |inventory: &KnownObjects| {
             inventory.runs.end(base.name.checkpoint) >= inventory.anchor(&self.log, task)
                 && !inventory.lacks_avoidably(base, task)
@@ -558,7 +569,8 @@ impl<D: Disk> BucketUploader<D> {
             inventory.add(Name::Base(base.name), bytes.len() as u64);
             inventory.newest = Some(base);
             inventory.review(task);
-            // Sweep soon, because missing or damaged objects may be unneeded with the new base.
+            // The new manifest may make missing or damaged objects unneeded. Look for unneeded
+            // objects soon, so that those are not reported any longer.
             inventory.wants_sweep |= !inventory.findings.is_empty();
         }
         Ok(true)

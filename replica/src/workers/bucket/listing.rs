@@ -32,7 +32,7 @@ impl Listing {
         Ok(Listing(objects))
     }
 
-    /// The bases, oldest first.
+    /// The names of the backup manifests, oldest first.
     pub fn bases(&self) -> Vec<BaseName> {
         self.0.keys().map_while(|name| if let Name::Base(base) = name { Some(*base) } else { None }).collect()
     }
@@ -113,8 +113,8 @@ impl Runs {
         self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
     }
 
-    /// Whether these ranges cover all log entries from the checkpoint of the backup manifest `base`
-    /// up to the manifest's index.
+    /// Whether these ranges cover the log entries that the backup manifest `base` needs. A restore
+    /// starts at `base.checkpoint`, and must replay the log at least up to `base.index`.
     pub(super) fn reach(&self, base: &BaseName) -> bool {
         self.end(base.checkpoint) >= base.index
     }

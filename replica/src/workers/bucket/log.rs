@@ -86,14 +86,15 @@ impl<D: Disk> BucketUploader<D> {
         Ok(Some(UploadedObject { name, size }))
     }
 
-    /// The log object to upload now: the object of a failed round, or else a new one if it is due.
+    /// The log object to upload now. If the last upload failed, this is the same object again.
+    /// Otherwise it is a new one, if one is due.
     fn next_object(&self, task: &BucketTask, time: Time) -> Result<Option<(LogName, Bytes)>, BucketError> {
         let Some(mut shared) = self.shared(task) else { return Ok(None) };
         let Some(uploaded) = self.update_progress(&mut shared, task, time) else { return Ok(None) };
 
         let fills_object = shared.progress.waiting_log_bytes >= LOG_OBJECT_BYTES;
-        // Upload at once if only the pending upload keeps the log before the checkpoint from being
-        // deleted.
+        // The log before the checkpoint can be deleted only after it is uploaded. So upload at once
+        // if the uploads lag behind the checkpoint.
         let delays_deletion = task.checkpoint.is_some_and(|checkpoint| checkpoint > uploaded);
         let is_due = time.steady_ms >= shared.next_log_ms || fills_object || delays_deletion;
 
@@ -120,7 +121,8 @@ impl<D: Disk> BucketUploader<D> {
             first_waiting.map_or(0, |entry| self.bytes_from(Index(entry.index)).max(entry.frame_len() as u64));
         progress.earliest_ms = earliest_restorable_ms(inventory);
 
-        // Log objects advance the recovery point only if they follow an intact base without a gap.
+        // Uploaded entries advance the recovery point only if they follow an intact backup manifest
+        // without a gap.
         let continues_base =
             inventory.continued(&self.log).is_some_and(|base| !inventory.is_spoiled && uploaded >= base.name.index);
         let recovery_point_ms = if continues_base && uploaded >= task.at.index {
@@ -159,7 +161,7 @@ struct UploadedObject {
 }
 
 /// The start of the restorable period. A moment within a gap of the uploaded log cannot be
-/// restored, so the period begins at the first base after the last gap.
+/// restored, so the period begins at the first backup manifest after the last gap.
 fn earliest_restorable_ms(inventory: &KnownObjects) -> Option<u64> {
     let newest_index = inventory.newest.as_ref().map_or(Index::ZERO, |base| base.name.index);
     let mut bases = inventory.objects.bases().into_iter();
@@ -167,8 +169,9 @@ fn earliest_restorable_ms(inventory: &KnownObjects) -> Option<u64> {
     Some(earliest.timestamp_ms + 1)
 }
 
-/// The recovery point while log objects cannot advance it: the later of `previous_ms` and the time
-/// of the newest base. `None` unless that base can be restored.
+/// The recovery point while the uploaded log does not continue an intact backup manifest, for
+/// example after a gap. It is the later of `previous_ms` and the time of the newest manifest.
+/// `None` unless that manifest can be restored.
 fn stalled_recovery_point_ms(inventory: &KnownObjects, previous_ms: Option<u64>) -> Option<u64> {
     let base = inventory.newest.as_ref()?;
     if inventory.is_spoiled || !inventory.runs.reach(&base.name) {
@@ -177,8 +180,9 @@ fn stalled_recovery_point_ms(inventory: &KnownObjects, previous_ms: Option<u64>)
     previous_ms.max(Some(base.name.timestamp_ms))
 }
 
-/// Moves the recovery point `point_ms` back before every named snapshot that is not uploaded,
-/// because a restore would drop that snapshot's name.
+/// Lowers the recovery point `point_ms` to just before the oldest named snapshot that is not
+/// uploaded yet. A restore would lose that snapshot, and the recovery point promises that nothing
+/// before it is lost.
 fn before_missing_snapshots(inventory: &KnownObjects, task: &BucketTask, point_ms: u64) -> u64 {
     task.snapshots
         .iter()

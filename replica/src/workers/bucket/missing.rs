@@ -52,9 +52,10 @@ impl Coverage {
         }
     }
 
-    /// The records that are missing from the streams in the state `restored` because the archive
-    /// file `lost` is gone. The restored log has all records after the state `checkpoint`. A gap
-    /// that spans several lost files is attributed to the last of them.
+    /// The records that the restored streams lack because the archive file `lost` is gone.
+    /// `checkpoint` is the cluster's state where the restored log begins, and `restored` is its
+    /// state where that log ends. A gap that spans several lost files is attributed to the last of
+    /// them.
     #[must_use]
     pub fn missing_in(
         &self,

@@ -7,8 +7,8 @@
 //!
 //! - A `Name` determines its content, and only committed data is uploaded. So a deposed leader's
 //!   late write is harmless.
-//! - The leader relies on an object only after reading it back, and while no finding
-//!   names it.
+//! - The leader relies on an object only after reading it back, and only while it has no *finding*:
+//!   a report that the object is missing, damaged or unreadable.
 //! - A cluster writes and deletes only in its own folder, and only while the object names there are
 //!   consistent with its own log.
 //! - An object outlives every base that needs it by at least `Settings::grace_ms`.

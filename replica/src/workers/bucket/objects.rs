@@ -1,4 +1,5 @@
-//! The bytes of bases and log objects, and the verified reading of all kinds of objects.
+//! Encodes and decodes backup manifests (called *bases*) and the objects that hold log entries.
+//! Also reads and verifies all kinds of objects in the bucket.
 
 use bytes::Bytes;
 use graven_frame::Frame;
@@ -24,7 +25,8 @@ const BASE_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
 const BLOCK_BYTES: usize = 1 << 20;
 /// A log object is full once its entries reach this size.
 pub(super) const LOG_OBJECT_BYTES: u64 = 128 << 20;
-/// A log object is also full once it reaches this size after compression.
+/// A log object is full once its compressed size reaches this limit, even if its entries are still
+/// below `LOG_OBJECT_BYTES`.
 const LOG_STORED_BYTES: usize = 64 << 20;
 
 /// A backup manifest. A restore needs it and the log objects after its checkpoint.
@@ -67,7 +69,7 @@ struct StoredBase {
 }
 
 impl Base {
-    /// Encodes the base, and sets the digest in its name.
+    /// Encodes this backup manifest, and sets the digest in its name.
     pub(super) fn seal(&mut self) -> Bytes {
         let list = encode_command(&ArchiveCommand::Set(self.list.clone()));
         let stored = StoredBase {
@@ -88,7 +90,7 @@ impl Base {
         list.is_valid().then_some(Base { name, next_offset, checkpoint, snapshots, list })
     }
 
-    /// Reads and verifies a base.
+    /// Reads a backup manifest from the bucket, and verifies it.
     ///
     /// # Errors
     /// [`BucketError`].
@@ -97,7 +99,7 @@ impl Base {
         Base::decode(name, &store.get(key.clone()).await?).ok_or(BucketError::Damaged(key))
     }
 
-    /// Reads and verifies the base's checkpoint, if it has one.
+    /// Reads and verifies the checkpoint that this backup manifest refers to, if there is one.
     ///
     /// # Errors
     /// [`BucketError`].
@@ -176,7 +178,8 @@ pub(super) async fn read_file(store: &dyn Store, home: u128, file: &ArchiveFile)
 }
 
 impl Name {
-    /// Whether `bytes` can be the object with this name. Any bytes can be a part of a snapshot.
+    /// Whether `bytes` match the checksum in this object name. Always true for the objects of a
+    /// snapshot, whose names have no checksum.
     #[must_use]
     pub fn matches(&self, bytes: &[u8]) -> bool {
         match *self {
@@ -188,7 +191,7 @@ impl Name {
     }
 }
 
-/// Reads any object, and verifies it against its name.
+/// Reads an object of any kind, and verifies it against the checksum in its name, if there is one.
 pub(super) async fn read_object(store: &dyn Store, cluster: u128, name: Name) -> Result<Bytes, BucketError> {
     let bytes = store.get(name.key(cluster)).await?;
     if name.matches(&bytes) { Ok(bytes) } else { Err(BucketError::Damaged(name.key(cluster))) }

@@ -1,7 +1,8 @@
 //! The task that finds and repairs bad objects. It runs on every node.
 //!
-//! Each node uploads its own copy of an object that a [finding](crate::features::archive::findings)
-//! names. The leader also reads those objects again, to end their findings, and scrubs all others.
+//! A [finding](crate::features::archive::findings) reports that an object in the bucket is missing,
+//! damaged or unreadable. Each node uploads its own copy of such an object. The leader reads the
+//! object again, and clears the finding if it is intact. The leader also scrubs all other objects.
 //!
 //! The scrub keeps no position that a restart could lose. The hash of an object's key gives the
 //! object a fixed time in each period of the wall clock. The leader reads the object when that time
@@ -138,8 +139,9 @@ impl<D: Disk> BucketUploader<D> {
                 let bytes = graven_snapshot::load(&self.disk, index.0).ok()?.encode();
                 name.matches(&bytes).then(|| (name, bytes.into()))
             }
-            // These objects are not rebuilt here. Instead, the leader writes a new backup manifest
-            // (base), and uploads the current snapshots again.
+            // These objects are not rebuilt here. Instead, the leader writes a new backup manifest,
+            // from which a restore needs neither the older manifests nor the earlier log. It also
+            // uploads the current snapshots again.
             Name::Log(_) | Name::Base(_) | Name::Snapshot { .. } => None,
         }
     }
@@ -148,8 +150,8 @@ impl<D: Disk> BucketUploader<D> {
         let Some(name) = self.next_recheck(task, time) else { return false };
         let Ok(bytes) = read_object(store, task.cluster, name).await else { return false };
 
-        // Add the object only if its finding still exists. Otherwise a sweep may have marked the
-        // object for deletion meanwhile, and nothing may rely on it.
+        // Return the object to the inventory only if it is still reported as bad. Otherwise it may
+        // have been marked for deletion during the read, and nothing may rely on it.
         if let Some(mut inventory) = self.inventory(task).filter(|inventory| inventory.findings.contains_key(&name)) {
             inventory.add(name, bytes.len() as u64);
         }
@@ -168,8 +170,9 @@ impl<D: Disk> BucketUploader<D> {
 
         inventory.rechecks.postpone(name, time.steady_ms, &self.settings, self.settings.sweep_ms);
         if matches!(name, Name::Log(log) if log.is_gap()) {
-            // A gap in the log has no object to read. Request a sweep, whose listing shows whether
-            // an object has filled the gap.
+            // This name stands for a gap in the uploaded log, so there is no object to read.
+            // Request a new listing of the bucket, which shows whether an object has filled the
+            // gap.
             inventory.wants_sweep = true;
             return None;
         }
@@ -204,7 +207,8 @@ impl<D: Disk> BucketUploader<D> {
         let period_ms = self.settings.scrub_ms.max(1);
         let step_ms = period_ms / SCRUB_STEPS;
 
-        // A new leader repeats the steps that its predecessor may not have finished.
+        // A new leader starts two time slices (`step_ms`) in the past, because its predecessor
+        // might not have finished scrubbing them.
         let from_ms = repairs.scrubbed_ms.unwrap_or(time.wall_ms.saturating_sub(2 * step_ms)).min(time.wall_ms);
         repairs.scrubbed_ms = Some(from_ms);
         if time.wall_ms - from_ms < step_ms {
@@ -219,8 +223,9 @@ impl<D: Disk> BucketUploader<D> {
         repairs.scrubbed_ms = Some(time.wall_ms);
     }
 
-    /// Reads and verifies an object. A current snapshot is verified as a whole when `name` is its
-    /// first part, and its other parts are skipped.
+    /// Reads and verifies the object `name`. A snapshot may be split into several objects. If it is
+    /// in `task.snapshots`, the call for its first object verifies all of them, and the calls for
+    /// the others do nothing.
     async fn check(&self, store: &dyn Store, task: &BucketTask, name: Name) -> Result<(), BucketError> {
         let meta = task.snapshots.iter().find(|meta| matches!(name, Name::Snapshot { id, .. } if id == meta.id));
         let Some(meta) = meta else { return read_object(store, task.cluster, name).await.map(drop) };

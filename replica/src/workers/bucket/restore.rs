@@ -1,4 +1,4 @@
-//! Reads a cluster's folder: what a restore needs, and the verification of every object.
+//! Reads a cluster's backup from the bucket, either to restore it or to verify every object.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Poll;
@@ -31,12 +31,13 @@ impl Listing {
         self.bases().into_iter().rev().filter(|base| runs.reach(base)).collect()
     }
 
-    /// The archive files of the backup manifest `base`. If `cluster` has copied an inherited file
-    /// since the manifest was written, the result locates that file in the folder of `cluster`.
+    /// The archive files of the backup manifest `base`, with their current locations. The manifest
+    /// may place a file in another cluster's folder. If `cluster` has since copied that file to its
+    /// own folder, the result points to the copy.
     ///
     /// # Errors
-    /// [`BucketError::Missing`]: this listing, which must be of `cluster`, lacks an object of the
-    /// base.
+    /// [`BucketError::Missing`]: this listing, which must be of `cluster`, lacks an object that the
+    /// manifest needs.
     pub fn files_of(&self, base: &Base, cluster: u128) -> Result<FileList, BucketError> {
         if let Some(name) = self.lacks(base, cluster).next() {
             return Err(BucketError::Missing(name.key(cluster)));
@@ -44,7 +45,7 @@ impl Listing {
         Ok(self.locate_files(base, cluster))
     }
 
-    /// Like [`Listing::files_of`], but also if objects are missing.
+    /// Like [`Listing::files_of`], but does not fail if objects are missing.
     #[must_use]
     pub fn locate_files(&self, base: &Base, cluster: u128) -> FileList {
         let mut list = base.list.clone();
@@ -53,7 +54,8 @@ impl Listing {
     }
 }
 
-/// Follows the log objects by their chain values. Objects of different leaders may overlap.
+/// Reads the uploaded log in order, and checks that each object continues the hash chain of the
+/// entries before it. Objects of different leaders may overlap.
 pub struct LogWalk<'a> {
     store: &'a dyn Store,
     cluster: u128,
@@ -183,8 +185,8 @@ impl Verified {
     }
 }
 
-/// Reads every object that a restore to any moment, or a reader, needs. Each base is replayed up to
-/// the checkpoint of the next one, and the newest to the end.
+/// Verifies all needed objects: those for a restore to any moment, and those for readers. Replays
+/// the log from each backup manifest up to the next one, and from the newest manifest to the end.
 ///
 /// # Errors
 /// [`BucketError::Unavailable`].
@@ -218,7 +220,8 @@ pub async fn verify_without(
         }
         let Some(state) = &mut state else { continue };
 
-        // A gap in the log between two bases counts as an outage of the uploads, not as a loss.
+        // Stop at a gap in the log between two backup manifests. Such a gap counts as a time when
+        // uploads were down, so it is not reported in `losses`.
         let until =
             bases.get(at + 1).map_or(Index::MAX, |next| runs.end(name.checkpoint).clamp(name.index, next.index));
         let mut walk = LogWalk::new(store, cluster, &listing);

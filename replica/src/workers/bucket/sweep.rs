@@ -1,12 +1,15 @@
 //! Compares the bucket with the leader's log, and deletes the objects that are no longer needed.
 //!
+//! A *sweep* is one search for such objects. A *base* is a backup manifest. The *list* is the
+//! current list of archive files, and the *offer* is a pending change to that list.
+//!
 //! | object | is needed |
 //! |---|---|
 //! | base | until a later, complete base is older than `keep` |
 //! | archive file | if the list, the offer or a base names it, or it is not older than the list |
 //! | checkpoint | if a base names it, or it is not older than that of the newest complete base |
 //! | log | if it has an entry after the checkpoint of any base |
-//! | snapshot | if the table or a base names it, or it is not older than the oldest base |
+//! | snapshot | if it is still in use, a base names it, or it is not older than the oldest base |
 //!
 //! Of the complete bases in one sweep interval, only the first, the last and those after a gap in
 //! the log are needed. An incomplete base is not needed if the log leads from an earlier complete
@@ -37,7 +40,7 @@ const DELETES_MAX: usize = 16;
 /// replaced during the outage.
 const FAILURES_MAX: u32 = 3;
 /// After an error, the bucket is listed again after this multiple of [`Settings::every_ms`]. The
-/// delay doubles with each listing, until the next sweep.
+/// delay doubles with each such listing. The next regular search for unneeded objects resets it.
 const RETRY_INTERVALS: u64 = 3;
 
 #[derive(Debug, Default)]
@@ -49,7 +52,8 @@ pub(super) struct Sweeps {
     /// The time of the next sweep. A listing of the bucket before this time only updates the
     /// inventory of known objects.
     next_sweep_ms: u64,
-    /// Number of listings since the last sweep.
+    /// How often the bucket was listed since the last search for unneeded objects. Such extra
+    /// listings follow errors, and each doubles the delay before the next.
     retries: u32,
     /// The listing of the bucket that the next round will evaluate. Waiting a round ensures that
     /// the replica's state is newer than the listing.
@@ -61,16 +65,19 @@ pub(super) struct Sweeps {
     contradiction: Option<Name>,
     /// The unneeded objects, each with the time of the sweep that first found it unneeded.
     unneeded: BTreeMap<Name, u64>,
-    /// The backup manifests (bases) whose timestamps are far ahead of this node's clock, each with
-    /// the time of the sweep that first found it. Their age is measured by the node's running time,
-    /// because the log's timestamps stand still after a fast clock is corrected.
+    /// The backup manifests whose timestamps are far ahead of this node's clock, each with the time
+    /// at which this node first saw it.
+    ///
+    /// A manifest's age is normally measured by the log's timestamps. Those never go back, so they
+    /// stand still after a fast clock is corrected. These manifests therefore age by the node's
+    /// running time instead.
     ahead: BTreeMap<Name, u64>,
     to_delete: VecDeque<Name>,
 }
 
 impl FileUploads {
-    /// Creates a state that continues the grace periods of an earlier process; see
-    /// [`FileUploads::unneeded`].
+    /// Creates the state after a restart. An unneeded object is deleted only after a grace period,
+    /// and `unneeded` has the times at which those periods began; see [`FileUploads::unneeded`].
     #[must_use]
     pub fn resuming(unneeded: BTreeMap<Name, u64>) -> FileUploads {
         let mut uploads = FileUploads::default();
@@ -78,14 +85,15 @@ impl FileUploads {
         uploads
     }
 
-    /// Restores the times at which an earlier process first saw backup manifests (bases) with
-    /// future timestamps, so that they keep aging; see [`FileUploads::ahead`].
+    /// Restores the result of [`FileUploads::ahead`] after a restart. A backup manifest with a
+    /// future timestamp ages from the time when it was first seen. Without these times, each
+    /// restart would delay its expiry.
     pub fn resume_ahead(&mut self, ahead: BTreeMap<Name, u64>) {
         self.sweeps.ahead = ahead;
     }
 
-    /// The bases whose times are far ahead of the clock, each with the [`Time::steady_ms`] at which
-    /// a sweep first saw it.
+    /// The backup manifests whose timestamps are far ahead of the clock, each with the
+    /// [`Time::steady_ms`] at which this node first saw it.
     #[must_use]
     pub fn ahead(&self) -> &BTreeMap<Name, u64> {
         &self.sweeps.ahead
@@ -108,8 +116,8 @@ impl Sweeps {
         }
     }
 
-    /// The time since a sweep first saw `base`. `None` unless the base's timestamp was far ahead of
-    /// the clock, and so says nothing about its age.
+    /// The age of the backup manifest `base`, counted from when this node first saw it. `None`
+    /// unless the manifest's own timestamp is useless because it was far in the future.
     pub(super) fn counted_age_ms(&self, base: BaseName, time: Time) -> Option<u64> {
         self.ahead.get(&Name::Base(base)).map(|since_ms| time.steady_ms.saturating_sub(*since_ms))
     }
@@ -134,21 +142,22 @@ impl Sweeps {
 
     fn mark(&mut self, unneeded: impl Iterator<Item = Name>, now_ms: u64, grace_ms: u64) {
         self.unneeded = unneeded.map(|name| (name, self.unneeded.get(&name).copied().unwrap_or(now_ms))).collect();
-        // Compare with the time of the listing, which may be long before `now_ms`. A base that was
-        // written since then may need the object.
+        // Compare with the time of the listing, which may be long before `now_ms`. A backup
+        // manifest that was written since then may need the object.
         let is_due = |since_ms: u64| since_ms + grace_ms.max(1) <= self.listed_ms;
         self.to_delete = self.unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(name, _)| *name).collect();
     }
 }
 
-/// The objects that the bases in a listing refer to.
+/// The objects that the backup manifests in the bucket refer to.
 #[derive(Debug, Default)]
 struct Needs {
     named: BTreeSet<Name>,
     snapshots: BTreeSet<u64>,
-    /// The bases that can be restored from this cluster's folder alone, oldest first.
+    /// The backup manifests that can be restored from this cluster's folder alone, oldest first.
     complete: Vec<BaseName>,
-    /// The ages of the complete bases that are [ahead](Sweeps::ahead) of the clock.
+    /// For each manifest in `complete` with a [future timestamp](Sweeps::ahead): the time since
+    /// this node first saw it.
     counted_ages_ms: BTreeMap<BaseName, u64>,
     /// Whether some backup manifest (base) cannot be read. Any object may then be needed.
     is_uncertain: bool,
@@ -161,8 +170,9 @@ impl Needs {
         self.snapshots.extend(&base.snapshots);
     }
 
-    /// The redundant bases: complete bases that are neither the first nor the last in their
-    /// interval, and that a replay from the previous base reaches without a gap.
+    /// The redundant backup manifests in `complete`. Time is divided into intervals of
+    /// `interval_ms`, and the first and the last manifest of each are kept. One between them is
+    /// redundant if a replay from the previous manifest reaches it without a gap.
     fn surplus(&self, runs: &Runs, interval_ms: u64) -> BTreeSet<BaseName> {
         let interval = |base: BaseName| base.timestamp_ms / interval_ms.max(1);
         let mut surplus = BTreeSet::new();
@@ -178,8 +188,8 @@ impl Needs {
         surplus
     }
 
-    /// Whether `base` is incomplete, and the complete bases around it can restore every point in
-    /// time that it covers.
+    /// Whether the backup manifest `base` is both incomplete and redundant: the complete manifests
+    /// around it can restore every point in time that it covers.
     fn is_bridged(&self, base: &BaseName, runs: &Runs) -> bool {
         let Err(at @ 1..) = self.complete.binary_search(base) else { return false };
         self.complete.get(at).is_some_and(|later| runs.end(self.complete[at - 1].checkpoint) >= later.index)
@@ -222,8 +232,8 @@ impl Needs {
 }
 
 impl<D: Disk> BucketUploader<D> {
-    /// Lists the bucket if due, or evaluates the last round's listing. Returns whether it did
-    /// either.
+    /// Lists the bucket if that is due. If the previous call has listed it, compares that listing
+    /// with the leader's state instead. Returns whether it did either.
     pub(super) async fn list_or_evaluate(
         &self,
         uploads: &mut FileUploads,
@@ -258,7 +268,8 @@ impl<D: Disk> BucketUploader<D> {
         Ok(true)
     }
 
-    /// Checks that `listing` is consistent with the log, updates the inventory, and sweeps if due.
+    /// Checks that `listing` is consistent with the log, and updates the leader's inventory of the
+    /// bucket's objects. If a search for unneeded objects is due, also marks those for deletion.
     async fn evaluate(
         &self,
         uploads: &mut FileUploads,
@@ -293,7 +304,9 @@ impl<D: Disk> BucketUploader<D> {
         Ok(())
     }
 
-    /// Finds an object that no node with this log can have written before `task` was created.
+    /// Finds an object in `listing` that was written from a different log: it contradicts this log,
+    /// has uncommitted entries, or is a backup manifest that was never announced. `task` must be
+    /// newer than the listing, or else this cluster's own recent uploads could look foreign.
     fn foreign_in(&self, listing: &Listing, sweeps: &mut Sweeps, task: &BucketTask) -> Option<Name> {
         let base = self.log.base();
         let base_index = Index(base.index);
@@ -310,8 +323,8 @@ impl<D: Disk> BucketUploader<D> {
         sweeps.contradiction.or(ahead).or(unclaimed)
     }
 
-    /// Removes lost objects from the inventory, so that they are uploaded again. Creates the
-    /// inventory after an election.
+    /// Updates the leader's inventory of the bucket's objects: removes the lost ones, so that they
+    /// are uploaded again. A new leader has no inventory yet, and builds one from `listing`.
     async fn update_inventory(
         &self,
         listing: &Listing,
@@ -325,8 +338,8 @@ impl<D: Disk> BucketUploader<D> {
             }
         }
         if let Some(mut inventory) = self.inventory(task) {
-            // Only remove objects from the inventory. Do not add those that other leaders wrote,
-            // because they may never have been read back.
+            // Remove objects from the inventory, but add none. Another leader might not have
+            // verified its upload by reading it back, so its object could be damaged.
             let KnownObjects { objects, runs, fresh, findings, .. } = &mut *inventory;
             let problem = |name: &Name| if listing.0.contains_key(name) { Problem::Damaged } else { Problem::Missing };
             objects.0.retain(|name, bytes| {
@@ -341,8 +354,9 @@ impl<D: Disk> BucketUploader<D> {
             for name in inventory.objects.lacks_files(task.archive.list(), task.cluster).collect::<Vec<_>>() {
                 inventory.report(name, problem(&name));
             }
-            // If a listed log object may fill a known gap, report it as missing, so that it is read
-            // and verified before the leader relies on it.
+            // An unverified log object in the listing may fill a known gap. Report that object as
+            // missing, although it exists: reported objects are read again, so it is verified
+            // before the leader relies on it.
             for log in listing.logs() {
                 if !inventory.objects.0.contains_key(&Name::Log(log)) && inventory.has_finding_in(log) {
                     inventory.report(Name::Log(log), Problem::Missing);
@@ -392,15 +406,16 @@ impl<D: Disk> BucketUploader<D> {
             }
         }
 
-        // Include the missing objects, so that they expire like listed ones. While a base is
-        // missing, any object may be needed, because an operator may restore that base.
+        // Include the missing objects, so that they are forgotten once they are unneeded. While a
+        // backup manifest is missing, any object may be needed, because an operator may bring that
+        // manifest back.
         let mut known = listing.clone();
         known.0.extend(inventory.findings.keys().map(|name| (*name, 0)));
         needs.is_uncertain |= known.bases() != listing.bases();
         let mut unneeded = needs.unneeded(&known, &runs, task, time, &self.settings);
 
-        // Keep the log objects that the next base will need. If this node's log reaches further
-        // back, that base may begin earlier than all existing ones.
+        // Keep the log objects that the next backup manifest will need. That manifest may begin
+        // earlier than all existing manifests, if this node's log still has older entries.
         let begins =
             uploads.planned().map_or(Index::MAX, |base| base.name.checkpoint).min(inventory.anchor(&self.log, task));
         unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
@@ -455,7 +470,8 @@ impl<D: Disk> BucketUploader<D> {
     }
 }
 
-/// Asserts that `unneeded` has no object of `newest`, the newest complete base.
+/// Asserts that `unneeded` has no object of `newest`, the newest backup manifest that can be
+/// restored from this cluster's folder alone.
 fn assert_spared(newest: Option<&Base>, unneeded: &[Name]) {
     let Some(base) = newest else { return assert_eq!(unneeded, [], "no base is complete") };
     let files: BTreeSet<_> = base.list.files.iter().map(|file| file.id).collect();
@@ -480,8 +496,8 @@ struct ReadBases {
     /// The bad objects: unreadable backup manifests (bases), and objects that a readable base needs
     /// but the listing lacks.
     found: BTreeMap<Name, Problem>,
-    /// The first gap in the uploaded log of each backup manifest (base) that has one between its
-    /// checkpoint and its index.
+    /// Gaps in the uploaded log that keep a backup manifest from being restored. Only the first gap
+    /// after each manifest's checkpoint is included.
     gaps: BTreeSet<LogName>,
     inherited: InheritedFiles,
 }
@@ -522,8 +538,9 @@ async fn read_bases(
     Ok(read)
 }
 
-/// Builds a new leader's inventory of the bucket's objects. Earlier leaders may not have read back
-/// their last uploads, so this verifies each log object that no other object continues.
+/// Builds a new leader's inventory of the bucket's objects. A leader verifies each log object
+/// before it uploads the next, so only its last one can be unverified. This function therefore
+/// reads each log object that is not directly followed by another.
 async fn first_inventory(
     mut objects: Listing,
     store: &dyn Store,
@@ -549,7 +566,7 @@ async fn first_inventory(
     let found_snapshots =
         task.snapshots.iter().filter(|meta| objects.parts_of(meta).is_some()).map(|meta| meta.id).collect();
     // Forget the last existing part of each snapshot, so that it is uploaded again. Parts are
-    // uploaded in order, so only that part may not have been read back.
+    // uploaded and verified one by one, so only the last could be unverified and damaged.
     for meta in &task.snapshots {
         let last = objects.0.keys().rfind(|name| matches!(name, Name::Snapshot { id, .. } if *id == meta.id));
         if let Some(last) = last.copied() {

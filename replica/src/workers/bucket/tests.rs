@@ -42,7 +42,7 @@ const SETTINGS: Settings = Settings {
     grace_ms: 1000,
     scrub_ms: 1 << 50,
 };
-/// Settings with which no base expires, and none is due by its age.
+/// Settings under which backup manifests never expire, and age alone never triggers a new one.
 const LASTING: Settings = Settings { keep_ms: 1 << 40, base_ms: 1 << 40, ..SETTINGS };
 const CLUSTER: u128 = 7;
 
@@ -146,7 +146,8 @@ struct Leader {
     keeper: BucketUploader<SimDisk>,
     uploads: FileUploads,
     repairs: Repairs,
-    /// Named snapshots that each task gets, and that have no files.
+    /// Fake named snapshots, which `Leader::task` passes to the uploader. They are only metadata,
+    /// without files on the disk.
     snapshots: Vec<SnapshotMeta>,
 }
 
@@ -285,7 +286,8 @@ fn a_new_leader_reads_the_log_objects_that_no_other_continues() {
     leader.run(&bucket, 200);
     let first = leader.task().0.at.index.next();
     (0..3).for_each(|_| assert!(leader.node.append()));
-    // One leader left a damaged object, and the next one began with a later entry.
+    // One leader left a damaged object. The next leader's object overlaps it, starting one entry
+    // later.
     let built = |first, last| objects::build_log(&leader.keeper.log, first, last).expect("in the log");
     let [(damaged, _), (later, bytes)] = [built(first, first + 1), built(first + 1, first + 2)];
     let left = [(damaged, Bytes::new()), (later, bytes)];
@@ -391,7 +393,8 @@ fn inherited_files_that_only_a_base_needs_are_copied_and_counted() {
             graven_wal::Disk::remove_unfinished(&leader.keeper.disk, &file.id.name()).expect("no fault");
         }
 
-        // A base is written, and the files leave the archive, before any of them is copied.
+        // Prevent the archive files from being copied to this cluster's folder. Meanwhile, a backup
+        // manifest refers to them, and then they are removed from the archive.
         bucket.refused.borrow_mut().push(format!("put {}/archive/", folder(CLUSTER)));
         leader.run(&bucket, 300);
         leader.turn_over();

@@ -18,14 +18,14 @@ use crate::features::archive::findings::{Findings, Problem};
 use crate::features::archive::object_names::{LogName, Name};
 use crate::features::bucket::task::BucketTask;
 
-/// When the uploader uploads and deletes.
+/// The uploader's timing settings for uploads and deletions.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// The interval between two log objects.
+    /// The time between two uploads of new log entries.
     pub every_ms: u64,
     /// How long backups are kept: how far into the past a restore can go.
     pub keep_ms: u64,
-    /// The longest interval between two bases.
+    /// The longest time between two backup manifests.
     pub base_ms: u64,
     /// A new backup manifest (base) is due when the checkpoint has advanced by about this many
     /// bytes of log entries.
@@ -33,7 +33,7 @@ pub struct Settings {
     /// The interval between two sweeps, which delete unneeded objects. A sweep keeps the first and
     /// the last backup manifest (base) of each interval.
     pub sweep_ms: u64,
-    /// An object is deleted when it was unneeded in all sweeps for this long.
+    /// How long an object must stay unneeded before it is deleted.
     pub grace_ms: u64,
     /// The period in which the scrub reads every needed object once.
     pub scrub_ms: u64,
@@ -60,29 +60,34 @@ pub struct Time {
 pub struct Progress {
     /// A restore has everything that was committed up to this time; `None` if that is unknown.
     pub recovery_point_ms: Option<u64>,
-    /// The start of the restorable period, which extends without a gap to the recovery point.
+    /// The earliest time that can be restored. Every moment from then up to `recovery_point_ms` can
+    /// be restored too.
     pub earliest_ms: Option<u64>,
     /// The index up to which the log needs no upload; `None` before the bucket is first listed.
     pub uploaded: Option<Index>,
     /// The size of the entries that are not uploaded, without compression.
     pub waiting_log_bytes: u64,
-    /// The size of the archive files and snapshots that are not in this cluster's folder.
+    /// The size of the archive files and snapshots that still have to be uploaded or copied to this
+    /// cluster's folder in the bucket.
     pub waiting_file_bytes: u64,
-    /// Number of files that the archive or a base needs, and that are only in another cluster's
-    /// folder.
+    /// Number of archive files that are only in another cluster's folder of the bucket, although
+    /// this cluster's archive or backup manifests need them.
     pub inherited_files: u64,
-    /// The error of the log task's last round.
+    /// The error of the last attempt to upload log entries; `None` if it succeeded.
     pub log_problem: Option<BucketError>,
     /// The first error outside the log's uploads. If there is none, the error for the first
     /// missing, damaged or unreadable object.
     pub files_problem: Option<BucketError>,
-    /// The last error of each failing task other than the log's, by the name of the task.
+    /// The last error of each failing activity, by its name, such as `listing` or `scrub`. Errors
+    /// in uploading the log are in `log_problem` instead.
     pub failing: BTreeMap<&'static str, BucketError>,
-    /// The leader's findings, including those that are not committed yet.
+    /// The objects that the leader has found missing, damaged or unreadable. Includes those whose
+    /// report is not committed yet.
     pub findings: Findings,
 }
 
-/// Uploads a leader's data. Its rounds block on the disk, so the daemon gives it a thread.
+/// Uploads a leader's data to the bucket. Its methods do blocking disk reads, so the daemon runs it
+/// on its own thread.
 #[derive(Debug)]
 pub struct BucketUploader<D> {
     pub(super) disk: D,
@@ -92,7 +97,8 @@ pub struct BucketUploader<D> {
     shared: RefCell<Shared>,
 }
 
-/// The tasks' shared state in one term. It is never borrowed across a request to the bucket.
+/// The state that the upload and repair tasks share during one Raft term. It is never borrowed
+/// across a request to the bucket.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     term: u64,
@@ -105,13 +111,14 @@ pub(super) struct Shared {
     /// bad copy.
     pub(super) sending: Option<(LogName, Bytes)>,
     pub(super) next_log_ms: u64,
-    /// Number of rounds of the log task that have failed in a row.
+    /// Number of consecutive failed attempts to upload log entries.
     pub(super) failures: u32,
     pub(super) log_backoff: Backoff<()>,
     pub(super) scrub_problem: Option<BucketError>,
 }
 
-/// The objects that this leader relies on.
+/// The leader's inventory of the bucket: the objects that it considers safely stored, and those
+/// that it knows to be missing or damaged.
 #[derive(Debug, Default)]
 pub(super) struct KnownObjects {
     pub(super) objects: Listing,
@@ -122,7 +129,8 @@ pub(super) struct KnownObjects {
     pub(super) newest: Option<Base>,
     /// Whether the backup manifest `newest`, or an object that it needs, is missing or bad.
     pub(super) is_spoiled: bool,
-    /// Whether the backup manifest `newest` lacks an object that a new manifest would not need.
+    /// Whether the backup manifest `newest` is broken in a way that writing a new manifest would
+    /// fix.
     pub(super) needs_new_base: bool,
     /// The needed objects that are missing, damaged or unreadable. None of them is in `objects`.
     pub(super) findings: BTreeMap<Name, Problem>,
@@ -132,7 +140,8 @@ pub(super) struct KnownObjects {
     pub(super) unneeded_bases: BTreeSet<Name>,
     /// Whether the next sweep should not wait for its interval.
     pub(super) wants_sweep: bool,
-    /// The ids of the named snapshots whose parts were all listed after the election.
+    /// The ids of the named snapshots that were already complete in the bucket when this leader
+    /// first listed it.
     pub(super) found_snapshots: BTreeSet<u64>,
 }
 
@@ -155,8 +164,8 @@ impl KnownObjects {
         }
     }
 
-    /// Records that the object `name` is bad, if this leader relies on it. If it is a part of a
-    /// snapshot, all parts of that snapshot are recorded as bad.
+    /// Marks the object `name` as missing or damaged, if it is in the inventory. If it belongs to a
+    /// snapshot, marks all objects of that snapshot.
     pub(super) fn distrust(&mut self, name: Name, problem: Problem, task: &BucketTask) {
         for (name, _) in self.objects.siblings(name).collect::<Vec<_>>() {
             self.report(name, problem);
@@ -164,8 +173,8 @@ impl KnownObjects {
         self.review(task);
     }
 
-    /// Clears the finding of each bad log object whose needed entries are also in other objects.
-    /// Then checks whether the newest backup manifest (base) lacks any object.
+    /// Stops reporting a missing or damaged log object if other objects also hold its needed
+    /// entries. Then checks whether the newest backup manifest needs any object that is missing.
     pub(super) fn review(&mut self, task: &BucketTask) {
         let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
         let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
@@ -180,8 +189,9 @@ impl KnownObjects {
         self.needs_new_base = is_gone || (self.is_spoiled && self.lacks_avoidably(base, task));
     }
 
-    /// Whether the backup manifest `base` lacks an object that a new manifest would not need. Files
-    /// of the archive's current list do not count, because every new manifest needs them.
+    /// Whether the backup manifest `base` needs a missing object that a new manifest could do
+    /// without. If so, writing a new manifest helps. It does not help if the missing object is a
+    /// file of the current archive, because every new manifest needs those.
     pub(super) fn lacks_avoidably(&self, base: &Base, task: &BucketTask) -> bool {
         let unavoidable: BTreeSet<Name> = self.objects.lacks_files(task.archive.list(), task.cluster).collect();
         self.objects.lacks(base, task.cluster).any(|name| !unavoidable.contains(&name))
@@ -191,7 +201,7 @@ impl KnownObjects {
         self.findings.keys().any(|name| matches!(name, Name::Log(log) if log.overlaps(entries)))
     }
 
-    /// The bad objects, in the form that is replicated through the log.
+    /// The missing, damaged or unreadable objects, in the form that is replicated through the log.
     pub(super) fn published(&self, cluster: u128) -> Findings {
         Findings::new(cluster, self.findings.iter().map(|(name, problem)| (*name, *problem)))
     }

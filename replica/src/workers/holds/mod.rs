@@ -40,13 +40,14 @@ use crate::workers::archive::live::{Keeper, LiveRecords};
 use crate::workers::archive::reader::RecordReader;
 
 const HOLDS_MAX: usize = 20;
-/// The number of a stream's slowest consumers that count as holds.
+/// How many of a stream's slowest consumers are reported as reasons why its data stays on the disk.
 const CONSUMERS_MAX: usize = 4;
-/// An [`Overlap`] below this percentage of a hold's bytes is not mentioned in the hold's remedy.
+/// The same bytes may stay on the disk for two reasons (an [`Overlap`]). The report warns of the
+/// second reason only if it applies to at least this percentage of the bytes.
 const OVERLAP_PERCENT_MIN: u64 = 10;
 
-/// The inputs for listing the holds (the reasons why data stays on the disk) that come from neither
-/// the tables nor the disk.
+/// The replica's in-memory state, as an input to the report on why data stays on the disk. The
+/// report's other inputs come from the tables and from the disk.
 #[derive(Debug, Clone)]
 pub struct HoldInputs {
     pub(super) retention_stop: Option<RetentionStop>,
@@ -68,7 +69,8 @@ pub struct HoldInputs {
     unlinked_bytes: u64,
 }
 
-/// A copy of all state that decides the holds, which another thread can [run](HoldSurvey::run).
+/// A copy of the state that explains why data stays on the disk. Another thread can build the
+/// report from this copy, with [`HoldSurvey::run`].
 #[derive(Debug)]
 pub struct HoldSurvey {
     inputs: HoldInputs,
@@ -81,7 +83,8 @@ pub struct HoldSurvey {
     local_bytes: u64,
     /// The slowest consumers of each stream that keeps its records until they are read.
     consumers: IdMap<Vec<Consumer>>,
-    /// See [`next_stop`].
+    /// The log offset at which retention would be blocked again if its current obstacle were
+    /// removed. See [`next_stop`].
     next_stop: Option<LogOffset>,
     /// The name of each snapshot, and the size of its files.
     snapshots: Vec<(String, u64)>,
@@ -116,7 +119,8 @@ impl Consumer {
 }
 
 impl Replica {
-    /// The inputs of a [`HoldSurvey`] that are not in the tables.
+    /// Captures the state outside the tables that explains why data stays on the disk. The result
+    /// becomes part of a [`HoldSurvey`].
     #[must_use]
     pub fn hold_inputs(&self) -> HoldInputs {
         let follower = |(node, index): (NodeId, Index)| Some((self.members()?.by_id(node.0)?.name.clone(), index));
@@ -141,8 +145,9 @@ impl Replica {
         self.deferred_hold_survey()()
     }
 
-    /// Like [`Replica::hold_survey`], but returns a closure that does the per-stream work when the
-    /// caller runs it.
+    /// Returns a closure that captures the state needed to report why data stays on the disk.
+    /// Unlike [`Replica::hold_survey`], this call is fast: the streams are visited only when the
+    /// closure runs.
     #[must_use]
     pub fn deferred_hold_survey(&self) -> Deferred<HoldSurvey> {
         let inputs = self.hold_inputs();
@@ -150,8 +155,8 @@ impl Replica {
         Box::new(move || HoldSurvey::of(&tables, inputs))
     }
 
-    /// The largest holds that the tables show. Streams count as if nothing were compressed, and as
-    /// if the log were never trimmed.
+    /// Estimates the main reasons why data stays on the disk, from the tables alone. The sizes of
+    /// streams ignore compression and trims of the log.
     #[deprecated(note = "use `hold_survey`, which measures the disk")]
     #[must_use]
     pub fn holds(&self) -> Vec<Hold> {
@@ -195,15 +200,16 @@ impl HoldSurvey {
         }
     }
 
-    /// Sets the size of the newest archive files that the node keeps after their upload. By default
-    /// it keeps all, so that uploads free no file.
+    /// Limits the total size of the archive files that stay on the disk after their upload to the
+    /// bucket. The newest files stay. By default there is no limit, and all files stay.
     #[must_use]
     pub fn with_local_bytes(self, local_bytes: u64) -> HoldSurvey {
         HoldSurvey { local_bytes, ..self }
     }
 
-    /// Measures the holds. Returns the largest in descending order, followed by the sum of the
-    /// others. A hold that has stopped retention is listed even if it is small. Blocks on the disk.
+    /// Lists the reasons why data stays on the disk, each with its measured size. Returns the
+    /// largest in descending order, followed by the sum of the others. A topic or snapshot that
+    /// blocks retention is listed even if its size is small. Blocks on the disk.
     #[must_use]
     pub fn run(&self, records: &RecordReader) -> Vec<Hold> {
         let live = LiveRecords::returned_by(&self.streams, self.last_id)
@@ -239,28 +245,30 @@ impl HoldSurvey {
 
 /// The archive files on a node's disk.
 struct LocalFiles<'a> {
-    /// The files that would stay on the disk even if all uploads were done.
+    /// The files that the node keeps on its disk even when the bucket has a copy.
     kept: Vec<&'a ArchiveFile>,
     /// The size of the files that stay only until they are uploaded.
     waiting_bytes: u64,
 }
 
-/// The bytes that each reason keeps.
+/// Adds up the disk usage by `Reason`: why the data cannot be deleted yet.
 struct Sums<'a> {
     survey: &'a HoldSurvey,
     streams: IdMap<&'a Stream>,
     /// The number of partitions of each topic that has several.
     partitions: HashMap<&'a str, u32>,
-    /// Whether the log stays on the disk only because uploads lag. It would otherwise be archived
-    /// and evicted.
+    /// Whether the log's segments stay on the disk only because uploads to the bucket lag.
+    /// Otherwise their records would be archived, uploaded and deleted from the disk.
     awaits_uploads: bool,
     bytes: BTreeMap<Reason<'a>, f64>,
-    /// For each reason: how many of its bytes are also kept by something else.
+    /// For each reason why data stays on the disk: how much of that data would stay anyway, for
+    /// each second reason.
     overlaps: BTreeMap<Reason<'a>, BTreeMap<Overlap, f64>>,
 }
 
 impl<'a> Sums<'a> {
-    /// Begins with the holds whose sizes are known without reading the disk.
+    /// Creates the totals of disk usage, and adds the sizes that are known without reading the
+    /// disk.
     fn new(survey: &'a HoldSurvey) -> Sums<'a> {
         let HoldSurvey { inputs, streams, .. } = survey;
         let waiting_bytes = survey.local_files().waiting_bytes;
@@ -290,7 +298,8 @@ impl<'a> Sums<'a> {
         *self.bytes.entry(reason).or_default() += bytes;
     }
 
-    /// Adds the size of `piece` to each reason that would keep it on the disk by itself.
+    /// Counts `piece`, a portion of the log or archive, towards each reason why it stays on the
+    /// disk. If there are several reasons, each gets the full size.
     fn add_piece(&mut self, piece: Piece, live: &LiveRecords) {
         let mut reasons = self.pins_of(piece);
         match piece.keeper {
@@ -321,8 +330,9 @@ impl<'a> Sums<'a> {
         }
     }
 
-    /// The reasons that keep `piece` because they pin the whole log after some point: a
-    /// transaction, a follower, the bucket or a snapshot.
+    /// Lists what prevents the deletion of `piece`, a portion of the log or archive. Considers only
+    /// what needs the whole log after some point: a transaction, a follower, the bucket or a
+    /// snapshot.
     fn pins_of(&self, piece: Piece) -> Vec<Reason<'a>> {
         let HoldSurvey { inputs, oldest_snapshot, transaction, .. } = self.survey;
         let mut reasons = Vec::new();
@@ -349,8 +359,9 @@ impl<'a> Sums<'a> {
         reasons
     }
 
-    /// The reasons why `keeper` still needs `piece`; empty if [`Sums::pins_of`] already gives the
-    /// reason.
+    /// Lists why the live records in `piece`, a portion of the log or archive, stay on the disk.
+    /// `keeper` says who needs the records. The list is empty for a snapshot, which
+    /// [`Sums::pins_of`] reports.
     fn reasons_of(&self, keeper: Keeper, piece: Piece) -> Vec<Reason<'a>> {
         if self.awaits_uploads && matches!(piece.place, Place::Log { .. }) {
             return vec![Reason::Bucket];

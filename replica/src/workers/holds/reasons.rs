@@ -5,8 +5,10 @@ use graven_protocol::space::{Hold, RETENTION_HOLD};
 use super::HoldInputs;
 use crate::features::retention::stop::StopCause;
 
-/// Why some bytes are not freed. Among holds of equal size, the earlier variant is listed first, so
-/// the variants whose remedies delete no records come first.
+/// Why some data stays on the disk.
+///
+/// The report lists reasons of equal size in the order of these variants. So the reasons that can
+/// be resolved without deleting records come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason<'a> {
     Readers,
@@ -22,7 +24,8 @@ pub(super) enum Reason<'a> {
     Snapshot {
         name: &'a str,
     },
-    /// The log's retention would delete the records, but this topic or snapshot has stopped it.
+    /// The records are due for deletion, but the topic or snapshot `name` blocks the log's
+    /// retention.
     Retention {
         name: &'a str,
     },
@@ -50,21 +53,24 @@ pub(super) enum Reason<'a> {
     Log,
 }
 
-/// Something else that keeps the bytes of a hold, so that the hold's remedy alone frees less.
+/// A second reason why the same data stays on the disk. Resolving only the first reason does not
+/// free that data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Overlap {
     Consumers,
     Forks,
     Snapshot,
-    /// The records that a snapshot keeps are also kept by their streams or by the log.
+    /// Deleting the snapshot would not free these records, because their streams or the log still
+    /// need them.
     Records,
-    /// Another stream or snapshot would stop retention next.
+    /// Retention is blocked. If its obstacle were removed, another stream or snapshot would block
+    /// it before it reached these records.
     Stops,
 }
 
 impl Overlap {
-    /// The warning to append to a hold's remedy if this overlap keeps `percent` % of the hold's
-    /// bytes.
+    /// The warning to append to the advice on freeing disk space. It says that `percent` % of the
+    /// bytes would stay on the disk for this second reason.
     pub(super) fn warning(self, percent: u64) -> String {
         let keepers = match self {
             Overlap::Consumers => "other consumers keep",
@@ -77,7 +83,8 @@ impl Overlap {
     }
 }
 
-/// The sum of `count` holds that are too small to be listed.
+/// The last row of the disk usage report. It sums up the `count` rows that are too small to be
+/// listed.
 pub(super) fn unlisted(count: usize, bytes: u64) -> Hold {
     Hold {
         kind: "others".to_owned(),
@@ -88,7 +95,8 @@ pub(super) fn unlisted(count: usize, bytes: u64) -> Hold {
 }
 
 impl Reason<'_> {
-    /// Whether this reason keeps records readable, so that its remedy may delete readable records.
+    /// Whether the data stays on the disk so that clients can read it. If so, following the advice
+    /// on freeing the space may delete readable records.
     pub(super) fn owns_records(self) -> bool {
         matches!(
             self,

@@ -1,7 +1,8 @@
-//! Reads a stream through the index rows of [packed](crate::archive) archive files.
+//! Reads a stream from [packed](crate::archive) archive files.
 //!
-//! A row stores the back links of its appends, so a search can skip it without decompressing its
-//! block.
+//! Such a file stores appends in compressed blocks, and has an index. Each *row* of the index
+//! describes consecutive appends to one stream. The row also stores the log positions of earlier
+//! appends to that stream. So a backward search can pass the row without decompressing its block.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ pub(super) struct RowPart {
     limit: Limit,
 }
 
-/// An index row that a cursor is reading, with its decoded block.
+/// The archived appends that a cursor is reading. They are consecutive appends to one stream,
+/// described by one row of an archive file's index.
 #[derive(Debug, Clone)]
 pub(super) struct OpenRow {
     block: Arc<Vec<ArchivedBatch>>,
@@ -33,21 +35,22 @@ pub(super) struct OpenRow {
     unread: Range<usize>,
     /// The stream offset after the index row's last record.
     end: StreamOffset,
-    /// The log position of the index row's last append.
+    /// The log position of the last of these appends, whether read or unread.
     last: LogPosition,
     limit: Limit,
-    /// The archive file that contains the index row, for reporting damage.
+    /// The archive file that contains these appends, for reporting damage.
     file: FileId,
 }
 
 impl RowPart {
-    /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
-    /// and before the log's first offset. Returns `None` unless the result includes the append at
-    /// the log position `place`.
+    /// Describes the archived appends that `row`, a row of an archive file's index, refers to.
+    /// Omits records beyond `limit` (where a fork branched off) and before the log's first offset.
+    /// Returns `None` unless the result includes the append at the log position `place`.
     ///
-    /// The row's block is read only if records must be omitted. It is never read if the index shows
-    /// that the row fails the monotonic predicate `is_wanted`. So a search for recent records does
-    /// not access the bucket.
+    /// The compressed records are read only if some must be omitted. If the index alone shows that
+    /// no append satisfies `is_wanted`, returns `None` without reading them. So a search for recent
+    /// records does not fetch old records from the bucket. Once true for an append, `is_wanted`
+    /// must be true for all later ones.
     pub(super) fn part(
         entries: &Entries<'_>,
         row: Row,
@@ -66,8 +69,9 @@ impl RowPart {
         let mut begins = row.offsets.start;
         let mut reach = Reach { end, log_end, last_ms, highest_ms };
 
-        // A stream's highest timestamp restarts when all its records are trimmed. So the row's last
-        // append gives no bound for the earlier appends that a fork inherits.
+        // `highest_ms` belongs to the last append in `row`, but a fork may inherit only the earlier
+        // appends. Those can have higher timestamps, because a stream's highest timestamp is reset
+        // when all its records are trimmed. So assume the maximum for such a fork.
         let bound = if end < row.offsets.end { Reach { highest_ms: i64::MAX, ..reach } } else { reach };
         if !is_wanted(&bound) {
             return Ok(None);
@@ -102,8 +106,9 @@ impl RowPart {
         }))
     }
 
-    /// The index row's decoded block, and the range of the row's appends in that block. For a fork,
-    /// the range ends with the last inherited append.
+    /// Decompresses the archive block that stores these appends. Returns all appends in the block,
+    /// and the range of those that `self.row` refers to. For a fork, the range ends with the last
+    /// inherited append.
     fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<ArchivedBatch>>, Range<usize>), RecordReadError> {
         if self.row.records == 0 {
             return Ok((Arc::default(), 0..0));
@@ -185,7 +190,7 @@ impl RowPart {
         Ok(Found { next, place: piece.place(), log_offset, part_first: part.first, reach, before })
     }
 
-    /// Opens the index row for reading from the stream offset `next` on.
+    /// Decompresses these archived appends, for reading from the stream offset `next` on.
     pub(super) fn open(
         &self,
         entries: &Entries<'_>,
@@ -199,7 +204,8 @@ impl RowPart {
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
-    /// returns the log position of the previous append, or none if no earlier record is wanted.
+    /// returns the log position of the previous append, or `LogPosition::NONE` if all earlier
+    /// records are before `floor` or trimmed.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
@@ -230,7 +236,8 @@ pub(super) struct Run {
     pub(super) log_end: LogOffset,
 }
 
-/// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
+/// The end offsets and the timestamps (the [`Reach`]) of an archived append. Ignores records at or
+/// after the stream offset `end`.
 fn reach_of(piece: &ArchivedBatch, end: StreamOffset) -> Reach {
     let end = end.min(piece.end());
     let log_end = piece.log_offset + end.since(piece.number);
@@ -244,9 +251,9 @@ impl OpenRow {
         self.block[self.unread.clone()].first().map(ArchivedBatch::place)
     }
 
-    /// Reads the index row's next appends, those of one log entry, into `out`. Advances past these
-    /// appends and past adjacent offsets removed by compaction, but not beyond `stream_end`.
-    /// Returns the new stream offset, and the log position of the last append passed.
+    /// Reads the next archived appends into `out`, all from the same log entry. Also skips the
+    /// offsets after them that compaction has removed. Stops at `stream_end`. Returns the new
+    /// stream offset, and the log position of the last append that was read or skipped.
     pub(super) fn take(
         &mut self,
         entries: &Entries<'_>,

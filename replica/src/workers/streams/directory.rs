@@ -27,7 +27,7 @@ use crate::workers::archive::reader::{InArchive, RecordReadError, RecordReader};
 
 /// Maximum size of the cached directories: about 230,000 appends.
 const CACHE_BYTES: usize = 16 << 20;
-/// Fixed memory cost of a cached directory, including the cache's bookkeeping.
+/// Fixed memory cost of caching one log entry's list of appends, including the cache's bookkeeping.
 const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
 
 /// An index of one verified log entry, which lists the entry's appends to streams.
@@ -219,9 +219,10 @@ impl<'a> Entries<'a> {
         offset < self.segments_begin
     }
 
-    /// Looks up the [`Part`] that contains the append at the log position `place`. `limits`
-    /// identifies the stream and the sources that it was forked from. May return `None` for a part
-    /// that fails `is_wanted`.
+    /// Looks up the append at the log position `place`, with the same stream's other appends that
+    /// are stored with it (a [`Part`]). `limits` lists the ids to look for: the stream's own, and
+    /// those of the streams that it was forked from. May return `None` if the appends do not
+    /// satisfy `is_wanted`.
     ///
     /// A compacted stream (`may_have_gaps`) is read from the archive even if a segment still has
     /// the append. The segment could return a deleted value whose tombstone was already removed.

@@ -22,10 +22,11 @@ pub struct Merge {
 /// The result of [`Merge::step`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Merged {
-    /// The cursor has read its stream's appends in one log entry. The first append may begin before
-    /// `from`. If the cursor skipped any offsets, compaction has removed their records.
+    /// The cursor has read the appends that one log entry has for its stream. The first append may
+    /// begin before `from`. If the cursor skipped any offsets, compaction has removed their
+    /// records.
     Read {
-        /// The stream offset of the first record that the cursor had not read before.
+        /// The cursor's stream offset before this step. The new records begin there.
         from: StreamOffset,
     },
     /// The cursor has moved past the trimmed records `from..to`.
@@ -40,7 +41,8 @@ pub enum Merged {
 }
 
 impl Merge {
-    /// Adds a cursor, or adds it again after [`Merged::Read`] or [`Merged::Trimmed`].
+    /// Queues a cursor for the merged read, unless it is at the end of its stream. A step takes the
+    /// cursor out of the queue, so queue it again after [`Merged::Read`] or [`Merged::Trimmed`].
     pub fn add(&mut self, number: usize, cursor: &StreamCursor, stream: &Stream) {
         if cursor.next_offset() < stream.next_offset() {
             self.waiting.push(Reverse((cursor.found, number)));
@@ -53,15 +55,17 @@ impl Merge {
         self.waiting.peek().map(|Reverse((place, _))| place.offset_or_zero())
     }
 
-    /// Removes the cursor that is next in log order. Returns its number, and the argument for
-    /// [`Merge::step`].
+    /// Dequeues the cursor that is next in log order. Returns the number that the caller gave the
+    /// cursor in `add`, and a token to pass to [`Merge::step`].
     pub fn pop(&mut self) -> Option<(usize, Turn)> {
         self.waiting.pop().map(|Reverse((place, number))| (number, Turn { place, number }))
     }
 
-    /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`. Reads nothing if
-    /// those appends turn out to be later in the log than the cursor's position in the heap,
-    /// because another cursor may then come first.
+    /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`.
+    ///
+    /// A cursor is queued under a lower bound of its next log position. If its appends turn out to
+    /// be later in the log, another cursor may come first. Then this call reads nothing, and queues
+    /// the cursor again.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -90,8 +94,8 @@ impl Merge {
     }
 }
 
-/// A cursor's number and the log position that it had in the heap. Passed from [`Merge::pop`] to
-/// [`Merge::step`].
+/// A token that [`Merge::pop`] returns for [`Merge::step`]. It identifies the stream cursor to read
+/// next, and has the log position under which that cursor was queued.
 #[derive(Debug)]
 pub struct Turn {
     place: LogPosition,

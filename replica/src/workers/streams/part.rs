@@ -24,20 +24,22 @@ pub(super) struct Part {
     pub(super) records: Records,
     /// The stream offsets of the records.
     pub(super) offsets: Range<StreamOffset>,
-    /// The stream offset of the part's first record that survives all trims of the whole log.
+    /// The stream offset of the first of these records that is not before the log's first offset.
+    /// Trims of the stream itself are ignored.
     pub(super) begins: StreamOffset,
-    /// The log position of the part's first append.
+    /// The log position of the first of these appends.
     pub(super) first: LogPosition,
-    /// The log position of the part's last append.
+    /// The log position of the last of these appends.
     pub(super) last: LogPosition,
-    /// The log position of the stream's last append before this part. `jump` is a skip-list link to
-    /// an even earlier append.
+    /// The log position of the stream's append just before `first`.
     pub(super) previous: LogPosition,
+    /// The log position of an even earlier append to the stream: a skip-list link.
     pub(super) jump: LogPosition,
     pub(super) reach: Reach,
 }
 
-/// Where the records of a [`Part`] are.
+/// Where a stream's consecutive appends (a [`Part`]) are stored: in a log entry, or in a block of
+/// an archive file.
 #[derive(Debug, Clone)]
 pub(super) enum Records {
     Entry(EntryPart),
@@ -47,7 +49,7 @@ pub(super) enum Records {
 #[derive(Debug, Clone)]
 pub(super) struct EntryPart {
     directory: Arc<Directory>,
-    /// The range of this part's appends in the log entry's `Directory`; never empty.
+    /// The index range of the stream's appends in `directory.appends`; never empty.
     appends: Range<usize>,
     /// For appends that a fork inherits: the position where the fork branched off, which may be
     /// inside the last append. See [`Limit::end`].
@@ -60,16 +62,18 @@ pub(super) struct EntryPart {
 /// stream, so searches can compare them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reach {
-    /// The stream offset and the log offset after the last record.
+    /// The stream offset after the last record.
     pub(super) end: StreamOffset,
+    /// The log offset after the last record.
     pub(super) log_end: LogOffset,
-    /// The timestamp of the log entry with the last append, and that append's
-    /// [`Listed::highest_ms`].
+    /// The timestamp of the log entry that contains the last append.
     pub(super) last_ms: u64,
+    /// The stream's highest record timestamp up to the last append; see [`Listed::highest_ms`].
     pub(super) highest_ms: i64,
 }
 
-/// The lower limits of a search in a stream. The record found is at or after both offsets.
+/// Where a search in a stream starts. The caller may know a stream offset, a log offset or both.
+/// The record found is at or after `offset` in its stream, and at or after `log_offset` in the log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Start {
     /// An offset within the stream.
@@ -87,12 +91,14 @@ impl Start {
 /// The result of a search in a stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found {
-    /// The stream offset of the record found, and the log position of its append.
+    /// The stream offset of the record found.
     pub(super) next: StreamOffset,
+    /// The log position of the append that contains the record found.
     pub(super) place: LogPosition,
     /// The log offset of the record found; an upper bound if compaction has removed that record.
     pub(super) log_offset: LogOffset,
-    /// The log position of the first append of the [`Part`] that has the record.
+    /// The log position at which the found record's [`Part`] begins. A part is the stream's appends
+    /// in one log entry, or in one row of an archive file's index.
     pub(super) part_first: LogPosition,
     pub(super) reach: Reach,
     pub(super) before: Before,
@@ -103,7 +109,8 @@ pub(super) struct Found {
 pub(super) enum Before {
     /// The preceding record is at this log offset.
     Record(LogOffset),
-    /// The preceding record is in the append at this log position; none if there is no such record.
+    /// The preceding record is in the append at this log position. The position is
+    /// `LogPosition::NONE` if the record found has no predecessor in its stream.
     Append(LogPosition),
 }
 
@@ -119,9 +126,10 @@ impl Before {
 }
 
 impl Part {
-    /// Selects the appends in `directory` that belong to the same stream as the append at `place`.
-    /// Omits records that a fork does not inherit according to `limits`, and appends that end
-    /// before the log's `first_offset`.
+    /// Selects one stream's appends from `directory`, the list of a log entry's appends. The stream
+    /// is that of the append at `place`. If a fork is reading its source stream, omits the records
+    /// after the fork point, which `limits` gives. Also omits appends that end before the log's
+    /// `first_offset`.
     pub(super) fn of(
         directory: Arc<Directory>,
         place: LogPosition,
@@ -142,18 +150,20 @@ impl Part {
         let Listed { place: last, number: last_number, count: last_count, highest_ms, .. } = *kept.last()?;
         let offsets = number..end.min(last_number + u64::from(last_count));
 
-        // The append at `place` itself may be trimmed. Accept that, because forks created by older
-        // releases reach the entry's later appends only through that append.
+        // Reject a `place` after the selected appends, but accept a trimmed one before them. A fork
+        // created by an older release may link to a trimmed append, and still inherit later appends
+        // of the same entry.
         if place > last {
             return None;
         }
 
-        // Use the longest link of all appends. The first append alone rarely has a long one, so a
-        // search would visit nearly every entry of a stream with concurrent writers.
+        // Each append may have a skip-list link to an earlier append. Use the link that reaches
+        // back farthest. Concurrent writers put many appends into one entry, and the first of them
+        // rarely has a long link. With that link alone, a search would visit nearly every entry.
         let jumps = kept.iter().map(|append| append.jump).filter(|jump| jump.is_some() && *jump < first);
         let jump = jumps.min().unwrap_or(LogPosition::NONE);
-        // Clear the back links if earlier appends are trimmed; following the links could lead back
-        // to this same entry.
+        // If the stream has trimmed appends in this entry, clear the links to earlier appends. A
+        // link could point to one of those, and a search would then return to this entry.
         let (previous, jump) = if trimmed > 0 { (LogPosition::NONE, LogPosition::NONE) } else { (previous, jump) };
 
         let begins = number + first_offset.since(first.offset_or_zero());
@@ -170,8 +180,8 @@ impl Part {
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
 
-    /// Finds the first record in this part that is at or after `from` and whose append satisfies
-    /// `is_wanted`. The part must contain such a record.
+    /// Finds the first record in these appends that is at or after `from` and whose append
+    /// satisfies `is_wanted`. Such a record must exist.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
@@ -187,8 +197,8 @@ impl Part {
         let before = if next > self.offsets.start {
             Before::Record(entry.log_offset_of(next - 1))
         } else {
-            // Use the back link of the part's first append, because the part's own back link is
-            // cleared after a trim of the log.
+            // The preceding record is in an earlier append. Take its position from the first append
+            // here, because `self.previous` is cleared after a trim of the log.
             let first = entry.append_of(next);
             Before::end_of(first.previous, first.previous_count)
         };
@@ -198,7 +208,8 @@ impl Part {
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
-    /// returns the log position of the previous append, or none if no earlier record is wanted.
+    /// returns the log position of the previous append, or `LogPosition::NONE` if all earlier
+    /// records are before `floor` or trimmed.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
@@ -224,7 +235,7 @@ impl Part {
 }
 
 impl EntryPart {
-    /// Whether the entry comes from an archive file. If so, this part keeps that file open.
+    /// Whether the log entry comes from an archive file. If so, `self` keeps that file open.
     pub(super) fn is_archived(&self) -> bool {
         self.directory.is_archived()
     }
@@ -233,8 +244,8 @@ impl EntryPart {
         &self.directory.appends[self.appends.clone()]
     }
 
-    /// The append that contains the stream offset `offset`; the first append if `offset` precedes
-    /// this part.
+    /// The append that contains the stream offset `offset`. If `offset` precedes all of these
+    /// appends, returns the first.
     fn append_of(&self, offset: StreamOffset) -> &Listed {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
@@ -251,14 +262,14 @@ impl EntryPart {
         later.map_or(self.end, |append| append.number)
     }
 
-    /// The log offset of the part's record at the stream offset `offset`.
+    /// Converts the stream offset of a record in these appends to its log offset.
     fn log_offset_of(&self, offset: StreamOffset) -> LogOffset {
         let append = self.append_of(offset);
         append.log_offset() + offset.since(append.number)
     }
 
-    /// The stream offset of the first record at or after `log_offset`; the part's end if there is
-    /// none.
+    /// The stream offset of the first record at or after `log_offset`. If these appends have no
+    /// such record, returns the stream offset after them.
     fn offset_at(&self, log_offset: LogOffset) -> StreamOffset {
         let append = self.listed().get(self.listed().partition_point(|append| append.log_offsets().end <= log_offset));
         let offset = append.map(|append| append.number + log_offset.since(append.log_offset()));

@@ -190,8 +190,8 @@ impl DueStreams {
         if found.next == last.offset {
             return Some(found.log_offset.next());
         }
-        // The last record to trim is already gone. It preceded the record that was found, so the
-        // log offset of the found record is an upper bound.
+        // The last record to trim is already gone, so the search returned a later record. The
+        // trimmed records end at or before that record's log offset.
         Some(found.log_offset)
     }
 

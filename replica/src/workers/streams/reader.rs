@@ -41,7 +41,8 @@ pub struct StreamCursor {
     /// shared cache does not cover those files, and a search usually reads the same part more than
     /// once.
     recent: VecDeque<Part>,
-    /// The archive's index row that contains the next record, if its block has been decoded.
+    /// The decompressed appends that the cursor is reading from an archive file, if any. They
+    /// contain the next record.
     open_row: Option<OpenRow>,
     may_have_gaps: bool,
 }
@@ -70,15 +71,15 @@ pub enum StreamStep {
 
 /// The result of [`StreamCursor::peek`].
 pub(super) enum Peeked {
-    /// The `Part` (appends of one log entry or archive index row) that contains the next records;
-    /// `None` if the cursor already holds those records in its field `open_row`.
+    /// The appends that contain the next records. `None` if the cursor has already decompressed
+    /// those appends from the archive, and holds them in its field `open_row`.
     Part(Option<Part>),
     /// The records before this offset were trimmed.
     Trimmed(StreamOffset),
     End,
 }
 
-/// Number of `Part`s from archive files that a cursor caches.
+/// Number of archived log entries for which a cursor caches its stream's appends.
 const RECENT: usize = 8;
 
 impl StreamCursor {
@@ -197,8 +198,8 @@ impl StreamCursor {
     }
 
     /// The stream offset of the first record that neither a trim of the stream nor a trim of the
-    /// log has removed. Decodes an archive block only if the log's first offset lies within one of
-    /// the stream's index rows in the archive.
+    /// log has removed. In the archive, the index usually suffices. A block is decompressed only if
+    /// the log's first offset lies among the stream's appends in that block.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -527,8 +528,8 @@ impl StreamCursor {
         Ok(())
     }
 
-    /// Follows the links from `part` to earlier appends of the stream. Returns the log position of
-    /// an earlier append that still has to be read, if there is one.
+    /// Follows the backward links of the appends in `part`. Returns the log position of an earlier
+    /// append to the stream that still has to be read, if there is one.
     fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<LogPosition>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(entries, place)?.is_some() {
@@ -538,8 +539,9 @@ impl StreamCursor {
         Ok(None)
     }
 
-    /// Looks up the stream's [`Part`] at the log position `place`; `None` if it is trimmed, or
-    /// `place` is [`LogPosition::NONE`].
+    /// Looks up the append at the log position `place`, with the stream's other appends that are
+    /// stored with it (a [`Part`]). `None` if they are trimmed, or `place` is
+    /// [`LogPosition::NONE`].
     pub(super) fn part(
         &mut self,
         entries: &mut Entries<'_>,
@@ -548,8 +550,8 @@ impl StreamCursor {
         self.wanted_part(entries, place, &|_| true)
     }
 
-    /// Like [`StreamCursor::part`], but also returns `None` if `is_wanted` is false for the part.
-    /// The predicate must be monotonic along the stream.
+    /// Like [`StreamCursor::part`], but also returns `None` if the appends found do not satisfy
+    /// `is_wanted`. Once true for an append, `is_wanted` must be true for all later ones.
     fn wanted_part(
         &mut self,
         entries: &mut Entries<'_>,
@@ -609,8 +611,8 @@ mod tests {
     #[test]
     fn a_seek_reads_few_entries_however_many_appends_share_each() {
         const ENTRIES: usize = 1024;
-        // The skip list over 1024 entries has ten levels, and a seek follows at most ten links per
-        // level.
+        // The most log entries that one seek may read. The test writes 1024 entries, so their skip
+        // list has ten levels. A seek follows at most ten links per level.
         const VERIFIED_MAX: usize = 100;
 
         for appends_per_entry in [&[1][..], &[4], &[3, 1, 8, 2, 28, 5, 1]] {

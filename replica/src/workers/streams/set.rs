@@ -64,9 +64,11 @@ pub struct Joined {
 pub enum Misses {
     /// No trimmed record counts as lost, because the reader starts at the oldest untrimmed record.
     Nothing,
-    /// Trimmed records count as lost if their log offset is at or after the `SetCursor`'s position.
+    /// The reader is told that it missed trimmed records if any were at or after its current log
+    /// offset.
     FromPosition,
-    /// Trimmed records count as lost if they are at or after the stream offset [`Joined::floor`].
+    /// The reader is told that it missed trimmed records if any were at or after [`Joined::floor`],
+    /// the first stream offset that it wants.
     FromFloor,
 }
 
@@ -99,7 +101,7 @@ impl SetCursor {
         SetCursor { next, members: Vec::new(), losses: VecDeque::new() }
     }
 
-    /// The reader's position: all of the set's records before this log offset have been returned.
+    /// The reader's position. All records of its streams before this log offset have been returned.
     #[must_use]
     pub fn next_offset(&self) -> LogOffset {
         self.next
@@ -111,9 +113,10 @@ impl SetCursor {
         self.members.len()
     }
 
-    /// Adds streams to the set, or updates their state. `horizon` is a log offset: the caller has
-    /// passed in every stream that has an append before it. A `horizon` that lags behind is
-    /// allowed.
+    /// Adds streams to the set, or updates their state.
+    ///
+    /// `horizon` is the log offset up to which the caller has reported all appends, in this call or
+    /// in earlier ones. The states in `streams` may be newer than `horizon`.
     pub fn update(&mut self, streams: Vec<Joined>, horizon: LogOffset) {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
@@ -123,8 +126,8 @@ impl SetCursor {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
                 Err(_) if joined.floor >= joined.stream.next_offset() => {}
                 // Skip a new stream whose newest append begins before the cursor: it has nothing to
-                // read. This is safe only if the cursor has reached `horizon`. Otherwise the cursor
-                // may be in the middle of that append.
+                // read. That assumes that the cursor is not in the middle of the append. So the
+                // cursor must be at `horizon`, a log offset that never lies inside an append.
                 Err(_)
                     if self.next == horizon
                         && joined.stream.newest() < LogPosition::of(horizon)
@@ -189,9 +192,9 @@ impl SetCursor {
         Ok(())
     }
 
-    /// Reads about `max_bytes` of the set's records, in whole log entries, up to the log offset
-    /// `horizon`. Reads nothing until the caller has fetched all reports of lost records with
-    /// [`SetCursor::take_loss`].
+    /// Reads about `max_bytes` of records from this cursor's streams, in whole log entries, up to
+    /// the log offset `horizon`. Reads nothing until the caller has fetched all reports of lost
+    /// records with [`SetCursor::take_loss`].
     ///
     /// # Errors
     /// The log cannot be read. The cursor must not be used again.
@@ -217,8 +220,8 @@ impl SetCursor {
         let mut read = Vec::new();
         let mut found = Vec::new();
         let mut bytes = 0;
-        // The log offset after the last record read so far. The loop continues up to `end` even
-        // beyond `max_bytes`, because other streams may have appends before `end`.
+        // The log offset after the last record read so far. Other streams may have unread appends
+        // before this offset. The loop reads those too, even beyond `max_bytes`.
         let mut end = LogOffset::ZERO;
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
             && let Some((number, turn)) = merge.pop()
@@ -271,7 +274,8 @@ fn labelled(mut append: Append, stream: &Stream, from: StreamOffset) -> Option<A
         Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
     };
 
-    // Fall back to an empty name if the fork's longer name would make the append too large.
+    // An inherited append gets the fork's name in place of its source's name. If that makes the
+    // append too large, use an empty name.
     append.group = build(&stream.info.name).or_else(|| build(""))?;
     append.log_offset += number - append.offset;
     append.offset = number;
@@ -286,7 +290,7 @@ pub struct LastRecords {
     /// For each stream: the log position of its newest uncounted append, and the stream's index in
     /// the set.
     newest: BinaryHeap<(LogPosition, usize)>,
-    /// The number of records that are still to be counted.
+    /// How many more records the search must go back to reach the start of the last N.
     left: u64,
     horizon: LogOffset,
     found: LogOffset,

@@ -1,10 +1,12 @@
 //! Finds a record in a stream by timestamp. Producers may set timestamps in any order.
 //!
 //! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
-//! Bounds never decrease, so a search along the links between appends finds the first append whose
-//! bound reaches a given time. That append usually has the record. Otherwise a scan continues from
-//! there. A scan is needed if the bound comes from a trimmed record, from a fork's source after the
-//! fork point, or from an old append.
+//! Bounds never decrease, and each append links to earlier ones, as in a skip list. So a search can
+//! quickly find the first append whose bound reaches a given time.
+//!
+//! That append usually has the record. Otherwise a scan continues from there. This happens if the
+//! record that raised the bound is not in the stream: it was trimmed, or it lies in a fork's source
+//! after the fork point. It also happens with old appends.
 //!
 //! An *old append* was written before feature level
 //! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL). Its bound is the
@@ -55,20 +57,22 @@ pub struct TimedOffset {
 #[derive(Debug, Clone, Copy)]
 enum Goal {
     Since(i64),
-    /// The first scan for the highest timestamp. It looks for a record whose timestamp equals
-    /// `bound`, the stream's highest timestamp, and began at the stream offset `from`.
+    /// The first of up to two scans for the highest timestamp. It looks for a record with the
+    /// timestamp `bound`, the highest that the stream has seen. `from` is the stream offset at
+    /// which this scan started.
     Bound {
         bound: i64,
         from: StreamOffset,
     },
-    /// The second scan for the highest timestamp, which checks the records before the start of the
-    /// first scan. It is needed if no untrimmed record has the stream's highest timestamp.
+    /// The second scan for the highest timestamp. It runs if the record with the highest timestamp
+    /// ever seen is gone, for example trimmed. The highest remaining timestamp may then be in the
+    /// earlier records, which the first scan skipped.
     Earlier,
 }
 
-/// A summary of the producers' timestamps in a stream's *old appends*: those written before appends
-/// stored the stream's highest timestamp so far. Old appends precede all other appends, so a
-/// complete summary stays valid as the stream grows.
+/// A summary of the producers' timestamps in a stream's *old appends*. These have an older format,
+/// which does not store the stream's highest timestamp so far. Old appends precede all other
+/// appends, so a complete summary stays valid as the stream grows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OldRecords {
     /// The stream offset of the first record that this summary does not cover yet.
@@ -80,7 +84,7 @@ pub struct OldRecords {
 }
 
 impl OldRecords {
-    /// Whether this summary covers all old appends of `stream`, so that no further scan is needed.
+    /// Whether all appends of `stream` that have the older format were scanned.
     #[must_use]
     pub fn is_complete(&self, stream: &Stream) -> bool {
         self.has_met_bound || self.next >= stream.next_offset()
@@ -92,7 +96,8 @@ impl OldRecords {
         self.highest_ms > 0
     }
 
-    /// Extends this summary by scanning about `max_bytes` more of the stream's old appends.
+    /// Scans about `max_bytes` more of the stream's appends in the older format, and adds their
+    /// timestamps to `self`.
     ///
     /// # Errors
     /// The log cannot be read. The progress so far is kept.
@@ -135,16 +140,17 @@ impl OldRecords {
         }
     }
 
-    /// The bound (highest timestamp so far) at which a search for timestamps of at least `since`
-    /// must begin. It can be below `since`, because records of old appends can exceed their bound.
+    /// The time to seek to in a search for timestamps of at least `since`. It can be below `since`.
+    /// Appends in the older format are found by the time of their log entry, and their records can
+    /// have later timestamps.
     fn lowest_bound(&self, since: i64) -> i64 {
         if since <= self.highest_ms { since.saturating_sub(self.lead_ms) } else { since }
     }
 }
 
 impl TimeSearch {
-    /// Like [`TimeSearch::open_with`], for a stream in which every append stores the highest
-    /// timestamp so far, so that no `OldRecords` summary is needed.
+    /// Like [`TimeSearch::open_with`], for a stream without appends in the older format. Every
+    /// append must store the stream's highest timestamp so far.
     ///
     /// # Errors
     /// The log cannot be read.

@@ -31,8 +31,8 @@ pub struct Tally {
     log_first: LogOffset,
     streams: Vec<Arc<Stream>>,
     last_id: u64,
-    /// The share of the bytes in `counted` that is due to records scheduled for later delivery,
-    /// including the copies that delivery will make.
+    /// How many of the bytes in `counted` belong to records scheduled for later delivery. Includes
+    /// the copies that delivery will make.
     scheduled: u64,
 }
 
@@ -40,8 +40,8 @@ pub struct Tally {
 /// requires reading them.
 #[derive(Debug)]
 struct Uncertain {
-    /// A stream from which at least some of the records can be read: their own stream, or a fork
-    /// that inherited them.
+    /// The stream through which the records at `offsets` are read: the stream that they were
+    /// appended to, or a fork that inherited them. It may have only some of them.
     stream: Arc<Stream>,
     offsets: Range<StreamOffset>,
     bytes_max: u64,

@@ -254,8 +254,9 @@ impl Session {
         Ok(results)
     }
 
-    /// Creates the raw file for `case`, and a log if the log can write in the same way. Warns and
-    /// returns `None` if the file system does not support the case's sync method.
+    /// Creates what is measured for `case`: a plain file, and also a log if graven's log supports
+    /// the case's way of writing. Warns and returns `None` if the file system does not support the
+    /// case's sync method.
     fn prepare(&mut self, case: Case, file_bytes: u64) -> CliResult<Option<Subject>> {
         let name = case.method.name();
         let dir = self.subdirectory(&format!("raw-{name}"))?;
@@ -309,9 +310,9 @@ impl Session {
         Ok(dir)
     }
 
-    /// How long to measure the next batch size: `--seconds` multiplied by `share`, the total weight
-    /// of the measured cases. Without `--full`, the result is capped at a proportional part of the
-    /// time left until the benchmark's deadline.
+    /// How long to measure the next batch size: `--seconds` for each file or log that is measured.
+    /// `share` is the number of these files and logs. Without `--full`, the result is capped at a
+    /// proportional part of the time left until the benchmark's deadline.
     fn time_for(&self, share: u32) -> Duration {
         let wanted = self.each * share;
         if self.full {

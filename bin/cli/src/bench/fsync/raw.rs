@@ -75,8 +75,8 @@ impl Prepared {
         }
     }
 
-    /// Whether the file loses this initial state once it is written, and must therefore be
-    /// recreated before each pass.
+    /// Whether writing undoes this way of preparing a file. Such a file must be recreated before
+    /// each pass.
     fn is_used_up(self) -> bool {
         matches!(self, Prepared::Nothing | Prepared::Fallocate)
     }

@@ -27,7 +27,8 @@ pub(super) struct Row {
 /// A result of the log, paired with the result of the raw file for the same sync method.
 pub(super) struct Pair {
     pub(super) log: Row,
-    /// Index of the raw file's result in [`Report::raw`].
+    /// Index into [`Report::raw`]: the result of the same sync method on a plain file, without
+    /// graven's log.
     pub(super) raw_row: usize,
 }
 

@@ -41,8 +41,8 @@ struct Comparison {
     /// The speedup over the baseline method; 0.2 means 20 % faster. Computed as the median over the
     /// rounds for each batch size, and then the geometric mean of those medians.
     gain: f64,
-    /// The interquartile range of the speedup across the rounds. Each quartile is a geometric mean
-    /// over all batch sizes.
+    /// How much `gain` varies between the rounds, as an interquartile range. The quartiles are
+    /// computed for each batch size, and then averaged with the geometric mean.
     spread: f64,
     /// Whether, at the smallest batch size, this method was slower than the baseline method in at
     /// least three quarters of the rounds.
@@ -99,8 +99,9 @@ pub(super) struct Verdict {
     method: Method,
     /// A comparison of each other sync method with the default method.
     alternatives: Vec<Comparison>,
-    /// The recommended sync method's measurements at the smallest and the largest batch size.
+    /// The measurement of the recommended sync method at the smallest batch size.
     single: Sample,
+    /// The measurement of the recommended sync method at the largest batch size.
     bulk: Sample,
     durability: Durability,
 }
@@ -222,8 +223,8 @@ mod tests {
         ]
     }
 
-    /// The verdict as JSON when the samples `others` compete with a default method that has a
-    /// steady 1,000 single appends per second.
+    /// Compares the sync methods in `others` with `fdatasync`, and returns the verdict as JSON.
+    /// `fdatasync`, the default method, gets a steady 1,000 single appends per second.
     fn verdict(others: &[Vec<Sample>]) -> Value {
         let log = [samples(Method::Fdatasync, [1000.0; 5]), others.concat()].concat();
         Verdict::of(&place("ext4", "rw"), &log, &log).expect("a verdict").json()

@@ -29,8 +29,8 @@ pub(super) enum Limit {
     /// A fixed limit: its description, and a function that derives its value from the default
     /// configuration.
     Fixed(&'static str, fn() -> f64),
-    /// A measured limit: its description, and the benchmarks whose results are added up to give its
-    /// value.
+    /// A best possible result that is measured: its description, and the benchmarks that measure
+    /// its parts. The parts are added up, such as a round trip plus a disk sync.
     Measured(&'static str, &'static [Part]),
 }
 

@@ -107,8 +107,8 @@ fn consumers(cluster: &ClusterFacts, found: &mut Found) {
     }
 }
 
-/// The bucket counts as lagging if its recovery point is older than two upload intervals plus this
-/// margin.
+/// Margin for the warning that the backup in the bucket lags. The backup may be out of date by two
+/// upload intervals plus this margin.
 const BUCKET_SLACK_MS: u64 = 30_000;
 
 fn bucket(cluster: &ClusterFacts, found: &mut Found) {
@@ -197,8 +197,9 @@ fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
 /// space of dropped and trimmed streams. Silent if nearly all of the log is live.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
-    // Skip the finding if less than an eighth of the log could be freed. The leader reports its
-    // oldest needed record after any stream was dropped, even if that stream's space is free again.
+    // Report nothing if less than an eighth of the log could be freed. There may be nothing to free
+    // at all: the leader sends `front` after any stream was dropped, even if that stream's space
+    // has been freed since.
     if log_bytes.saturating_sub(*stream_bytes) < log_bytes / 8 {
         return;
     }

@@ -1,5 +1,5 @@
-//! Findings about snapshots, of applications or of the embedded state machine, that too few members
-//! have.
+//! Reports snapshots that are stored on too few members. This covers the snapshots of applications
+//! and those of the embedded state machine.
 
 use graven_protocol::inventory::Shortfall;
 

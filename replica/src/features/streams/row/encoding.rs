@@ -195,10 +195,11 @@ fn read_positive(from: &mut Fields<'_>) -> Option<u64> {
     from.varint_u64().filter(|number| *number > 0)
 }
 
-/// Decodes the skip list of a stream with `groups` appends, newest first.
+/// Decodes a stream's skip list: the serial numbers and log positions of some of its appends,
+/// newest first. `groups` is the stream's total number of appends.
 ///
-/// Only the log positions are stored. The serial numbers are implied: clearing the lowest set bit
-/// of one number gives the next.
+/// Only the log positions are stored. The first serial number is `groups`, and clearing the lowest
+/// set bit of one number gives the next: for example 13, 12, 8.
 fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, LogPosition)>> {
     let mut places = Vec::new();
     let mut number = groups;

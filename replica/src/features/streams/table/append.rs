@@ -23,9 +23,9 @@ pub(crate) struct StreamAppend<'a> {
     pub(crate) id: u64,
     pub(crate) head: StreamHeadRef<'a>,
     pub(crate) count: u32,
-    /// The size of all records, and the size of the first record. Both count payloads and metadata,
-    /// but not the stream header `head`.
+    /// The size of all records: their payloads and metadata, without the stream header `head`.
     bytes: usize,
+    /// The size of the first record, counted in the same way as `bytes`.
     first_bytes: usize,
     /// The first record's metadata, without the stream header `head`.
     meta: &'a [u8],
@@ -88,10 +88,10 @@ pub(crate) fn each_append(
 }
 
 impl Streams {
-    /// Validates `append`, which was decoded from `group`. Returns the group to write to the log,
-    /// with the stream offset and the links to earlier appends filled in. If the feature level
-    /// allows it, the group and `append` also get the stream's highest timestamp, and the size of
-    /// its previous append.
+    /// Validates an append. `group` is its encoded form, with the records, and `append` is its
+    /// decoded header. Returns the encoded form to write to the log, with the stream offset and the
+    /// links to earlier appends filled in. If the feature level allows it, the result and `append`
+    /// also get the stream's highest timestamp, and the size of its previous append.
     ///
     /// # Errors
     /// Why the append is refused.

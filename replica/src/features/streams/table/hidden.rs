@@ -11,19 +11,19 @@ use crate::offsets::LogPosition;
 use crate::shared_map::SharedSet;
 use crate::shares::Usage;
 
-/// Totals over all hidden streams, as of the end of the log.
+/// Totals and indexes of all scheduled records that wait for delivery, as of the end of the log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Schedules {
     pub(crate) records: usize,
     pub(crate) bytes: u64,
-    /// Number of scheduled records, grouped by the client that created the hidden stream in which
-    /// they wait.
+    /// Number of waiting records that are charged to each client. A stream's scheduled records are
+    /// all charged to the client that first scheduled records for it.
     pub(crate) by_owner: Usage,
-    /// For each hidden stream with waiting scheduled records: the earliest due time, and the
-    /// stream's id.
+    /// The internal streams in which scheduled records are waiting, as pairs of earliest due time
+    /// and stream id.
     waiting: SharedSet<(u64, u64)>,
-    /// For each hidden stream with waiting scheduled records: the log position of its oldest
-    /// record, and the stream's id.
+    /// The internal streams in which scheduled records are waiting, as pairs of the oldest record's
+    /// log position and the stream id.
     by_place: SharedSet<(LogPosition, u64)>,
 }
 
@@ -60,24 +60,27 @@ impl Streams {
         self.visible.named(&hidden_name(target))
     }
 
-    /// Like [`Streams::get`], but also finds a hidden stream.
+    /// Looks up a stream by id in the committed state. Unlike [`Streams::get`], also finds the
+    /// internal streams that hold scheduled records.
     pub(crate) fn committed(&self, id: u64) -> Option<&Arc<Stream>> {
         self.visible.by_id.get(&id)
     }
 
-    /// The hidden streams that have waiting scheduled records, ordered by their earliest due time.
-    /// Includes uncommitted changes.
+    /// The internal streams in which scheduled records wait for delivery, ordered by their earliest
+    /// due time. Includes uncommitted changes.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.waiting_from((0, 0))
     }
 
-    /// Like [`Streams::waiting`], but starts at `first`, a pair of due time and stream id.
+    /// The internal streams in which scheduled records wait for delivery ([`Streams::waiting`]),
+    /// from `first` on. They are sorted by earliest delivery time and then id; `first` is such a
+    /// pair.
     pub(crate) fn waiting_from(&self, first: (u64, u64)) -> impl Iterator<Item = &Arc<Stream>> {
         self.summary.schedules.waiting.range_from(&first).filter_map(|(_, id)| self.latest(*id))
     }
 
-    /// The hidden stream whose oldest record is earliest in the log, among those with waiting
-    /// records ([`Streams::waiting`]).
+    /// Among the internal streams in which scheduled records wait for delivery
+    /// ([`Streams::waiting`]), the one whose oldest record is earliest in the log.
     pub(crate) fn oldest_waiting(&self) -> Option<&Arc<Stream>> {
         self.latest(self.summary.schedules.by_place.first()?.1)
     }

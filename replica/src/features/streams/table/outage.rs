@@ -25,10 +25,12 @@ impl Streams {
         }
     }
 
-    /// Extends by `ms` the timeouts that [`Streams::exclude_idle_time`] leaves out after an outage:
-    /// the time for which already read records are kept, and the time to live of a topic's
-    /// partitions 1 and up. Those partitions matter because a topic's expiry depends on the last
-    /// use of all its partitions.
+    /// Extends two timeouts by `ms`, to make up for a cluster outage. One is the period for which
+    /// streams keep records after they were read. The other is the time to live of topics.
+    ///
+    /// Only partition 0 stores a topic's time to live, so [`Streams::exclude_idle_time`] adjusts
+    /// only that partition. This method adjusts the other partitions, because a topic's expiry
+    /// depends on the last use of all of them.
     pub(super) fn extend_replays(&mut self, index: Index, ms: u64, now_ms: u64) {
         for id in Vec::from_iter(self.summary.replays.iter().map(|(_, id)| *id)) {
             self.update(index, id, |row| row.extend_replays(ms, now_ms));
@@ -38,8 +40,9 @@ impl Streams {
         }
     }
 
-    /// The streams in the range of the outage part `part`. Empty if no stream has a timeout that an
-    /// outage could affect.
+    /// The streams that `part` covers. After a cluster outage, timeouts may be extended in several
+    /// log entries (*parts*), each for a range of stream ids. Empty if no stream has such a
+    /// timeout.
     pub(crate) fn rows_in<'a>(&'a self, part: &'a OutagePart) -> impl Iterator<Item = &'a Arc<Stream>> {
         let has_timeouts = !self.summary.ending.is_empty() || !self.summary.replays.is_empty();
         let first = part.first_stream().filter(|_| has_timeouts);
@@ -47,8 +50,8 @@ impl Streams {
         later.take_while(|(id, _)| part.ends_after(&Position::Stream(**id))).map(|(_, row)| row)
     }
 
-    /// Applies an outage to the streams in the range of `part`: postpones their expiry, and extends
-    /// the time for which they keep already read records.
+    /// Makes up for a cluster outage, for the range of stream ids that `part` covers. Postpones the
+    /// expiry of those streams, and extends the time for which they keep already read records.
     pub(super) fn exclude_part(&mut self, index: Index, part: &OutagePart) {
         for row in Vec::from_iter(self.rows_in(part).cloned()) {
             if row.replay_end_ms().is_some() {

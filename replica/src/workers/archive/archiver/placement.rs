@@ -1,9 +1,13 @@
 //! Decides which files stay whole on the disk, and evicts the others. A node keeps only the index
 //! of an evicted file, and reads its blocks from the bucket.
 //!
-//! A local copy is deleted only if the committed list says that the object is in this cluster's own
-//! folder, no finding names the object, and this node has just read and verified all of it. The
-//! index file is made durable before the deletion.
+//! A local file is deleted only if its copy in the bucket is safe:
+//!
+//! - The committed list of archive files says that the copy is in this cluster's own folder.
+//! - The copy is not recorded as missing, damaged or unreadable.
+//! - This node has just read and verified the whole copy.
+//!
+//! The index file is made durable before the deletion.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -73,8 +77,9 @@ impl<D: Disk> Archiver<D> {
         cold
     }
 
-    /// Whether this node may keep only the index of `file`. A local copy of an inherited file must
-    /// stay, because the source cluster may delete the object.
+    /// Whether this node may keep only the index of `file`, and rely on the bucket for its data. A
+    /// local copy must stay if the bucket's copy is known to be faulty. It must also stay if the
+    /// bucket's copy is in another cluster's folder, because that cluster may delete it.
     pub(super) fn may_drop(&self, archive: &Archive, file: &ArchiveFile) -> bool {
         !self.is_stored(file.id) || (self.is_at_home(archive.list(), file) && !self.has_finding(archive, file))
     }

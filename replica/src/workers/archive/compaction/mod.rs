@@ -3,15 +3,15 @@
 //! A compaction pass goes through the archive files three times, a few files per round:
 //!
 //! 1. It reads the files' indexes, to find the streams that are due for compaction.
-//! 2. It reads the keys of those streams' [dirty](DIRTY) appends into a map.
-//! 3. It rewrites the files that change, in the order of each stream, with one archive step per
-//!    file. A rewrite removes the replaced records, and stamps the appends whose keys are in the
-//!    map.
+//! 2. It reads the keys of those streams' [uncompacted](DIRTY) appends into a map.
+//! 3. It rewrites the files that change, one at a time, from each stream's oldest records to its
+//!    newest. A rewrite removes the replaced records. It marks an append as compacted if the
+//!    append's keys were read into the map.
 //!
-//! Invariant: no record before a stamped append has a key that the append has. So a stamped
-//! tombstone can be removed without bringing an old value back. The stamps are stored in the files,
-//! so the invariant holds for every file list, including that of a backup or a lagging node, and
-//! after a pass that ends early.
+//! Invariant: if an append is marked as compacted, no older records of its keys remain. So a
+//! tombstone in such an append can be removed without bringing an old value back. The marks are
+//! stored in the files, so the invariant holds for every file list, including that of a backup or a
+//! lagging node, and after a pass that ends early.
 //!
 //! Only archived records replace older records, because `recover` and `restore --until` may cut off
 //! records that are not archived yet.
@@ -55,9 +55,11 @@ const RECOUNTS_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     pass: Option<Pass>,
-    /// When the last compaction pass began and ended, and when the next regular pass is due.
+    /// When the last compaction pass began.
     began_ms: u64,
+    /// When the last compaction pass ended.
     ended_ms: u64,
+    /// When the next regular compaction pass is due.
     next_ms: u64,
     /// The last `graven archive now` request for which a complete compaction pass has run.
     served: Option<Demand>,
@@ -71,7 +73,8 @@ struct Pass {
     phase: Phase,
     /// The end of the last archive file that the current phase has processed.
     position: Position,
-    /// The last rewrite, until the next round finds out whether it was committed.
+    /// The archive file that was rewritten last. The next call of `advance` checks whether that
+    /// change was committed, and clears this field.
     proposed: Option<ProposedRewrite>,
     time_ms: u64,
     /// Start time of the previous compaction pass.
@@ -130,15 +133,15 @@ struct Member {
     has_expired_tombstones: bool,
     /// Whether the stream's maximum compaction lag is exceeded, which forces a pass.
     is_overdue: bool,
-    /// The stream offset after its last archived record.
+    /// The stream offset after this stream's last archived record.
     archived_end: StreamOffset,
     /// The stream offset up to which the keys of uncompacted appends have been read into the key
     /// map.
     horizon: StreamOffset,
-    /// The log offset that corresponds to `horizon`.
+    /// Like `horizon`, but as a log offset: the end of the last append whose keys were read.
     log_horizon: LogOffset,
-    /// Whether the pass has reached an append of this stream that is too new to compact, so that
-    /// `horizon` no longer moves.
+    /// Whether the pass has finished reading this stream's keys into the key map, because it has
+    /// reached an append that is too new to compact.
     is_mapped: bool,
 }
 
@@ -274,8 +277,9 @@ impl Pass {
         Ok(None)
     }
 
-    /// The next archive file that the compaction pass processes in its current phase. Files of the
-    /// main class come first, because they hold a stream's older records.
+    /// The next archive file that the compaction pass processes in its current phase. Files of
+    /// `FileClass::Main` come first. They hold a stream's older records, from before its compaction
+    /// was enabled.
     fn next_file<'a>(&self, list: &'a FileList, main_class_end: LogOffset) -> Option<&'a ArchiveFile> {
         if self.phase == Phase::Mapping && self.is_partial {
             return None;
@@ -289,7 +293,8 @@ impl Pass {
         next(FileClass::Main, main_class_end.min(self.limit)).or_else(|| next(FileClass::Compacted, self.limit))
     }
 
-    /// Takes some streams out of the pass, and plans the updates of their sizes.
+    /// Plans the updates of the streams' sizes after compaction, for up to `RECOUNTS_MAX` streams.
+    /// Those streams are then finished, and are removed from `members`.
     fn recount(&mut self, records: &RecordReader, context: RoundContext<'_>) -> PlannedTrims {
         let ids: Vec<u64> = self.members.keys().copied().take(RECOUNTS_MAX).collect();
         for id in &ids {
@@ -340,8 +345,8 @@ impl Pass {
         }
     }
 
-    /// Adds the keys of an index row's uncompacted appends to the key map. Stops at the first
-    /// append that is too new, or when the map is full.
+    /// Adds the keys of the uncompacted appends in `batches` to the key map. Stops at the first
+    /// append that is too recent to be compacted, or when the map is full.
     fn map_keys(&mut self, batches: &[ArchivedBatch], policy: &Policy<'_>, keys_max: usize) {
         for batch in batches.iter().filter(|batch| batch.cleaned_ms == DIRTY) {
             let member = self.members.entry(batch.stream).or_default();
@@ -419,8 +424,8 @@ impl Pass {
         for record in batch.records() {
             let RecordFields { key, is_null, .. } = RecordFields::of(record.meta);
             let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
-            // Keep a tombstone that is the stream's last archived record. Otherwise a consumer
-            // would never reach the stream's end.
+            // Keep a tombstone that is the stream's last archived record. A consumer advances by
+            // reading records, so without the last one it would never reach the stream's end.
             let is_removable = record.offset < policy.slowest && record.offset.next() < member.archived_end;
             let is_replaced = key.is_some_and(|key| self.keys.is_replaced(batch.stream, &key, record.offset));
 
@@ -457,7 +462,8 @@ impl Pass {
     }
 }
 
-/// Reads the appends of an index row that compaction has not removed.
+/// Reads the appends that `row`, a row of the file's index, describes. Appends that compaction has
+/// removed are left out.
 fn read_batches(
     records: &RecordReader,
     file: &ArchiveFile,

@@ -55,8 +55,9 @@ impl<'a> Policies<'a> {
                 stream,
                 min_lag_ms: setting("min.compaction.lag.ms").unwrap_or(0),
                 max_lag_ms: setting("max.compaction.lag.ms").filter(|ms| *ms < i64::MAX as u64),
-                // After a topic has grown, old values of a key may be in another partition than its
-                // tombstone, where nothing removes them.
+                // Keep tombstones forever once partitions were added to the topic. A key may then
+                // have moved to another partition, and its tombstone cannot remove the old values
+                // in the previous one.
                 tombstone_ms: if topic.settings().contains_key(HAS_GROWN) {
                     u64::MAX
                 } else {
@@ -80,8 +81,9 @@ impl<'a> Policies<'a> {
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset at which the compacted streams have all switched file class. Their appends
-    /// from this offset on are archived in files of the compacted class, not of the main class.
+    /// The log offset from which no compacted stream has records in the main archive files. Once
+    /// compaction is enabled for a stream, its later appends are archived in separate files, of
+    /// `FileClass::Compacted`.
     pub(super) fn main_class_end(&self) -> LogOffset {
         let last_append = self.by_stream.values().filter_map(|policy| policy.stream.compacted_since().offset()).max();
         last_append.map_or(LogOffset::ZERO, LogOffset::next)

@@ -16,10 +16,12 @@ use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 pub(crate) const PLAIN: u64 = 0;
 /// The value of [`ArchivedBatch::cleaned_ms`] for an append that has not been compacted yet.
 pub(crate) const DIRTY: u64 = 0;
-/// The value of [`ArchivedBatch::cleaned_ms`] for a compacted append without tombstones.
+/// Marks an append that was compacted and has no tombstones. It is stored in
+/// [`ArchivedBatch::cleaned_ms`] in place of a timestamp.
 pub(crate) const CLEAN: u64 = 1;
 
-/// The offset in the pseudo stream [`PLAIN`] of the record at `log_offset`.
+/// The stream offset for a record that belongs to no stream; it equals `log_offset`. The archive
+/// stores such records under the reserved stream id [`PLAIN`].
 pub(crate) fn plain_offset(log_offset: LogOffset) -> StreamOffset {
     StreamOffset(log_offset.0)
 }
@@ -28,23 +30,24 @@ pub(crate) fn plain_offset(log_offset: LogOffset) -> StreamOffset {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ArchivedBatch {
     pub(crate) stream: u64,
-    /// The log offset and the stream offset of the append's first record, even if compaction has
-    /// removed that record.
+    /// The log offset of the append's first record, even if compaction has removed that record.
     pub(crate) log_offset: LogOffset,
+    /// The stream offset of the append's first record, even if compaction has removed that record.
     pub(crate) number: StreamOffset,
     /// The append's original number of records, before compaction.
     pub(crate) count: u64,
     pub(crate) index: Index,
     pub(crate) term: u64,
     pub(crate) timestamp_ms: u64,
-    /// The compaction state: [`DIRTY`], [`CLEAN`], or a timestamp. A compacted append with
-    /// tombstones stores the time of its first compaction, at which the tombstones' retention
-    /// period starts.
+    /// The time of the append's first compaction, if it has tombstones. Their retention period
+    /// starts then. Two values are not times: [`DIRTY`] means not compacted yet, and [`CLEAN`]
+    /// means compacted and without tombstones.
     pub(crate) cleaned_ms: u64,
     /// The ranges of records that survived compaction, relative to the append's first record. Empty
     /// if no record was removed.
     runs: Vec<Range<u64>>,
-    /// The surviving records, encoded as a group. The first record carries the stream header.
+    /// The records that compaction has not removed, encoded as a group. The first record carries
+    /// the stream header.
     pub(super) bytes: Bytes,
 }
 

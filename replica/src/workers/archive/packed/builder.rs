@@ -19,8 +19,9 @@ const BLOCK_BYTES: u64 = 64 << 10;
 /// A stream whose data fills less than 1/`SHARED_PARTS` of a block shares a block with other
 /// streams. Shared blocks are filled to half the target size.
 const SHARED_PARTS: usize = 8;
-/// Generous estimates of the encoded size of an index row and of a log entry's metadata.
+/// A generous estimate of the encoded size of one row in the file's index.
 const ROW_BYTES: u64 = 64;
+/// A generous estimate of the encoded size of one log entry's metadata.
 const ENTRY_BYTES: u64 = 16;
 
 /// A packed file that is being built.
@@ -38,9 +39,11 @@ pub(crate) struct Builder {
 #[derive(Debug, Default)]
 struct Section {
     sealed: Vec<SealedBlock>,
-    /// The block being filled: its encoded appends, their count, and their index rows.
+    /// The encoded appends of the block that is being filled.
     open: Vec<u8>,
+    /// The number of appends in `open`.
     count: u64,
+    /// The rows of the file's index that describe the appends in `open`.
     rows: Vec<Row>,
     /// The baseline for delta-encoding the next append.
     base: [u64; 5],
@@ -100,8 +103,9 @@ impl Builder {
         let row = row.summing(batches);
         let section = self.streams.entry(row.stream).or_default();
 
-        // Never split a stream's appends from one log entry across rows: forks created by older
-        // releases link only to the first of these appends.
+        // Start a new block only between log entries. A fork created by an older release points
+        // only to its source stream's first append in an entry, so the stream's other appends from
+        // that entry must stay in the same index row.
         if section.count > 0
             && section.open.len() + row.stored_bytes as usize > self.block_bytes
             && batches.first().is_some_and(|batch| batch.index != section.index)

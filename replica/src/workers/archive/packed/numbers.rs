@@ -1,4 +1,5 @@
-//! The two encodings that all parts of a packed file use: lists of numbers, and compressed extents.
+//! The two encodings used throughout a packed (format 2) archive file: delta-encoded lists of
+//! numbers, and zstd-compressed byte ranges, called *extents*.
 
 use std::cell::RefCell;
 use std::ops::Range;

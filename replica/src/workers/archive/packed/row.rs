@@ -17,31 +17,34 @@ pub(crate) struct Row {
     pub(crate) stream: u64,
     /// The stream offsets that this row covers, including those of records removed by compaction.
     pub(crate) offsets: Range<StreamOffset>,
-    /// The first and the last append. If the first append was removed, `first` is only a lower
-    /// bound.
+    /// The log position of the row's first append; only a lower bound if that append was removed.
     pub(crate) first: LogPosition,
+    /// The log position of the row's last append.
     pub(crate) last: LogPosition,
     /// The log offset after the last append.
     pub(crate) log_end: LogOffset,
-    /// Back links: the append just before this row, and the oldest append that any of the row's
-    /// appends links to.
+    /// The log position of the stream's last append before this row.
     pub(crate) previous: LogPosition,
+    /// The log position of the oldest append that any of the row's appends links to.
     pub(crate) jump: LogPosition,
-    /// The timestamp of the log entry with the row's last append, and that append's
-    /// [`ArchivedBatch::highest_ms`].
+    /// The timestamp of the log entry that holds the row's last append.
     pub(crate) last_ms: u64,
+    /// The stream's highest timestamp up to the row's last append; see
+    /// [`ArchivedBatch::highest_ms`].
     pub(crate) highest_ms: i64,
     /// The number of records that compaction has not removed, and the size of their metadata and
     /// payloads.
     pub(crate) records: u64,
     pub(crate) record_bytes: u64,
-    /// Encoded size of the row's stored appends, and the part of that size that is not compacted
-    /// yet ([`DIRTY`]).
+    /// The encoded size of the appends that this index row describes, before compression.
     pub(crate) stored_bytes: u64,
+    /// The part of `stored_bytes` that is not compacted yet ([`DIRTY`]).
     pub(crate) dirty_bytes: u64,
-    /// The timestamp of the row's first uncompacted append, if there is one.
+    /// The timestamp of the first uncompacted append that this index row describes. Meaningless if
+    /// `dirty_bytes` is 0.
     pub(crate) dirty_ms: u64,
-    /// The lowest [`ArchivedBatch::cleaned_ms`] of an append with tombstones; 0 if there is none.
+    /// The earliest time at which a tombstone in this index row began its retention period; 0 if
+    /// none has. See [`ArchivedBatch::cleaned_ms`].
     pub(crate) tombstones_ms: u64,
     pub(crate) block: Extent,
 }
@@ -64,7 +67,8 @@ impl Row {
         }
     }
 
-    /// The row's share of the size that its block has in the file.
+    /// Estimates the compressed size of the appends that this index row describes, as their
+    /// proportional share of the compressed block.
     pub(crate) fn compressed_bytes(&self) -> f64 {
         self.stored_bytes as f64 * self.block.len as f64 / self.block.raw_bytes.max(1) as f64
     }

@@ -19,11 +19,13 @@ use super::numbers::Extent;
 use super::{ArchivedBatch, Cache, PackedFile};
 use crate::offsets::LogOffset;
 
-/// The optional feature bit that marks a frame whose append lost records to compaction.
+/// A bit in a frame header's `optional_features`. It says that the frame holds only part of an
+/// append, because compaction has removed other records of that append.
 pub const FEATURE_COMPACTED: u32 = 1;
-/// Maximum size of one read window, and of all readers' windows together. Once the total is
-/// reached, further readers get small windows.
+/// Maximum size of one window: the archived records that a reader decodes and sorts at once.
 const WINDOW_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of all readers' windows together. Once it is reached, further readers get small
+/// windows.
 const WINDOWS_BYTES_MAX: usize = 128 << 20;
 
 /// Total memory reserved by the read windows on this node.
@@ -169,8 +171,9 @@ fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut LogOffset,
     bytes
 }
 
-/// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
-/// append's first record.
+/// Builds a frame that holds `groups`. Its term, index and timestamp are those of the log entry
+/// from which the append `first` came. `offsets` are the records' offsets, counted from the start
+/// of `first`.
 fn frame_of(first: &ArchivedBatch, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
     let &ArchivedBatch { term, index: Index(index), timestamp_ms, .. } = first;
     let body = Body::from_chunks(groups);

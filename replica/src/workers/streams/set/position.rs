@@ -9,7 +9,9 @@
 //! |---|---|
 //! | keeps no record | the stream table, which has the position and size of the newest append |
 //! | keeps records | the first kept append, which has the previous append's position and size |
-//! | is compacted | the stream's `Mark`: the previous append may be compacted, not trimmed |
+//! | is compacted | the stream table, which has the log offset after the last trimmed record |
+//!
+//! In a compacted stream, a missing previous append proves no trim: compaction may have removed it.
 //!
 //! An append's size is unknown if it was written before feature level 14, or has more than 65,535
 //! records. Such an append counts as unread unless the log shows that it ends before the reader's
@@ -29,10 +31,10 @@ use crate::workers::streams::reader::StreamCursor;
 pub(super) struct Position {
     log_offset: LogOffset,
     horizon: LogOffset,
-    /// A lower bound of the first log offset of the entry that contains the reader's next record.
+    /// The entry with the reader's next record begins at or after this log offset.
     entry_begins: LogOffset,
-    /// The append that contains the record at `log_offset`. Looked up lazily, because the lookup
-    /// may decode a block of every stream in an archive file.
+    /// The append that contains the record at `log_offset`. Looked up lazily, because in an archive
+    /// file the lookup may decompress one block per stream.
     within: Option<Within>,
 }
 
@@ -41,10 +43,10 @@ pub(super) struct Position {
 enum Within {
     /// The record is in the append at this log position.
     Append(LogPosition),
-    /// The record is not in any append that begins before the reader's log offset.
+    /// The reader's log offset is not in the middle of any append to a stream.
     Nothing,
-    /// The record may be in any append that begins before the reader's log offset. The log cannot
-    /// tell which, because the record and its predecessor are deleted.
+    /// The reader's log offset may be in the middle of any earlier append. The log cannot tell,
+    /// because the records on both sides of that offset are deleted.
     Unknown,
 }
 
@@ -84,9 +86,10 @@ impl Position {
             Misses::Nothing => false,
             Misses::FromFloor => true,
             Misses::FromPosition => {
-                // The log offset at which the trimmed records end. If the cursor is beyond the
-                // stream's first offset, only a trim of the log can have removed the records in
-                // between.
+                // The log offset at which the trimmed records end. A trim of the stream removes
+                // only records before the stream's first offset. So if the cursor is beyond that
+                // offset, only a trim of the whole log can have removed the record just before the
+                // cursor.
                 let trimmed_end =
                     if to > stream.first_offset() { Some(entries.first_offset) } else { stream.trimmed_end() };
                 trimmed_end.is_none_or(|end| end > self.log_offset) && self.may_precede(entries, stream, found)?
@@ -95,8 +98,9 @@ impl Position {
         Ok((cursor, is_lost.then(|| Loss { stream: stream.info.name.clone(), to })))
     }
 
-    /// Whether the stream's record just before `found` may lie at or after the reader's log offset.
-    /// If `found` is `None`, checks the stream's last record instead.
+    /// Whether the reader may not have passed the stream's previous record yet, judging by their
+    /// log offsets. The previous record is the one just before the search result `found`. If
+    /// `found` is `None`, it is the stream's last record.
     fn may_precede(
         &mut self,
         entries: &mut Entries<'_>,
@@ -110,8 +114,8 @@ impl Position {
             Before::Append(place) => place,
         };
 
-        // The size of the append at `place` is unknown. It is at most the number of records that
-        // the stream had after that append.
+        // The number of records in the append at `place` is unknown. It cannot exceed the stream's
+        // total number of records up to the end of that append.
         let count_max = found.map_or(stream.next_offset(), |found| found.next).since(StreamOffset::ZERO);
         if place.offset_or_zero().saturating_add(count_max) <= self.log_offset {
             return Ok(false);
@@ -144,15 +148,18 @@ impl Within {
             return Ok(append.map_or(Within::Nothing, |append| Within::Append(append.place)));
         }
 
-        // The record at `log_offset` is deleted. Trimmed appends are deleted whole, so if the
-        // previous record still exists, its append ends before `log_offset`.
+        // The record at `log_offset` is deleted. Trimmed appends are deleted whole. So if the
+        // previous record still exists, the two were in different appends, and `log_offset` is not
+        // in the middle of an append.
         Ok(if directory(log_offset.saturating_sub(1))?.is_some() { Within::Nothing } else { Within::Unknown })
     }
 }
 
-/// Whether the record at `log_offset` may have belonged to one of `streams`. `log_offset` must be
-/// before `horizon`. Use this for a record that reading the streams does not return: a trim or
-/// compaction may have removed it.
+/// Whether the record at `log_offset` may have belonged to one of `streams`. Use this if a read of
+/// the streams did not return the record: a trim or compaction may have removed it.
+///
+/// `horizon` is the log offset up to which `streams` reflect all appends. `log_offset` must be
+/// before it.
 ///
 /// # Errors
 /// The log cannot be read.
