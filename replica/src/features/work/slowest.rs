@@ -85,7 +85,7 @@ impl<'a> Slowest<'a> {
 /// Checks that `by` may create or advance the cursor `name`.
 ///
 /// If the stream deletes records once they are read, a read-only caller may move only its own
-/// cursors. Nor may it create the stream's first cursor, because that would let the deletion begin.
+/// cursors. Nor may it become the stream's only consumer, because that would let deletion begin.
 pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name: &str) -> Result<(), Rejection> {
     if by.may_consume || !tables.streams.latest(stream).is_some_and(|row| row.is_kept_until_read()) {
         return Ok(());
@@ -94,7 +94,7 @@ pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name:
     let cursors = tables.stream_cursors.latest();
     let is_allowed = match cursors.get(&(stream, name.to_owned())) {
         Some(cursor) => cursor.owner == by.owner,
-        None => cursors.of_stream(stream, "").next().is_some(),
+        None => cursors.consumers(stream).next().is_some(),
     };
     if is_allowed {
         return Ok(());

@@ -19,6 +19,7 @@ use crate::features::streams::table::{NewStream, StreamCommand};
 use crate::features::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::TopicCommand;
 use crate::offsets::StreamOffset;
+use crate::shares::Submitter;
 use crate::testing::{START, TestNode};
 use crate::{Answer, Command, Now, Rejection, RequestId};
 
@@ -158,6 +159,27 @@ fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_
         assert!(cluster.node.replica.stream_cursors().groups().get("billing").is_none());
         assert_eq!(cluster.floor(1), 2, "{change:?}");
     }
+}
+
+#[test]
+fn a_read_only_caller_cannot_become_the_first_consumer() {
+    let try_to_consume = |cluster: &mut Cluster| {
+        let create = CursorCommand::new(1, "peek".to_owned(), CursorChange::Create(StreamOffset(5)));
+        cluster.node.replica.submit(cluster.node.now, RequestId(1), Submitter::from("viewer").read_only(), create);
+        cluster.node.settle();
+        cluster.node.answers.pop().expect("answered").is_ok()
+    };
+
+    let mut cluster = Cluster::new(Keep::UntilRead);
+    assert!(!try_to_consume(&mut cluster), "without any cursor");
+
+    cluster.commit(1, "billing", 2);
+    assert!(!try_to_consume(&mut cluster), "beside a group without members");
+    assert_eq!(cluster.floor(1), 0);
+
+    cluster.join("billing", false);
+    assert!(try_to_consume(&mut cluster), "beside a consumer");
+    assert_eq!(cluster.floor(1), 2);
 }
 
 #[test]
