@@ -46,10 +46,19 @@ ORDER = [LOG, *FEATURES, LIST, WORKERS]
 
 # These files only make up the public paths.
 FACADES = {"lib.rs", "public.rs", "features/mod.rs"}
-RELEASED = re.compile(r"^// Re-exports that keep released paths working\.\n(?:.+\n)+", re.MULTILINE)
+# The words of this comment are a marker. It exempts only the `pub use` items that follow it.
+RELEASED = re.compile(
+    r"^// Re-exports that keep released paths working\.\n(?:(?:#\[.*\n)*pub use [^;]*;\n)+", re.MULTILINE
+)
 # The log thread runs these parts of the log: its jobs, the recovery, and the measuring of the disk.
 MAY_BLOCK = {"disk/jobs.rs", "disk/restore.rs", "space/obligations.rs"}
-BLOCKING = re.compile(r"\b(Disk|DiskFile|DiskMap|Wal|LogReader)\b(?!\()|\bstd::(fs|net|thread)\b")
+BLOCKING = re.compile(
+    r"\b(Disk|RealDisk|DiskFile|DiskMap|Wal|LogReader|Instant|SystemTime)\b(?!\()"
+    r"|\bstd::(\{[^;]*\b)?(fs|net|thread)\b"
+    r"|\bjobs::(\{[^;]*\b)?(run|let_go)"
+)
+# What the list may export. Anything else could pass a feature's type on to the log.
+LIST_EXPORTS = {"AppendChecks", "FeatureState", "OwnEntry", "Tables"}
 TEST_FILE = re.compile(r"(^|/)(tests|testing|bounded_work)(/|\.rs$)")
 TEST_MODULE = re.compile(r"^#\[cfg\(test\)\]\n(?:pub\S* )?mod \w+ \{\n.*?^\}", re.MULTILINE | re.DOTALL)
 NOT_CODE = re.compile(r"""//[^\n]*|'(?:\\.|[^\\'])'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
@@ -156,8 +165,11 @@ def members_used(source: Source, type_name: str, variable: str) -> Iterator[tupl
     """The place and name of each member of a type that a file uses. A method's name ends in `(`."""
     text = source.product
     member = r"\s*\.(\w+\(?)"
-    for found in re.finditer(rf"\b{variable}{member}", text):
+    for found in re.finditer(rf"\b{variable}(?:\(\))?{member}", text):
         yield source.place(found.start(), text), found[1]
+
+    for found in re.finditer(rf"\b{type_name}::([a-z_]+)", text):
+        yield source.place(found.start(), text), found[1] + "("
 
     for block in blocks(text, type_name):
         for found in re.finditer(rf"\bself{member}", block[0]):
@@ -187,7 +199,8 @@ def check_direction(sources: list[Source]) -> Iterator[str]:
                 used.append((place, f"{name}::{member.rstrip('(')}", owners[name].get(member, LOG)))
 
         for place, what, part in used:
-            if part not in allowed:
+            is_inside_list = part == LIST and source.part != LIST and what.split("::")[2] not in LIST_EXPORTS
+            if part not in allowed or is_inside_list:
                 yield f"{place}: {source.part} may not use {part}: {what}"
 
 
@@ -206,9 +219,13 @@ def check_folders_are_named(root: Path, sources: list[Source]) -> Iterator[str]:
             if any(tuple(path[: len(alias)]) == alias for alias in aliases):
                 yield f"{place}: crate::{'::'.join(path)} is a re-export; name the folder"
 
+        for place, path in paths(source, source.product):
+            if path in (["*"], ["features", "*"]):
+                yield f"{place}: crate::{'::'.join(path)} hides the folders; name them"
+
 
 def check_nothing_blocks(sources: list[Source]) -> Iterator[str]:
-    """Only workers have a disk. The trait of a bucket is theirs, so the order covers that."""
+    """Only workers have a disk or a clock. The trait of a bucket is theirs, so the order covers that."""
     for source in sources:
         if source.part != WORKERS and source.name not in MAY_BLOCK:
             for found in BLOCKING.finditer(source.product):

@@ -12,7 +12,7 @@ use std::any::Any;
 
 use self::queue::{Command, Queue};
 use crate::effect::RequestId;
-// These re-exports keep the module paths of earlier releases valid.
+// Re-exports that keep released paths working.
 #[doc(hidden)]
 pub use crate::features::{
     audit::commands as audit, cursors::commands as cursors, keys::commands as keys, locks::commands as locks,

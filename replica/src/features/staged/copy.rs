@@ -25,7 +25,7 @@ use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
 
-// Re-exported so that the import paths of earlier releases keep working.
+// Re-exports that keep released paths working.
 pub use crate::workers::copier::{Copier, CopyError};
 
 /// A transaction up to this size is committed by a single log entry, which appends all its records
