@@ -11,7 +11,7 @@ use graven_net::server::{Ack, CallerLimits, ErrorCode, Failure};
 use graven_replica::Rejection;
 use tokio::sync::oneshot;
 
-use crate::budget::Charge;
+use crate::budget::BudgetCharge;
 use crate::refused::client_error;
 
 /// The results of several appends that were submitted together, in the order of the appends.
@@ -128,11 +128,11 @@ impl Slot {
 pub(crate) struct UnitReply {
     to: oneshot::Sender<AppendResults>,
     count: usize,
-    charge: Option<Charge>,
+    charge: Option<BudgetCharge>,
 }
 
 impl UnitReply {
-    pub(crate) fn new(count: usize, charge: Option<Charge>) -> (UnitReply, Appending) {
+    pub(crate) fn new(count: usize, charge: Option<BudgetCharge>) -> (UnitReply, Appending) {
         let (to, answered) = oneshot::channel();
         (UnitReply { to, count, charge }, Appending { answered, count })
     }

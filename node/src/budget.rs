@@ -18,7 +18,7 @@ pub struct Budget {
 
 /// An amount taken from a [`Budget`]. Dropping the charge returns the amount to the budget.
 #[derive(Debug)]
-pub struct Charge([OwnedSemaphorePermit; 2]);
+pub struct BudgetCharge([OwnedSemaphorePermit; 2]);
 
 impl Budget {
     /// Creates a budget of size `total`. A single caller may hold at most three quarters of the
@@ -43,33 +43,33 @@ impl Budget {
 
     /// Waits until the budget has `amount` available, and charges it to `caller`. `amount` is
     /// capped at the maximum that a single caller may hold.
-    pub async fn charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
+    pub async fn charge(&self, caller: &Arc<str>, amount: usize) -> Option<BudgetCharge> {
         let amount = u32::try_from(amount.min(self.share)).ok()?;
         let own = self.share_of(caller).acquire_many_owned(amount).await.ok()?;
-        Some(Charge([own, Arc::clone(&self.all).acquire_many_owned(amount).await.ok()?]))
+        Some(BudgetCharge([own, Arc::clone(&self.all).acquire_many_owned(amount).await.ok()?]))
     }
 
     /// Charges one unit of the budget to `caller`; `None` if no unit is available.
-    pub fn try_one(&self, caller: &Arc<str>) -> Option<Charge> {
+    pub fn try_one(&self, caller: &Arc<str>) -> Option<BudgetCharge> {
         self.try_charge(caller, 1)
     }
 
     /// Charges `amount` of the budget to `caller`; `None` if that much is not available.
-    pub fn try_charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
+    pub fn try_charge(&self, caller: &Arc<str>, amount: usize) -> Option<BudgetCharge> {
         let amount = u32::try_from(amount).ok()?;
         let own = self.share_of(caller).try_acquire_many_owned(amount).ok()?;
-        Some(Charge([own, Arc::clone(&self.all).try_acquire_many_owned(amount).ok()?]))
+        Some(BudgetCharge([own, Arc::clone(&self.all).try_acquire_many_owned(amount).ok()?]))
     }
 }
 
-impl Charge {
+impl BudgetCharge {
     /// How much of the budget this charge holds.
     pub fn amount(&self) -> usize {
         self.0[0].num_permits()
     }
 
     /// Merges another charge, of the same caller and budget, into this one.
-    pub fn merge(&mut self, more: Charge) {
+    pub fn merge(&mut self, more: BudgetCharge) {
         for (permit, more) in self.0.iter_mut().zip(more.0) {
             permit.merge(more);
         }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 pub use super::append_unit::{AppendResults, Appending};
 use super::ask;
-pub use super::budget::{Budget, Charge};
+pub use super::budget::{Budget, BudgetCharge};
 pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label};
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;
@@ -53,6 +53,10 @@ use crate::config::NodeConfig;
 pub use crate::context::uploads::UploadSummary;
 use crate::health;
 pub use crate::health::open_files;
+
+/// The former name of [`BudgetCharge`].
+#[deprecated = "renamed to `BudgetCharge`"]
+pub type Charge = BudgetCharge;
 
 /// The handle through which the HTTP or Kafka port accesses a running node.
 ///

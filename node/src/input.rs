@@ -68,7 +68,11 @@ pub(crate) enum Input {
     /// The state machine has applied the log up to this index.
     Applied(Index),
     /// Log entries that were read from disk in order to send them to a lagging follower.
-    Loaded(u64, Vec<Frame>),
+    Loaded {
+        /// Identifies the read that the replica has requested.
+        token: u64,
+        frames: Vec<Frame>,
+    },
     /// The node is about to stop. The protocol thread transfers the leadership if this node leads,
     /// and then replies on this channel.
     StepDown(oneshot::Sender<()>),
@@ -92,7 +96,7 @@ impl Input {
             Input::CheckpointFetched { .. } => "news of a checkpoint",
             Input::Compared(_) | Input::Damaged(_) | Input::FileLost(_) => "news of damage",
             Input::Applied(_) => "the state machine's progress",
-            Input::Loaded(..) => "entries for a follower",
+            Input::Loaded { .. } => "entries for a follower",
             Input::StepDown(_) | Input::Stop => "the shutdown",
         }
     }

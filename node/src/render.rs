@@ -246,8 +246,8 @@ pub fn json_task(out: &mut Vec<u8>, record: &WorkRecord, hold: u64) {
     out.extend(format!(",\"attempt\":{},\"hold\":{hold}}}\n", record.attempt).as_bytes());
 }
 
-/// Appends a record to `out` as a line of JSON. Callers pass the stream's name only if the output
-/// may mix records of several streams.
+/// Appends a record to `out` as a line of JSON. `place` is the record's offset, its timestamp, and
+/// its stream's name. Callers pass that name only if the output may mix records of several streams.
 pub fn json_record(out: &mut Vec<u8>, place: (u64, u64, Option<&str>), meta: &[u8], payload: &[u8]) {
     json_preview(out, place, meta, payload, Preview::WHOLE);
 }

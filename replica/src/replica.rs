@@ -3,7 +3,8 @@
 //! This file only wires the components together; they make the decisions. Client requests are
 //! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
 //! accessors are in [`crate::status`], and the constructor is in [`startup`]. Features act through
-//! [`crate::hooks`], and add their own requests and accessors in their folders.
+//! [`crate::hooks`], and add their own requests and accessors in their folders. The page that
+//! `cargo doc` makes for [`Replica`] has the whole interface.
 
 mod startup;
 

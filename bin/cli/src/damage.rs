@@ -386,7 +386,7 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
 
     for entry in entries.iter().filter(|entry| (oldest.base.index + 1..=log.tail.index).contains(&entry.header.index)) {
         state.push(&inspect::frame(disk, entry).ok()?).ok()?;
-        if entry.header.kind == Kind::Trim && suffices(&state) {
+        if entry.header.kind == Kind::RESERVE_COMMAND && suffices(&state) {
             break;
         }
     }

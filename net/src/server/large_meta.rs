@@ -75,7 +75,7 @@ fn is_staged(frame: &Frame) -> bool {
         |command: &Frame| command.body().slice(0..command.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
     match frame.header().kind {
         _ if frame.header().has_commands() => frame.commands().is_ok_and(|commands| commands.iter().any(changes_ids)),
-        Kind::Cursor | Kind::Trim => changes_ids(frame),
+        Kind::COMMAND | Kind::RESERVE_COMMAND => changes_ids(frame),
         kind => kind == Kind::Staged,
     }
 }
@@ -84,7 +84,7 @@ fn is_staged(frame: &Frame) -> bool {
 /// of such a stream.
 fn creates_hidden(frame: &Frame) -> bool {
     const STREAMS_PREFIX: [u8; 4] = 4u32.to_le_bytes();
-    if frame.header().kind != Kind::Cursor {
+    if frame.header().kind != Kind::COMMAND {
         return false;
     }
 
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn the_backup_of_an_old_client_ends_before_scheduled_records() {
         let is_cut = |name: &str| {
-            let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
+            let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
             let body = [&4u32.to_le_bytes()[..], &(name.len() as u16).to_le_bytes(), name.as_bytes()].concat();
             let entry = Frame::seal(spec, Chain::START, Body::from_chunks(vec![body.into()]), 0);
             ClientVersion(2).cut_entries(&mut vec![entry]).is_some()
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn the_backup_of_an_old_client_ends_before_a_transaction() {
-        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 2, base_offset: 1, count: 0, timestamp_ms: 0 };
+        let spec = HeaderSpec { kind: Kind::COMMAND, term: 1, index: 2, base_offset: 1, count: 0, timestamp_ms: 0 };
         let body = Body::from(graven_frame::encode_commands(&[]));
         let transaction = Frame::seal_requiring(graven_frame::FEATURE_COMMANDS, spec, Chain::START, body, 0);
         let mut backup = vec![frame(0, &[&[0]]), transaction];

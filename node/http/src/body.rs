@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use graven_net::server::{ErrorCode, Failure};
-use graven_node::handle::{Admitted, Budget, Charge};
+use graven_node::handle::{Admitted, Budget, BudgetCharge};
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -130,13 +130,13 @@ pub(crate) struct BodyBudget(Budget);
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    _reservation: Option<Charge>,
+    _reservation: Option<BudgetCharge>,
 }
 
 /// The memory that a body has reserved so far.
 struct Reservation<'a> {
     caller: &'a Arc<str>,
-    charge: Option<Charge>,
+    charge: Option<BudgetCharge>,
 }
 
 impl BodyBudget {
@@ -258,7 +258,7 @@ impl BodyBudget {
 
     /// Grows `reservation` to cover `bytes`, waiting for free memory if necessary.
     async fn reserve(&self, reservation: &mut Reservation<'_>, bytes: usize) -> Result<(), HttpError> {
-        let reserved = reservation.charge.as_ref().map_or(0, Charge::amount);
+        let reserved = reservation.charge.as_ref().map_or(0, BudgetCharge::amount);
         let missing = bytes.next_multiple_of(UNIT_BYTES).saturating_sub(reserved);
         if missing == 0 {
             return Ok(());

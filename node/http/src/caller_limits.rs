@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use graven_net::transport::FORWARDED_STREAMS_MAX;
 use graven_node::config::HttpSection;
-use graven_node::handle::{Budget, Charge, NodeHandle};
+use graven_node::handle::{Budget, BudgetCharge, NodeHandle};
 use hyper::Version;
 
 use hyper::header::{CONNECTION, HeaderValue};
@@ -44,7 +44,12 @@ impl CallerLimits {
 
     /// Checks a request against its caller's limits. For HTTP/2, returns the request's slot in the
     /// limit on concurrent requests. Keep that slot until the response is sent.
-    pub(crate) fn admit(&self, peer: &Peer, caller: &Arc<str>, version: Version) -> Result<Option<Charge>, HttpError> {
+    pub(crate) fn admit(
+        &self,
+        peer: &Peer,
+        caller: &Arc<str>,
+        version: Version,
+    ) -> Result<Option<BudgetCharge>, HttpError> {
         let CallerLimits { limit, cause, .. } = self;
 
         // On a port without authentication, refuse every connection beyond `http.connections`. With
@@ -77,7 +82,11 @@ impl CallerLimits {
 
     /// Checks a lock request against the limit on waiting requests. Only followers have this limit,
     /// because each waiting request there occupies a QUIC stream to the leader.
-    pub(crate) fn admit_lock_waiter(&self, node: &NodeHandle, caller: &Arc<str>) -> Result<Option<Charge>, HttpError> {
+    pub(crate) fn admit_lock_waiter(
+        &self,
+        node: &NodeHandle,
+        caller: &Arc<str>,
+    ) -> Result<Option<BudgetCharge>, HttpError> {
         if node.view().borrow().leader.is_some_and(|leader| leader.0 == node.identity().node) {
             return Ok(None);
         }

@@ -18,7 +18,7 @@ use graven_net::server::{Credential, Origin};
 use graven_net::tls::{Drain, Port, UnixTime, Verified, lapsed};
 use graven_net::{open_files, task};
 use graven_node::config::HttpSection;
-use graven_node::handle::{Charge, is_refusal, keep_reloading};
+use graven_node::handle::{BudgetCharge, is_refusal, keep_reloading};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Body as _;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue};
@@ -47,7 +47,7 @@ pub(crate) struct Peer {
     pub(crate) is_beyond_limit: bool,
     /// The connection's slot in the per-caller limit on connections. It is charged to the first
     /// caller that sends a request on the connection.
-    pub(crate) charge: OnceLock<Charge>,
+    pub(crate) charge: OnceLock<BudgetCharge>,
     /// Notified to close the connection, if its client reads responses too slowly.
     pub(crate) eviction: Arc<Notify>,
     pub(crate) unread: Allowance,

@@ -9,7 +9,7 @@
 use std::sync::{Arc, Mutex};
 
 use graven_net::lock::lock;
-use graven_node::handle::{Budget, Charge};
+use graven_node::handle::{Budget, BudgetCharge};
 use hyper::Version;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::AUTHORIZATION;
@@ -48,7 +48,7 @@ struct SetAside(Arc<Mutex<Option<Memory>>>);
 #[expect(dead_code, reason = "kept for their drop")]
 enum Memory {
     Own(OwnedSemaphorePermit),
-    Shared(Charge),
+    Shared(BudgetCharge),
 }
 
 impl UnreadBodies {

@@ -18,7 +18,7 @@ use graven_net::lock::lock;
 use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
-use graven_node::handle::{Charge, is_refusal};
+use graven_node::handle::{BudgetCharge, is_refusal};
 use graven_protocol::topics::KAFKA_LEVEL;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -392,7 +392,7 @@ impl Connection<'_> {
 
     /// Reads a request of `len` bytes. A large request is first charged to the caller's memory
     /// budget.
-    async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<Charge>)> {
+    async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<BudgetCharge>)> {
         let Session { port, service, .. } = &self.session;
         let is_large = len > BUFFER_BYTES;
         let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };

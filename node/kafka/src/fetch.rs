@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_net::tls::Access;
-use graven_node::handle::{Charge, Partition, Reading, StreamReads};
+use graven_node::handle::{BudgetCharge, Partition, Reading, StreamReads};
 use graven_replica::StreamOffset;
 use tokio::time::{Instant, sleep_until};
 
@@ -58,7 +58,7 @@ pub(crate) struct Readers {
     ahead: Option<Reading<FetchResponse>>,
     reads: Option<StreamReads>,
     /// The memory reserved for large responses, while the consumer is catching up.
-    large_answers: Option<Charge>,
+    large_answers: Option<BudgetCharge>,
     /// When the last fetch began, if it started a read-ahead.
     read_ahead_at: Option<Instant>,
     /// When unused partition readers were last closed.

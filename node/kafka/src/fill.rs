@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use graven_node::handle::{Charge, Following, StreamReads, lost_in_stream};
+use graven_node::handle::{BudgetCharge, Following, StreamReads, lost_in_stream};
 use graven_protocol::streams::StreamStart;
 use graven_replica::archive::RecordReadError;
 use graven_replica::archive::remote::ObjectFault;
@@ -272,7 +272,7 @@ pub(crate) struct PartitionReader {
     pub(crate) used: Instant,
     /// This reader's slot in the Kafka port's limit on open partitions. If no slot was free, this
     /// is `None` and the reader is closed after the current fetch.
-    pub(crate) kept: Option<Charge>,
+    pub(crate) kept: Option<BudgetCharge>,
 }
 
 impl PartitionReader {

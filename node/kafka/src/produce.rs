@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use graven_frame::Group;
 use graven_net::server::{Ack, Failure};
-use graven_node::handle::{Appending, Charge, check_json, is_json_type};
+use graven_node::handle::{Appending, BudgetCharge, check_json, is_json_type};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::StreamOffset;
@@ -82,7 +82,7 @@ struct Unit {
     sent: Vec<Sent>,
     bytes: usize,
     /// The memory reserved for these batches. The reservation is at least `bytes`.
-    charge: Option<Charge>,
+    charge: Option<BudgetCharge>,
 }
 
 /// Starts the appends of a produce request. When this function returns, the appends are queued, so

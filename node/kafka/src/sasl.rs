@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use graven_net::server::{Caller, Credential, ErrorCode, Origin};
 use graven_net::tls::{Identity, Role, Trusted, Verified, lapsed, token_digest};
-use graven_node::handle::{Charge, Digest, Resource};
+use graven_node::handle::{BudgetCharge, Digest, Resource};
 
 use super::apis::{self, Api, Request};
 use super::errors::{Code, Error};
@@ -71,7 +71,7 @@ impl Login<'_> {
     }
 
     /// Counts the connection against its caller's limit on connections.
-    pub(crate) fn count(&self) -> io::Result<Charge> {
+    pub(crate) fn count(&self) -> io::Result<BudgetCharge> {
         let counted = self.port.connections.try_one(&self.caller()?.name);
         counted.ok_or_else(too_many_connections)
     }

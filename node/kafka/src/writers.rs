@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use graven_net::lock::lock;
 use graven_net::tls::Access;
-use graven_node::handle::{Charge, Following, Partition};
+use graven_node::handle::{BudgetCharge, Following, Partition};
 use graven_protocol::streams::Producer;
 use graven_replica::topics::producers::OLDEST_BIT;
 
@@ -31,7 +31,7 @@ pub(crate) struct Target {
     pub(crate) topic: Arc<Following>,
     /// This partition's slot in the Kafka port's limit on open partitions. If no slot was free,
     /// this is `None` and the partition is closed after the current request.
-    pub(crate) kept: Option<Charge>,
+    pub(crate) kept: Option<BudgetCharge>,
     pub(crate) progress: Progress,
 }
 

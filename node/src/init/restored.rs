@@ -55,9 +55,9 @@ impl End {
         let outage = replayed.outage_until(now_ms, members.feature_level);
 
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
-            .chain(replayed.archive_entry().map(|entry| (Kind::Trim, entry.to_vec())))
-            .chain(excluded.into_iter().chain(outage).map(|body| (Kind::Cursor, body)))
-            .chain(replayed.group_dismissals(now_ms).into_iter().map(|body| (Kind::Cursor, body)))
+            .chain(replayed.archive_entry().map(|entry| (Kind::RESERVE_COMMAND, entry.to_vec())))
+            .chain(excluded.into_iter().chain(outage).map(|body| (Kind::COMMAND, body)))
+            .chain(replayed.group_dismissals(now_ms).into_iter().map(|body| (Kind::COMMAND, body)))
             .chain(snapshot_commands.into_iter().map(|body| (Kind::Snapshot, body)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));
 

@@ -75,9 +75,9 @@ impl<D: Disk> SurvivorLog<D> {
         }
 
         let mut first: Vec<_> = state.prohibitions().iter().map(|body| (Kind::Session, body.clone())).collect();
-        first.extend(state.group_dismissals(now_ms).into_iter().map(|body| (Kind::Cursor, body)));
+        first.extend(state.group_dismissals(now_ms).into_iter().map(|body| (Kind::COMMAND, body)));
         if let SurvivorArchive::Earlier(entry) = examine(&wal, &recovered)? {
-            first.push((Kind::Trim, entry));
+            first.push((Kind::RESERVE_COMMAND, entry));
         }
         let (members, index) = found_cluster(&mut wal, &recovered, me(&recovered.identity), first, now_ms)?;
         Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, voided))
@@ -273,7 +273,7 @@ fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u
     // Clients could not use their streams during the outage. Exclude it from idle time, so that it
     // does not make streams with a time to live expire.
     let outage_ms = founded.timestamp_ms - tail.timestamp_ms;
-    let excluded = next_entry(founded, term, Kind::Cursor, encode_excluded(outage_ms), now_ms);
+    let excluded = next_entry(founded, term, Kind::COMMAND, encode_excluded(outage_ms), now_ms);
     if feature_level < OUTAGE_LEVEL {
         return vec![excluded];
     }
@@ -281,6 +281,6 @@ fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u
     // Also exclude the outage from the timeouts of consumer groups, workers' leases, and replays
     // (reads of a compacted stream from its start).
     let body = encode_outage(outage_ms, founded.timestamp_ms);
-    let outage = next_entry(&LogBase::after(excluded.header()), term, Kind::Cursor, body, now_ms);
+    let outage = next_entry(&LogBase::after(excluded.header()), term, Kind::COMMAND, body, now_ms);
     vec![excluded, outage]
 }

@@ -85,7 +85,7 @@ fn last_list<D: Disk>(
     for index in index + 1..=wal.tail().index {
         let frame = reader.frame(index).map_err(RestoreError::Read)?;
         state.push(&frame).map_err(|_| RestoreError::Contradicted { index })?;
-        if frame.header().kind == graven_frame::Kind::Trim && is_complete(state.archive()) {
+        if frame.header().kind == graven_frame::Kind::RESERVE_COMMAND && is_complete(state.archive()) {
             found = Some(state.archive().clone());
         }
     }

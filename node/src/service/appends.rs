@@ -15,7 +15,7 @@ use tokio::task::unconstrained;
 use super::leader::{Leader, leader_of};
 use super::{Admitted, leader_appends};
 use crate::append_unit::{Appending, UnitReply};
-use crate::budget::Charge;
+use crate::budget::BudgetCharge;
 
 impl Admitted {
     /// Starts appends through the leader, without a client session and without retries. The appends
@@ -24,7 +24,7 @@ impl Admitted {
     ///
     /// The appends of one call count against the caller's limits all at once, so together they
     /// should not be much larger than a megabyte.
-    pub fn start_appends(&self, groups: Vec<Group>, charge: Option<Charge>) -> Appending {
+    pub fn start_appends(&self, groups: Vec<Group>, charge: Option<BudgetCharge>) -> Appending {
         let node = &self.node.context;
         let (reply, appending) = UnitReply::new(groups.len(), charge);
         match leader_of(&node.log) {

@@ -45,7 +45,7 @@ fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damag
             damage_reports.report(index);
         }
 
-        if inputs.blocking_send(Input::Loaded(load.token, frames)).is_err() {
+        if inputs.blocking_send(Input::Loaded { token: load.token, frames }).is_err() {
             return;
         }
     }

@@ -321,7 +321,7 @@ impl Protocol {
             Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
 
             Input::Applied(index) => self.replica.applied(now, index),
-            Input::Loaded(token, frames) => self.replica.loaded(now, token, frames),
+            Input::Loaded { token, frames } => self.replica.loaded(now, token, frames),
             Input::StepDown(done) => self.step_down(now, done),
             Input::Stop => return Go::Stop,
         }

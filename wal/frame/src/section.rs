@@ -3,7 +3,7 @@
 //!
 //! A frame with [`FEATURE_COMMANDS`] ends with this section. The section consists of the bytes
 //! `GRVT`, the commands, each prefixed with its length (`u32`), and the length of the whole section
-//! (`u32`). A transaction without records has the kind [`Kind::Cursor`], and `GRVT` distinguishes
+//! (`u32`). A transaction without records has the kind [`Kind::COMMAND`], and `GRVT` distinguishes
 //! such a transaction from an entry with a single command.
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use crate::{Body, FEATURE_COMMANDS, Frame, FrameError, Header, Kind, combine_crc
 const MAGIC: &[u8; 4] = b"GRVT";
 const LEN_BYTES: usize = 4;
 
-/// Encodes a command section. Each command is the body of an entry of kind [`Kind::Cursor`].
+/// Encodes a command section. Each command is the body of an entry of kind [`Kind::COMMAND`].
 #[must_use]
 pub fn encode_commands(commands: &[Vec<u8>]) -> Bytes {
     let len = MAGIC.len() + commands.iter().map(|command| LEN_BYTES + command.len()).sum::<usize>() + LEN_BYTES;
@@ -60,7 +60,7 @@ impl Frame {
     }
 
     /// Returns each command in the entry's command section as a separate entry of kind
-    /// [`Kind::Cursor`], with this entry's index, term and timestamp. The result is empty if the
+    /// [`Kind::COMMAND`], with this entry's index, term and timestamp. The result is empty if the
     /// entry has no command section.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl Frame {
 
         let malformed = FrameError::Malformed { what: "command section", at: self.groups_len() };
         let section = self.section().concat();
-        let is_placed = entry.kind == Kind::Records || entry.kind == Kind::Cursor && self.groups_len() == 0;
+        let is_placed = entry.kind == Kind::Records || entry.kind == Kind::COMMAND && self.groups_len() == 0;
         let end = section.len().checked_sub(LEN_BYTES).filter(|end| *end >= MAGIC.len()).ok_or(malformed)?;
         if !is_placed || !section.starts_with(MAGIC) || read_u32(&section, end) as usize != section.len() {
             return Err(malformed);
@@ -87,7 +87,7 @@ impl Frame {
             at = start.checked_add(len as usize).filter(|next| *next <= end).ok_or(malformed)?;
             let body = Body::from(section.slice(start..at));
             let header = Header {
-                kind: Kind::Cursor,
+                kind: Kind::COMMAND,
                 required_features: 0,
                 body_len: len,
                 count: 0,

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::Admitted;
 use crate::append_unit::{AppendResults, Appending, UnitReply};
 use crate::ask::{ask, look, report};
-use crate::budget::Charge;
+use crate::budget::BudgetCharge;
 
 use crate::handle::NodeHandle;
 use crate::input::Input;
@@ -69,7 +69,7 @@ impl Admitted {
         &'a self,
         id: &'a str,
         groups: Vec<Group>,
-        charge: Option<Charge>,
+        charge: Option<BudgetCharge>,
     ) -> BoxFuture<'a, Appending> {
         Box::pin(async move {
             let (reply, appending) = UnitReply::new(groups.len(), charge);

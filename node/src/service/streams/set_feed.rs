@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::compacted::ArchiveWatch;
 use super::reads::StreamReads;
 use crate::ask::{look, read_index};
-use crate::budget::Charge;
+use crate::budget::BudgetCharge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
 use crate::disk_calls::{Waiter, stopping};
@@ -66,7 +66,7 @@ pub struct SetFeed {
     has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
     trimmed: Option<String>,
-    charge: Option<Charge>,
+    charge: Option<BudgetCharge>,
     archive: ArchiveWatch,
 }
 

@@ -22,7 +22,8 @@ pub enum Name {
 pub struct LogName {
     pub first: Index,
     pub last: Index,
-    /// The running hash of the log, up to and including the entry `last`.
+    /// The running hash of the log, up to and including the entry `last`. It is 0 in a
+    /// placeholder for missing objects.
     pub chain: u64,
 }
 

@@ -15,7 +15,7 @@ use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
 use super::slowest::{check_consumer, inherited_cursors};
 use super::table::{
-    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, STREAM_CURSORS_BYTES_MAX, StreamCursors,
+    Applied, CURSOR_BYTES, CursorBatch, CursorChange, CursorCommand, STREAM_CURSORS_BYTES_MAX, StreamCursors,
 };
 use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
@@ -292,7 +292,7 @@ impl<'a> Trial<'a> {
         let claims = claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim));
 
         let commands = commands.into_iter().filter(|command| changed.contains(&command.key)).chain(claims).collect();
-        let batch = Batch { time_ms, commands };
+        let batch = CursorBatch { time_ms, commands };
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }

@@ -1,7 +1,7 @@
 //! The cursors of all streams; each is a [`WorkQueue`].
 //!
 //! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a time
-//! and a list of commands (`Batch`) in bincode's standard encoding. Checkpoint format:
+//! and a list of commands (`CursorBatch`) in bincode's standard encoding. Checkpoint format:
 //! `snapshot/FORMAT.md`.
 //!
 //! When a stream is dropped, its cursors become invisible at once. If there are many, each node
@@ -202,14 +202,14 @@ impl CursorCommand {
 
 /// The cursor commands in one log entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Batch {
+pub(crate) struct CursorBatch {
     /// The timestamp that all nodes use when applying the commands, in milliseconds since 1970. The
     /// leader picks a time that a majority of the clocks has reached.
     pub(crate) time_ms: u64,
     pub(crate) commands: Vec<CursorCommand>,
 }
 
-impl Batch {
+impl CursorBatch {
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         Some([&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
     }
@@ -232,7 +232,7 @@ impl GroupBatch {
 #[must_use]
 pub fn encode_outage(ms: u64, time_ms: u64) -> Vec<u8> {
     let commands = vec![CursorCommand::new(0, String::new(), CursorChange::Outage(ms))];
-    Batch { time_ms, commands }.encode().expect("small")
+    CursorBatch { time_ms, commands }.encode().expect("small")
 }
 
 /// The length of the outage in an entry from [`encode_outage`]; `None` for any other entry.
@@ -361,7 +361,7 @@ impl StreamCursors {
         }
     }
 
-    fn apply_batch(&mut self, Batch { time_ms, commands }: &Batch) {
+    fn apply_batch(&mut self, CursorBatch { time_ms, commands }: &CursorBatch) {
         // Remove each cursor from the table once, run all its commands, and reinsert it.
         // Reinserting per command would scan its unfinished records each time.
         let mut touched = BTreeMap::new();
@@ -492,7 +492,7 @@ impl StreamCursors {
 /// A decoded log entry that changes stream cursors: cursor commands, or the drop of streams.
 #[derive(Debug)]
 pub(crate) enum CursorEntry {
-    Batch(Batch),
+    Batch(CursorBatch),
     Groups(GroupBatch),
     /// The ids of dropped streams, whose cursors must be deleted.
     Dropped(Vec<u64>),
@@ -626,7 +626,7 @@ mod tests {
         for (stream, time_ms) in [(1, 20), (2, 30)] {
             let advance = CursorChange::Advance { offset: StreamOffset(5), expected: None, by_admin: false };
             let commands = vec![CursorCommand::new(stream, name.clone(), advance)];
-            table.apply(&CursorEntry::Batch(Batch { time_ms, commands }));
+            table.apply(&CursorEntry::Batch(CursorBatch { time_ms, commands }));
         }
         let used_ms = table.groups().get(&name).map(|group| group.used_ms);
         assert_eq!(used_ms, Some(20), "the group has no offset in stream 2");

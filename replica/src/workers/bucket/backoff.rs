@@ -9,7 +9,7 @@ const FIRST_PAUSE_MS_MAX: u64 = 1000;
 
 /// The jobs that are waiting for another attempt.
 #[derive(Debug)]
-pub(super) struct Backoff<J> {
+pub(super) struct JobPauses<J> {
     pauses: BTreeMap<J, Pause>,
 }
 
@@ -19,13 +19,13 @@ struct Pause {
     until_ms: u64,
 }
 
-impl<J> Default for Backoff<J> {
+impl<J> Default for JobPauses<J> {
     fn default() -> Self {
-        Backoff { pauses: BTreeMap::new() }
+        JobPauses { pauses: BTreeMap::new() }
     }
 }
 
-impl<J: Ord> Backoff<J> {
+impl<J: Ord> JobPauses<J> {
     /// The time from which `job` may be tried; 0 if it was never postponed.
     pub(super) fn due_ms(&self, job: &J) -> u64 {
         self.pauses.get(job).map_or(0, |pause| pause.until_ms)

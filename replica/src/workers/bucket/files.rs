@@ -10,7 +10,7 @@ use graven_snapshot::body::{self, BodyReader};
 use graven_wal::{Disk, LogBase};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::backoff::Backoff;
+use super::backoff::JobPauses;
 use super::inherited::{InheritedFile, InheritedFiles};
 use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store};
@@ -65,7 +65,7 @@ pub struct FileUploads {
     planned: Option<PlannedBase>,
     /// The error of each job whose last attempt has failed.
     failed: BTreeMap<Job, BucketError>,
-    backoff: Backoff<Job>,
+    backoff: JobPauses<Job>,
     /// The jobs that failed in the last round. Their backoff delays start with the next round,
     /// because the failed attempt may have taken longer than the delay.
     just_failed: Vec<Job>,

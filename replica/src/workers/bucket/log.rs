@@ -11,7 +11,7 @@ use bytes::Bytes;
 use graven_raft::Index;
 use graven_wal::Disk;
 
-use super::backoff::Backoff;
+use super::backoff::JobPauses;
 use super::objects::{LOG_OBJECT_BYTES, build_log};
 use super::store::{BucketError, Store};
 use super::uploader::{BucketUploader, KnownObjects, Shared, Time};
@@ -34,7 +34,7 @@ impl<D: Disk> BucketUploader<D> {
             shared.log_backoff.postpone((), time.steady_ms, &self.settings, self.settings.pause_ms_max());
         } else {
             shared.failures = 0;
-            shared.log_backoff = Backoff::default();
+            shared.log_backoff = JobPauses::default();
         }
         shared.progress.log_problem = outcome.as_ref().err().cloned();
         let Ok(Some(UploadedObject { name, size })) = outcome else { return false };

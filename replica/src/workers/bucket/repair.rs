@@ -15,7 +15,7 @@ use graven_raft::Index;
 use graven_wal::Disk;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::backoff::Backoff;
+use super::backoff::JobPauses;
 use super::inspect::inspect;
 use super::listing::Listing;
 use super::objects::{build_log, read_object};
@@ -36,11 +36,11 @@ const SCRUB_STEPS: u64 = 1024;
 pub struct Repairs {
     /// The objects in which this node's own reads have met damage.
     suspects: BTreeSet<Name>,
-    uploads: Backoff<Name>,
+    uploads: JobPauses<Name>,
     /// The wall-clock time up to which objects that are due for a scrub have been queued.
     scrubbed_ms: Option<u64>,
     due: BTreeSet<Name>,
-    scrub_backoff: Backoff<()>,
+    scrub_backoff: JobPauses<()>,
 }
 
 impl Repairs {
@@ -73,7 +73,7 @@ impl<D: Disk> BucketUploader<D> {
         if scrubbed.is_err() {
             repairs.scrub_backoff.postpone((), time.steady_ms, &self.settings, self.settings.pause_ms_max());
         } else {
-            repairs.scrub_backoff = Backoff::default();
+            repairs.scrub_backoff = JobPauses::default();
         }
         if let Some(mut shared) = self.shared(task) {
             shared.scrub_problem = scrubbed.clone().err();
@@ -86,7 +86,7 @@ impl<D: Disk> BucketUploader<D> {
     /// have restored them.
     pub fn on_verified(&self, task: &BucketTask, losses: &[BucketError]) {
         let Some(mut inventory) = self.inventory(task) else { return };
-        inventory.rechecks = Backoff::default();
+        inventory.rechecks = JobPauses::default();
         inventory.wants_sweep |= !losses.is_empty() || !inventory.findings.is_empty();
 
         for loss in losses {

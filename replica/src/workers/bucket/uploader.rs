@@ -9,7 +9,7 @@ use bytes::Bytes;
 use graven_raft::Index;
 use graven_wal::{Disk, LogReader};
 
-use super::backoff::Backoff;
+use super::backoff::JobPauses;
 use super::listing::{Listing, Runs};
 use super::objects::Base;
 use super::store::BucketError;
@@ -113,7 +113,7 @@ pub(super) struct Shared {
     pub(super) next_log_ms: u64,
     /// Number of consecutive failed attempts to upload log entries.
     pub(super) failures: u32,
-    pub(super) log_backoff: Backoff<()>,
+    pub(super) log_backoff: JobPauses<()>,
     pub(super) scrub_problem: Option<BucketError>,
 }
 
@@ -135,7 +135,7 @@ pub(super) struct KnownObjects {
     /// The needed objects that are missing, damaged or unreadable. None of them is in `objects`.
     pub(super) findings: BTreeMap<Name, Problem>,
     /// The backoff for rereading each object in `findings`.
-    pub(super) rechecks: Backoff<Name>,
+    pub(super) rechecks: JobPauses<Name>,
     /// The backup manifests (bases) that the last sweep has marked for deletion.
     pub(super) unneeded_bases: BTreeSet<Name>,
     /// Whether the next sweep should not wait for its interval.
