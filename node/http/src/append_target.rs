@@ -6,6 +6,7 @@ use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure};
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
+use graven_protocol::ErrorCode;
 use graven_protocol::first_append::{CreateForAppend, FirstAppend, Form, Identity};
 use graven_protocol::group_header::Fence;
 use graven_protocol::operation::check_fits;
@@ -13,7 +14,7 @@ use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::{partition_name, split_partition};
-use graven_protocol::transactions::{Line, PackedRecords, Transact};
+use graven_protocol::transactions::{Committed, Line, PackedRecords, Transact};
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
@@ -274,6 +275,7 @@ impl Target {
         // that a retry reports the same partition.
         let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
         let divided = request.records(body, streams.is_json, count, keyless)?;
+        let records = divided.builders.iter().map(|builder| u64::from(builder.count())).sum();
 
         let mut lines = Vec::from_iter(request.lock.map(Line::Lock));
         for (partition, mut builder) in (0..).zip(divided.builders).filter(|(_, builder)| builder.count() > 0) {
@@ -285,6 +287,14 @@ impl Target {
         if committed.repeated {
             return Ok(json_response(&json!({"repeated": true})));
         }
+        if !self.could_have_caused(&committed, records) {
+            let message = format!(
+                "the session has used the sequence number {} for another write, so these records were not stored; \
+                 use the next number",
+                sequenced.sequence
+            );
+            return Err(Failure::refused(ErrorCode::Conflict, message).into());
+        }
 
         let number = |name: &str| if name == self.name { 0 } else { split_partition(name).1 };
         let mut stored = Vec::from_iter(committed.streams);
@@ -294,6 +304,14 @@ impl Target {
         answer["partition_count"] = count.into();
         answer["placements"] = divided.placements.into();
         Ok(json_response(&answer))
+    }
+
+    /// Whether `committed` can be the result of appending this many `records` to this topic. A
+    /// repeated sequence number gets the result of its first use, which may be any transaction.
+    fn could_have_caused(&self, committed: &Committed, records: u64) -> bool {
+        let is_partition = |name: &String| *name == self.name || split_partition(name).0 == self.name;
+        let stored: u64 = committed.streams.values().map(|range| range.last - range.first + 1).sum();
+        committed.revision == 0 && stored == records && committed.streams.keys().all(is_partition)
     }
 
     /// Divides the request's records among `streams`. Returns at least one part.

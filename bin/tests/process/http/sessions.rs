@@ -45,6 +45,11 @@ fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
         let path = format!("/v1/log?stream=s&session={session}&sequence={sequence}");
         assert_eq!(post(&dev, 2, &path, "never").expect(409).code(), "conflict");
     }
+    // Nor does an append to a topic get the result of a write with other streams or other records.
+    for sequence in [3, 4, 5] {
+        let path = format!("/v1/log?topic=t&session={session}&sequence={sequence}");
+        assert_eq!(post(&dev, 2, &path, "never").expect(409).code(), "conflict");
+    }
     post(&dev, 2, "/v1/log?stream=absent&expect=5", "never").expect(409);
     curl(&[&dev.url(2, "/v1/streams/absent")]).expect(404);
 
