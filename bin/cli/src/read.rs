@@ -69,13 +69,13 @@ pub(crate) struct Read {
     /// Read this stream only, with its own offsets
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
-    /// Read all partitions of this topic, in log order and with log offsets
+    /// Read all partitions of this topic in log order; --from and --until take log offsets
     #[arg(long, value_name = "NAME", conflicts_with = "stream")]
     topic: Option<String>,
     /// Read only this partition of the topic, with its own offsets
     #[arg(long, value_name = "N", requires = "topic", conflicts_with_all = ["stream", "prefix"])]
     partition: Option<u32>,
-    /// Read all streams whose names begin with this, in log order and with log offsets
+    /// Read all streams with this prefix in log order; --from and --until take log offsets
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["stream", "topic", "cursor"])]
     prefix: Option<String>,
     /// Skip records that were trimmed, instead of failing

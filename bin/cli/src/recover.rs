@@ -18,10 +18,10 @@ use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, note};
 use super::{Global, init, requests};
 
-/// Create a new cluster from one surviving node, when a majority is lost
+/// Continue from one surviving node when a majority is lost, or from cold copies
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven recover --config n1/graven.toml --accept-data-loss\n\nUse it only when the disks of a majority of the voters are lost for good. The node must be stopped. Without --accept-data-loss the command changes nothing: it lists the steps and what may be lost (exit 2).\n\nAfter all nodes were put back to older copies or disk snapshots, run it with --cold-copy for each node before you start any."
+    after_help = "Example: graven recover --config n1/graven.toml --accept-data-loss\n\nThat makes a new cluster from this node. Use it only when the disks of a majority of the voters are lost for good. The node must be stopped. Without --accept-data-loss the command changes nothing: it lists the steps and what may be lost (exit 2).\n\nAfter all nodes were put back to older copies or disk snapshots, run it with --cold-copy for each node before you start any."
 )]
 pub(crate) struct Recover {
     /// The surviving node's graven.toml

@@ -22,7 +22,7 @@ mod judge;
 /// Find problems of a cluster or a node, and say what to do about each
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  graven doctor                                              checks the cluster\n  graven doctor --config /var/lib/graven/n1/graven.toml      checks a node's files on its host, running or stopped\n\nExits with 0 when no finding is an error. Else the first of these that applies: 6 damage, 3 no leader or an unreachable node, 5 certificates, 4 full disks, 2 configuration."
+    after_help = "Examples:\n  graven doctor\n  graven doctor --config /var/lib/graven/n1/graven.toml\n\nThe first checks the cluster. The second checks the files of a running or stopped node on its host.\n\nExits with 0 when no finding is an error. Else the first of these that applies: 6 damage, 3 no leader or an unreachable node, 5 certificates, 4 full disks, 2 configuration."
 )]
 pub(super) struct Doctor {
     /// Check the files of this node instead of a cluster

@@ -461,8 +461,9 @@ fn differences(cluster: &ClusterFacts, found: &mut Found) {
     let older: Vec<&str> =
         cluster.nodes.iter().filter(|(_, node)| known(node) < highest).map(|(name, _)| name.as_str()).collect();
     if !older.is_empty() {
+        let verb = if older.len() == 1 { "does" } else { "do" };
         let older = older.join(", ");
-        let what = format!("the feature level stays at {in_force}, because {older} does not know level {highest}");
+        let what = format!("the feature level stays at {in_force}, because {older} {verb} not know level {highest}");
         found.add(Level::Note, "feature_level", None, what, "upgrade these nodes; the level then rises by itself");
     } else if in_force < highest && cluster.nodes.len() < cluster.status.nodes.len() {
         let what = format!("the feature level is {in_force} of {highest}, and not every node has said which it knows");
