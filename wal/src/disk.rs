@@ -17,6 +17,8 @@ use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
+#[cfg(target_os = "linux")]
+use crate::btrfs;
 use crate::map::FileMap;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
@@ -386,7 +388,7 @@ impl Disk for RealDisk {
         self.check_direct(mode)?;
         let file = Self::options(mode).create_new(true).open(self.path.join(name))?;
         #[cfg(target_os = "linux")]
-        overwrite_in_place(&file);
+        btrfs::overwrite_in_place(&file);
         Ok(RealFile::new(file, mode))
     }
 
@@ -492,46 +494,6 @@ impl Disk for RealDisk {
     }
 }
 
-#[cfg(target_os = "linux")]
-#[allow(clippy::useless_conversion, reason = "the type of `f_type` differs by architecture")]
-fn is_on_btrfs(file: &File) -> bool {
-    const BTRFS: i64 = 0x9123_683e;
-    rustix::fs::fstatfs(file).is_ok_and(|stat| i64::from(stat.f_type) & 0xffff_ffff == BTRFS)
-}
-
-/// Extends the file to `len` allocated bytes. Fails if that would leave almost no free space.
-///
-/// Some space must stay free, because btrfs counts metadata against a quota even for a write in
-/// place. After an allocation that just fits, the next write to the log would fail.
-#[cfg(target_os = "linux")]
-fn allocate_with_slack(file: &File, len: u64) -> io::Result<()> {
-    /// Space that must stay free after the allocation: several times the metadata that btrfs
-    /// reserves for a write and its sync.
-    const SLACK_BYTES: u64 = 1 << 20;
-
-    let allocated = rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, SLACK_BYTES)
-        .and_then(|()| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len));
-
-    // Truncating a file to its own length frees the space beyond its end.
-    file.set_len(file.metadata()?.len())?;
-    Ok(allocated?)
-}
-
-/// Turns off copy-on-write for a new file on btrfs (`chattr +C`).
-///
-/// With copy-on-write, writes into preallocated space can still fail on a full disk. The flag also
-/// disables btrfs checksums, but all files of a data directory have their own checksums.
-#[cfg(target_os = "linux")]
-fn overwrite_in_place(file: &File) {
-    if is_on_btrfs(file)
-        && let Ok(flags) = rustix::fs::ioctl_getflags(file)
-    {
-        // Best effort: without the no-copy-on-write flag the file still works, but writes may fail
-        // on a full disk.
-        let _ = rustix::fs::ioctl_setflags(file, flags | rustix::fs::IFlags::NOCOW);
-    }
-}
-
 /// Whether this error means that the disk, or the quota, is full.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
@@ -597,14 +559,22 @@ fn direct_alignment(_: &File) -> u64 {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
-    /// Whether each write is followed by an explicit sync. Needed for durable writes on macOS,
-    /// where `O_DSYNC` does not flush the drive's cache.
-    syncs_writes: bool,
+    mode: WriteMode,
 }
 
 impl RealFile {
     fn new(file: File, mode: WriteMode) -> RealFile {
-        RealFile { file, syncs_writes: cfg!(target_os = "macos") && mode == WriteMode::Durable }
+        RealFile { file, mode }
+    }
+
+    /// Writes a prefix of `slices`, and returns its length.
+    fn write_some(&self, at: u64, slices: &[IoSlice<'_>]) -> Result<usize, Errno> {
+        let write = || rustix::io::pwritev(&self.file, slices, at);
+        #[cfg(target_os = "linux")]
+        if self.mode != WriteMode::Durable {
+            return btrfs::outlast_quota(&self.file, write);
+        }
+        write()
     }
 }
 
@@ -633,7 +603,7 @@ impl DiskFile for RealFile {
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
             let count = slices.len().min(MAX_SLICES);
-            match rustix::io::pwritev(&self.file, &slices[..count], at) {
+            match self.write_some(at, &slices[..count]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     at += written as u64;
@@ -643,7 +613,9 @@ impl DiskFile for RealFile {
                 Err(error) => return Err(error.into()),
             }
         }
-        if self.syncs_writes { self.sync_data() } else { Ok(()) }
+
+        // On macOS, `O_DSYNC` does not flush the drive's cache.
+        if cfg!(target_os = "macos") && self.mode == WriteMode::Durable { self.sync_data() } else { Ok(()) }
     }
 
     #[cfg(target_os = "macos")]
@@ -688,8 +660,8 @@ impl DiskFile for RealFile {
         if len == 0 {
             return Ok(());
         }
-        if is_on_btrfs(&self.file) && self.len()? < len {
-            return allocate_with_slack(&self.file, len);
+        if btrfs::holds(&self.file) && self.len()? < len {
+            return btrfs::allocate_with_slack(&self.file, len);
         }
 
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {

@@ -2,6 +2,8 @@
 #![doc = "\n\n"]
 #![doc = include_str!("../FORMAT.md")]
 
+#[cfg(target_os = "linux")]
+mod btrfs;
 pub mod change_identity;
 mod create;
 mod deprecated;
