@@ -1,23 +1,19 @@
 //! Works around the ways in which btrfs fails writes into space that is already allocated.
 
 use std::fs::File;
-use std::io;
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, IFlags};
+use rustix::fs::IFlags;
 use rustix::io::Errno;
 
 const MAGIC: i64 = 0x9123_683e;
-/// Space that must stay free after an allocation: several times the metadata that btrfs reserves
-/// for a write and its sync.
-const SLACK_BYTES: u64 = 256 << 10;
 /// How often a write that a quota has refused is repeated.
 const QUOTA_RETRIES: u32 = 10;
 const QUOTA_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether `file` lies on btrfs.
 #[allow(clippy::useless_conversion, reason = "the type of `f_type` differs by architecture")]
-pub(crate) fn holds(file: &File) -> bool {
+fn holds(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|stat| i64::from(stat.f_type) & 0xffff_ffff == MAGIC)
 }
 
@@ -33,19 +29,6 @@ pub(crate) fn overwrite_in_place(file: &File) {
         // on a full disk.
         let _ = rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW);
     }
-}
-
-/// Extends the file to `len` allocated bytes. Fails if that would leave almost no free space.
-///
-/// Some space must stay free, because btrfs counts metadata against a quota even for a write in
-/// place. After an allocation that just fits, the next write to the log would fail.
-pub(crate) fn allocate_with_slack(file: &File, len: u64) -> io::Result<()> {
-    let allocated = rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, SLACK_BYTES)
-        .and_then(|()| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len));
-
-    // Truncating a file to its own length frees the space beyond its end.
-    file.set_len(file.metadata()?.len())?;
-    Ok(allocated?)
 }
 
 /// Calls `write`, and repeats it a few times if a quota of btrfs refuses it.

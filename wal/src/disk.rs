@@ -660,10 +660,6 @@ impl DiskFile for RealFile {
         if len == 0 {
             return Ok(());
         }
-        if btrfs::holds(&self.file) && self.len()? < len {
-            return btrfs::allocate_with_slack(&self.file, len);
-        }
-
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             // This file system lacks `fallocate`, so only set the length. The space is allocated
             // later, when the segment is filled with zeros.
