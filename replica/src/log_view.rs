@@ -280,7 +280,8 @@ mod tests {
 
     fn push(log: &mut LogView) {
         let last = log.last();
-        let (index, base_offset) = (last.index.next().0, last.next_offset.0);
+        let index = last.index.next().0;
+        let base_offset = last.next_offset.0;
         let spec = HeaderSpec { kind: Kind::Noop, term: 1, index, base_offset, count: 0, timestamp_ms: 0 };
         log.push(Frame::seal(spec, last.chain, Body::default(), 0));
     }

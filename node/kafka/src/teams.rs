@@ -175,7 +175,8 @@ mod tests {
 
     /// Creates a consumer group with one member, whose metadata and assignment have these sizes.
     fn team(metadata_bytes: usize, assignment_bytes: usize) -> Team {
-        let (mut group, room) = (Group::default(), GrowthLimit { newcomer: 8 << 20, member: 8 << 20 });
+        let mut group = Group::default();
+        let room = GrowthLimit { newcomer: 8 << 20, member: 8 << 20 };
         let protocols = vec![Protocol { name: "range".to_owned(), metadata: vec![1; metadata_bytes] }];
         let member = Member { id: "a".to_owned(), session_ms: 10_000, protocols, ..Member::default() };
         group.join(member, "consumer", true, room, 0).expect("valid");

@@ -311,7 +311,9 @@ impl Cluster {
     /// Reads at least `count` offsets of the log on `node`, from the offset `from` on.
     pub(crate) fn read_log(&self, node: u64, from: u64, count: u64) -> Checked {
         let Some(process) = self.node(node).process.as_ref() else { return Ok(()) };
-        let (view, mut cursor, mut next) = (process.replica.view(), ReadCursor::new(LogOffset(from)), from);
+        let view = process.replica.view();
+        let mut cursor = ReadCursor::new(LogOffset(from));
+        let mut next = from;
         // Only the first frame, and the one after a trim, may begin before the reader's offset.
         let mut may_overlap = true;
         while next < view.next_offset.min(from.saturating_add(count)) {

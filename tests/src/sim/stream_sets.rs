@@ -31,7 +31,9 @@ impl Cluster {
                 Joined { stream: Arc::clone(stream), floor: StreamOffset(floor), misses: Misses::FromPosition }
             })
             .collect();
-        let (mut cursor, mut got, mut told) = (SetCursor::new(LogOffset(from)), Vec::new(), Vec::new());
+        let mut cursor = SetCursor::new(LogOffset(from));
+        let mut got = Vec::new();
+        let mut told = Vec::new();
         let log_first = LogOffset(view.first_offset);
         let horizon = LogOffset(view.next_offset);
         cursor.update(members.clone(), horizon);

@@ -172,7 +172,8 @@ fn a_fork_has_the_records_of_its_source_under_its_own_name() {
 fn an_entry_is_verified_once_for_all_readers_and_later_damage_is_still_found() {
     let log = Log::new();
     let read = || {
-        let (mut cursor, mut entries) = (SetCursor::new(LogOffset::ZERO), Entries::new(&log.reader, LogOffset::ZERO));
+        let mut cursor = SetCursor::new(LogOffset::ZERO);
+        let mut entries = Entries::new(&log.reader, LogOffset::ZERO);
         cursor.update(
             NAMES
                 .map(|name| Joined { stream: log.row(name), floor: StreamOffset::ZERO, misses: Misses::Nothing })
