@@ -237,11 +237,24 @@ fn retention_that_has_stopped_is_reported_with_its_cause() {
 
 #[test]
 fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
+    let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
+    println!("GRAVEN_SEED={seed}");
+
+    // A quota just above a whole number of segments leaves btrfs the least space for its metadata.
+    // The long test goes on through all other remainders.
+    let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 16 } else { 1 };
+    for round in 0..rounds {
+        fill_quota_and_consume(40 * 1024 + seed % 192 + round * 64);
+    }
+}
+
+fn fill_quota_and_consume(quota_kibibytes: u64) {
     let mut bare = Bare::made(1, &["wal.segment_bytes=1M"]);
     let commands = [
         "truncate -s 1G image && mkfs.btrfs -q image >/dev/null",
         "mv n1 made && mkdir n1 && mount -o loop image n1 && cp -a made/. n1/",
-        "btrfs quota enable n1 && btrfs quota rescan -w n1 >/dev/null && btrfs qgroup limit 40M n1",
+        "btrfs quota enable n1 && btrfs quota rescan -w n1 >/dev/null",
+        &format!("btrfs qgroup limit {quota_kibibytes}K n1"),
     ];
     if let Err(why) = bare.mount_by(&commands.map(str::to_owned)) {
         return skipped(&format!("a quota needs btrfs: {why}"));
@@ -252,7 +265,9 @@ fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
     let append = ["append", "--stream", "jobs", "--chunk", "50000", "--batch", "4"];
     let is_accepted = || bare.run(&append, &noise(1 << 20)).code() == 0;
     wait_for("the quota", || (!is_accepted() && bare.says(1, "disk_quota_bytes").is_u64()).then_some(()));
-    wait_for("the room to end", || (!is_accepted()).then_some(()));
+    for _ in 0..5 {
+        wait_for("the room to end", || (!is_accepted()).then_some(()));
+    }
     assert!(bare.run(&["doctor", "--json"], b"").text().contains("disk_quota"));
 
     bare.run(&["cursor", "set", "worker", "end", "--stream", "jobs"], b"").expect(0);
