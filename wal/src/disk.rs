@@ -410,6 +410,12 @@ impl Disk for RealDisk {
         Ok(RealFile::new(file, mode.unwrap_or_default()))
     }
 
+    #[cfg(target_os = "linux")]
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        btrfs::outlast_quota(|| std::fs::rename(self.path.join(from), self.path.join(to)))
+    }
+
+    #[cfg(not(target_os = "linux"))]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         std::fs::rename(self.path.join(from), self.path.join(to))
     }
@@ -568,13 +574,16 @@ impl RealFile {
     }
 
     /// Writes a prefix of `slices`, and returns its length.
-    fn write_some(&self, at: u64, slices: &[IoSlice<'_>]) -> Result<usize, Errno> {
-        let write = || rustix::io::pwritev(&self.file, slices, at);
+    fn write_some(&self, at: u64, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let write = || Ok(rustix::io::pwritev(&self.file, slices, at)?);
+        let written = write();
+
+        // Only on btrfs: a network file system may report the failure of an earlier write here.
         #[cfg(target_os = "linux")]
-        if self.mode != WriteMode::Durable {
-            return btrfs::outlast_quota(&self.file, write);
+        if written.as_ref().is_err_and(btrfs::is_quota) && self.mode != WriteMode::Durable && btrfs::holds(&self.file) {
+            return btrfs::outlast_quota(write);
         }
-        write()
+        written
     }
 }
 
@@ -609,8 +618,8 @@ impl DiskFile for RealFile {
                     at += written as u64;
                     IoSlice::advance_slices(&mut slices, written);
                 }
-                Err(Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
             }
         }
 
@@ -660,6 +669,10 @@ impl DiskFile for RealFile {
         if len == 0 {
             return Ok(());
         }
+        if btrfs::holds(&self.file) && self.len()? < len {
+            return btrfs::allocate_with_slack(&self.file, len);
+        }
+
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             // This file system lacks `fallocate`, so only set the length. The space is allocated
             // later, when the segment is filled with zeros.
