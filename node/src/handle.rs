@@ -43,6 +43,7 @@ pub use super::service::streams::types::{check_json, is_json_type, json_element}
 use super::service::subscriptions::Expired;
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
+pub use super::service::transactions::sequence_used;
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{

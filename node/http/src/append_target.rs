@@ -5,8 +5,7 @@ use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure};
 use graven_net::tls::Access;
-use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
-use graven_protocol::ErrorCode;
+use graven_node::handle::{Admitted, check_json, client_error, is_json_type, sequence_used};
 use graven_protocol::first_append::{CreateForAppend, FirstAppend, Form, Identity};
 use graven_protocol::group_header::Fence;
 use graven_protocol::operation::check_fits;
@@ -288,12 +287,7 @@ impl Target {
             return Ok(json_response(&json!({"repeated": true})));
         }
         if !self.could_have_caused(&committed, records) {
-            let message = format!(
-                "the session has used the sequence number {} for another write, so these records were not stored; \
-                 use the next number",
-                sequenced.sequence
-            );
-            return Err(Failure::refused(ErrorCode::Conflict, message).into());
+            return Err(sequence_used(sequenced.sequence).into());
         }
 
         let number = |name: &str| if name == self.name { 0 } else { split_partition(name).1 };

@@ -51,7 +51,7 @@ pub(crate) mod token_cache;
 mod tokens;
 mod topic_info;
 mod topics;
-mod transactions;
+pub(crate) mod transactions;
 pub(crate) mod work;
 pub(crate) mod zones;
 

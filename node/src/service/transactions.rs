@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::{Access, Role};
@@ -20,7 +20,7 @@ use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
 use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
-use graven_replica::transactions::entry::{Attempt, effects_of};
+use graven_replica::transactions::entry::{Attempt, Stamp, effects_of};
 use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
@@ -95,7 +95,7 @@ impl Execute for Transact {
 
         Ok(match transacted {
             Transacted::Committed(effects) => TransactReply::Committed(committed(Some(effects))),
-            Transacted::Repeated(index) => TransactReply::Repeated(committed(recall(context, index, attempt).await)),
+            Transacted::Repeated(index) => TransactReply::Repeated(committed(recall(context, index, attempt).await?)),
             Transacted::Cancelled => TransactReply::Cancelled,
         })
     }
@@ -335,16 +335,39 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 }
 
 /// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
-/// entry is trimmed or unreadable.
-async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Option<Effects> {
+/// entry is trimmed or unreadable. Fails if the entry shows that a plain append has used the
+/// attempt's sequence number.
+///
+/// The session table cannot tell this, because results from before version 0.1.5 do not say whether
+/// they belong to a transaction.
+async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Result<Option<Effects>, Failure> {
+    let (Some(attempt), Some(frame)) = (attempt, read_entry(context, index).await) else { return Ok(None) };
+    if Stamp::of(&frame).is_none() {
+        return Err(sequence_used(attempt.sequence));
+    }
+    Ok(effects_of(&frame, attempt))
+}
+
+/// The log entry `index`; `None` if it is trimmed or unreadable.
+async fn read_entry(context: &NodeContext, index: Index) -> Option<Frame> {
     let first_offset =
         context.log.view.clone().wait_for(|view| view.readable_index >= index.0).await.ok()?.first_offset;
     let reader = context.storage.reader.clone();
     let read = move || {
         let frame = reader.frame(index.0).ok().filter(|frame| frame.header().base_offset >= first_offset)?;
-        frame.verify(None).ok().and_then(|()| effects_of(&frame, attempt?))
+        frame.verify(None).is_ok().then_some(frame)
     };
     with_permit(&context.storage.disk_reads.recent, read).await.ok()?
+}
+
+/// The error for a write whose sequence number its session has used for a different write.
+#[must_use]
+pub fn sequence_used(sequence: u64) -> Failure {
+    let message = format!(
+        "the session has used the sequence number {sequence} for another write, so this one was not stored; use the \
+         next number"
+    );
+    Failure::refused(ErrorCode::Conflict, message)
 }
 
 fn committed(effects: Option<Effects>) -> Committed {

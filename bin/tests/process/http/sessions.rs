@@ -40,15 +40,18 @@ fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
         assert!(answers[0] == answers[1] && answers[1] == answers[2], "{answers:?}");
     }
 
-    // The append to the topic and the transaction have no offsets that could answer these appends.
-    for sequence in [3, 4] {
-        let path = format!("/v1/log?stream=s&session={session}&sequence={sequence}");
-        assert_eq!(post(&dev, 2, &path, "never").expect(409).code(), "conflict");
-    }
-    // Nor does an append to a topic get the result of a write with other streams or other records.
-    for sequence in [3, 4, 5] {
-        let path = format!("/v1/log?topic=t&session={session}&sequence={sequence}");
-        assert_eq!(post(&dev, 2, &path, "never").expect(409).code(), "conflict");
+    // None of these writes can have caused the result that its sequence number has.
+    let reuses = [
+        ("/v1/log?stream=s&", "never", 3..=5),
+        ("/v1/log?topic=t&", "never", 1..=5),
+        ("/v1/log?stream=later&in=1h&", "never", 1..=4),
+        ("/v1/transactions?", r#"{"stream":"s","text":"never"}"#, 1..=2),
+    ];
+    for (path, body, sequences) in reuses {
+        for sequence in sequences {
+            let path = format!("{path}session={session}&sequence={sequence}");
+            assert_eq!(post(&dev, 2, &path, body).expect(409).code(), "conflict", "{path}");
+        }
     }
     post(&dev, 2, "/v1/log?stream=absent&expect=5", "never").expect(409);
     curl(&[&dev.url(2, "/v1/streams/absent")]).expect(404);
