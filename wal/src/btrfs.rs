@@ -1,4 +1,5 @@
-//! Works around the ways in which btrfs fails writes into space that is already allocated.
+//! Works around the ways in which btrfs refuses changes that need no new space for data: writes
+//! into allocated space, and renames.
 
 use std::fs::File;
 use std::io;
@@ -7,9 +8,10 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, IFlags};
 
 const MAGIC: i64 = 0x9123_683e;
-/// Space that must stay free after an allocation: several times the metadata that btrfs reserves
+/// Space that an allocation leaves of a quota: several times the metadata that btrfs reserves
 /// for a write and its sync.
 const SLACK_BYTES: u64 = 256 << 10;
+/// The largest block size of btrfs.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// How often a change that a quota has refused is repeated.
 const QUOTA_RETRIES: u32 = 10;
@@ -35,20 +37,28 @@ pub(crate) fn overwrite_in_place(file: &File) {
     }
 }
 
-/// Extends the file to `len` allocated bytes. Fails if that would leave almost no free space.
+/// Calls `allocate`, which extends `file` to `len` bytes, while some more space is held. So an
+/// allocation fails if it would leave almost nothing of a quota.
 ///
-/// Some space must stay free, because btrfs counts metadata against a quota even for a write in
-/// place. After an allocation that just fits, the next write to the log would fail.
-pub(crate) fn allocate_with_slack(file: &File, len: u64) -> io::Result<()> {
+/// btrfs counts metadata against a quota even for a write in place. After an allocation that just
+/// fits, the next write to the log would fail.
+pub(crate) fn with_slack(file: &File, len: u64, allocate: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     // The slack must share no block with the file's content, because btrfs frees an extent only
     // when none of its blocks is in use.
     let slack_at = len.next_multiple_of(BLOCK_BYTES_MAX);
-    let allocated = rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, slack_at, SLACK_BYTES)
-        .and_then(|()| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len));
+    // A small file, such as a checkpoint, may use the slack that larger files have left.
+    let slack = len.min(SLACK_BYTES);
+    match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, slack_at, slack).map_err(io::Error::from) {
+        Ok(()) => {}
+        Err(error) if is_quota(&error) => return Err(error),
+        // Only a quota needs slack. A full file system has a reserve of its own for metadata.
+        Err(_) => return allocate(),
+    }
 
+    let allocated = allocate();
     // Truncating a file to its own length frees the space beyond its end.
-    file.set_len(file.metadata()?.len())?;
-    Ok(allocated?)
+    let freed = outlast_quota(|| file.set_len(file.metadata()?.len()));
+    allocated.and(freed)
 }
 
 /// Calls `change`, and repeats it a few times if a quota refuses it.

@@ -412,6 +412,7 @@ impl Disk for RealDisk {
 
     #[cfg(target_os = "linux")]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        // A refused rename has changed nothing, so it can be repeated on any file system.
         btrfs::outlast_quota(|| std::fs::rename(self.path.join(from), self.path.join(to)))
     }
 
@@ -669,17 +670,18 @@ impl DiskFile for RealFile {
         if len == 0 {
             return Ok(());
         }
-        if btrfs::holds(&self.file) && self.len()? < len {
-            return btrfs::allocate_with_slack(&self.file, len);
-        }
-
-        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
+        let allocate = || match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             // This file system lacks `fallocate`, so only set the length. The space is allocated
             // later, when the segment is filled with zeros.
             Err(Errno::OPNOTSUPP) if self.len()? < len => self.file.set_len(len),
             Err(Errno::OPNOTSUPP) => Ok(()),
             done => Ok(done?),
+        };
+
+        if btrfs::holds(&self.file) && self.len()? < len {
+            return btrfs::with_slack(&self.file, len, allocate);
         }
+        allocate()
     }
 
     #[cfg(not(target_os = "linux"))]

@@ -240,11 +240,11 @@ fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
     let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
     println!("GRAVEN_SEED={seed}");
 
-    // A quota just above a whole number of segments leaves btrfs the least space for its metadata.
-    // The long test goes on through all other remainders.
+    // btrfs has the least space for its metadata if the last segment just fits, with or without its
+    // slack of 256 KiB. The long test goes on through all other remainders of a segment.
     let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 16 } else { 1 };
     for round in 0..rounds {
-        fill_quota_and_consume(40 * 1024 + seed % 192 + round * 64);
+        fill_quota_and_consume(40 * 1024 + seed % 448 + round * 64);
     }
 }
 

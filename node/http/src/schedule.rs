@@ -68,7 +68,8 @@ impl When {
         let transaction = Transact { retry, lines };
         let committed = by.transact(transaction).await.map_err(Failure::without_line).map_err(not_stored)?;
 
-        // Scheduled records have neither offsets nor a revision, so such a result is another write's.
+        // Scheduled records get neither offsets nor a revision. A result that has either belongs to
+        // an earlier write with the same sequence number.
         if let Some(sequenced) = request.sequenced
             && (committed.revision != 0 || !committed.streams.is_empty())
         {
