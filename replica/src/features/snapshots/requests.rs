@@ -122,3 +122,29 @@ impl Replica {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::testing::{START, TestNode};
+
+    #[test]
+    fn a_name_can_be_dropped_before_its_offer_is_committed() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        node.settle();
+        let snapshot = SnapshotMeta { id: 1, offset: 0, bytes: 1, digest: 1, timestamp_ms: 0 };
+
+        // The node writes nothing between these two requests, so the offer is not committed yet.
+        node.input(|replica, now| replica.offer(now, RequestId(1), "a".to_owned(), snapshot));
+        assert!(node.replica.names().get("a").is_none());
+        let offered = node.replica.view().last_index;
+        node.input(|replica, now| replica.drop_snapshot(now, RequestId(2), "a"));
+        assert!(node.replica.view().last_index > offered, "the drop has no entry");
+
+        node.settle();
+        assert!(node.answers.iter().any(|answer| matches!(answer, Ok(Answer::SnapshotDropped))), "{:?}", node.answers);
+        assert!(node.replica.named_snapshots().is_empty());
+    }
+}
