@@ -8,12 +8,12 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, IFlags};
 
 const MAGIC: i64 = 0x9123_683e;
-/// Space that an allocation leaves of a quota: several times the metadata that btrfs reserves
-/// for a write and its sync.
+/// The slack: how much of a quota must stay free after an allocation. It is several times the
+/// metadata that btrfs reserves for a write and its sync.
 const SLACK_BYTES: u64 = 256 << 10;
 /// The largest block size of btrfs.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
-/// How often a change that a quota has refused is repeated.
+/// Maximum number of retries of a write, rename or truncation that fails with `EDQUOT`.
 const QUOTA_RETRIES: u32 = 10;
 const QUOTA_PAUSE: Duration = Duration::from_millis(20);
 
@@ -46,7 +46,7 @@ pub(crate) fn with_slack(file: &File, len: u64, allocate: impl FnOnce() -> io::R
     // The slack must share no block with the file's content, because btrfs frees an extent only
     // when none of its blocks is in use.
     let slack_at = len.next_multiple_of(BLOCK_BYTES_MAX);
-    // A small file, such as a checkpoint, may use the slack that larger files have left.
+    // A small file needs less slack, so that a checkpoint still fits into a nearly full quota.
     let slack = len.min(SLACK_BYTES);
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, slack_at, slack).map_err(io::Error::from) {
         Ok(()) => {}

@@ -341,7 +341,9 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 /// The session table cannot tell this, because results from before version 0.1.5 do not say whether
 /// they belong to a transaction.
 async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Result<Option<Effects>, Failure> {
-    let (Some(attempt), Some(frame)) = (attempt, read_entry(context, index).await) else { return Ok(None) };
+    let Some(attempt) = attempt else { return Ok(None) };
+    let Some(frame) = read_entry(context, index).await else { return Ok(None) };
+
     if Stamp::of(&frame).is_none() {
         return Err(sequence_used(attempt.sequence));
     }
