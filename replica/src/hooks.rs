@@ -186,8 +186,8 @@ pub(crate) trait ReplicaHooks {
     /// Builds the entries to log after the cluster has gone back to the cold copy `copy`. They
     /// remove the members of consumer groups, and revoke access tokens unless `copy` keeps them.
     fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry>;
-    /// Called when the cluster was restarted from an older copy of its files, after this leader has
-    /// proposed the entry that logs this as a restore.
+    /// Called on the leader of a cluster that was restarted from an older copy of its files, once
+    /// it has proposed the entry that begins a new history.
     fn on_new_history(&mut self);
 
     /// The number of lock renewals that are waiting until a heartbeat round confirms that this node

@@ -390,11 +390,11 @@ impl<D: Disk> Wal<D> {
         self.pool.replace_deleted().map_err(|failure| self.close_for(failure))
     }
 
-    /// Measures by how many bytes the log and the other files in its directory can still grow,
-    /// without using up the space for spare segments. The file system's free space drops a segment
-    /// at a time, but this result falls evenly with the appends. `None` if the file system does not
-    /// report its free space. If a failed allocation has revealed a [quota](Wal::quota), the result
-    /// stays within that quota.
+    /// Measures by how many bytes the log and the other files in its directory can still grow. The
+    /// space for spare segments does not count. The result falls evenly with the appends, although
+    /// whole segments are allocated at once. `None` if the file system does not report its free
+    /// space. If a failed allocation has revealed a [quota](Wal::quota), the result stays within
+    /// that quota.
     ///
     /// If space is scarce, surplus spare segments are deleted, because other files cannot use them.
     ///

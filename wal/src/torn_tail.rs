@@ -171,7 +171,7 @@ fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYT
     Ok(Some((stored, end)))
 }
 
-/// Size of the header before each torn write in the file [`CUT_AREA`].
+/// Size of the header that precedes each saved copy of a torn write in the file [`CUT_AREA`].
 const HEADER_BYTES: usize = 36;
 /// Alignment of headers and data in the file [`CUT_AREA`].
 const BLOCK_BYTES: u64 = 512;

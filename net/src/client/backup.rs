@@ -284,8 +284,8 @@ impl BackupStream {
         // `CHECKPOINT_BYTES_MAX`.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
 
-        // This node has accepted the backup and retains the log entries that the backup needs, so a
-        // reconnect should not avoid this node.
+        // The remote node has accepted the backup and retains the log entries for it. So it becomes
+        // the backup's source, and a reconnect no longer prefers other nodes.
         self.source = self.avoid.take();
         self.reader = Some(reader);
         Ok((head, checkpoint))

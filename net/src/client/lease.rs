@@ -130,7 +130,7 @@ pub(super) enum LeaseJob {
     End(Arc<Lease>, Duration, Option<oneshot::Sender<()>>),
 }
 
-/// Releases the lock that was requested as claim `number` of this lease. Retries until the leader
+/// Releases a lock. `number` identifies the lock request within the lease. Retries until the leader
 /// confirms the release or the lease ends.
 pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u64) {
     let request = Request::ReleaseLock { lease: lease.id, number };

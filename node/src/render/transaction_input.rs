@@ -26,8 +26,8 @@ pub(super) struct InputLine {
 #[derive(Debug, Default)]
 pub struct PlacedTransaction {
     pub lines: Vec<(u32, Line)>,
-    /// A warning that a record with a key goes to partition 0, because its line addresses a topic
-    /// as a plain stream.
+    /// A warning that a record with a key goes to partition 0, because the transaction's input
+    /// names a topic as if it were a plain stream.
     pub warning: Option<String>,
 }
 

@@ -4,9 +4,9 @@
 //! Such a restart loses the end of the log, as a restore from a backup does. So the cluster must
 //! begin a new *history*, which tells readers that offsets may be reused.
 //!
-//! 1. The operator marks each restored node. The mark names the history that the node's log has.
-//! 2. A marked node serves no request until a later history is visible.
-//! 3. A marked leader begins that history. It logs the same entries as a restore, but keeps the
+//! 1. The operator marks each restored node. The mark records the log's current history.
+//! 2. A marked node serves no request until its own state has reached a newer history.
+//! 3. A marked leader begins a history. It logs the same entries as a restore, but keeps the
 //!    members.
 //!
 //! A marked follower passes its mark on in its status reports, so one mark is enough. A mark has no

@@ -173,7 +173,8 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Charges a new entry, which `tables` already include.
+    /// Counts a new log entry against the free disk space. The entry must already be applied to
+    /// `tables`.
     pub(crate) fn note_entry(&mut self, index: Index, frame_len: usize, tables: &Tables) {
         let had_room = self.room() > 0;
         self.written.add(index, signed(FreeSpace::record_bytes(frame_len)));
@@ -292,9 +293,10 @@ impl Account {
         self.own_room() < self.disk.log
     }
 
-    /// Returns the free bytes to report to the leader: those left for new data once this node's
-    /// last entry is stored. Staged and scheduled records that must be written again are not
-    /// subtracted. Also saves `own_limit` as `reported_limit`.
+    /// Returns the free bytes to report to the leader, and remembers the limit that was reported.
+    /// The bytes are those left for new data once this node's last entry is stored. They still
+    /// include the space for the copies that staged and scheduled records need when they are
+    /// published.
     pub(crate) fn report_spare(&mut self) -> Option<i64> {
         self.reported_limit = self.own_limit;
         Some(self.own_limit? - self.written.total())

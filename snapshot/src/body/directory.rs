@@ -57,7 +57,8 @@ pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
 /// # Panics
 /// As [`remove`].
 pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut()) -> Result<(), BodyError> {
-    // A file that cannot be opened is removed in one step.
+    // The open file is truncated gradually after its removal. If it cannot be opened, the removal
+    // frees all its space at once.
     let file = disk.open(file_name, Some(WriteMode::Buffered)).ok();
     remove(disk, file_name)?;
 

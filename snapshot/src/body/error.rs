@@ -61,7 +61,7 @@ pub enum BodyError {
     /// transfer can continue.
     #[error("the bytes sent as chunk {number} of {file} are not that chunk; ask another node")]
     Refused {
-        /// The name of the partly received file, which is unchanged.
+        /// The name of the partly received file. Nothing was written to the file.
         file: String,
         /// The chunk number that the sender gave. It may differ from the number that the receiver
         /// expected.

@@ -15,7 +15,7 @@ pub(super) struct Arrivals<R> {
     rng: R,
     /// The number of arrivals generated so far.
     count: u64,
-    /// The fractional part of the previous arrival time in seconds, from 0 to 1.
+    /// How far into its second the previous arrival was, from 0 to 1.
     position: f64,
 }
 

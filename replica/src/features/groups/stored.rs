@@ -21,8 +21,8 @@ const NO_MEMBERS: u8 = 0xFF;
 /// its encoded size.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
-/// The generation and the members of a consumer group, for one team. Each restricted client is a
-/// team, and all other clients form one team.
+/// The generation and the members of a consumer group. A client with restricted rights has a
+/// membership of its own in the group; all other clients share one.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredGroup {
     /// The authenticated client whose member joined the group first.

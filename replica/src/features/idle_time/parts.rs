@@ -134,7 +134,8 @@ pub(crate) fn is_outage_part(body: &[u8]) -> bool {
 pub(crate) struct Outages(pub(crate) VecDeque<(Outage, Position)>);
 
 impl Outages {
-    /// The start of the oldest outage for which some expiry times have yet to be postponed.
+    /// The start of the oldest cluster outage that is not fully accounted for: some leases or
+    /// timeouts have yet to be extended by its length.
     pub(crate) fn unfinished_since(&self) -> Option<u64> {
         self.0.front().map(|(outage, _)| outage.since_ms())
     }

@@ -60,9 +60,9 @@ impl Progress {
         }
     }
 
-    /// The position from which to read the transaction's records, for a client's commit request. If
-    /// the commit has already begun, the leader will refuse that request. The result then describes
-    /// no open transaction, so that nothing is read.
+    /// The progress from which to copy the transaction's records for a client's commit request. If
+    /// the commit has already begun, the leader will refuse the request, so this returns a progress
+    /// with no records to copy.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > Index::ZERO { Progress::of(&self.id, None) } else { self }

@@ -599,8 +599,8 @@ struct Section {
 }
 
 impl Section {
-    /// Tries the three layouts, longest first. A section omits its last fields while they are
-    /// unused.
+    /// Decodes a section with four, three or two fields, tried in that order. The encoding omits
+    /// `orders`, and then `groups`, while they are unused.
     fn decode(bytes: &[u8]) -> Option<Section> {
         if let Ok((counter, rows, groups, orders)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
             return Some(Section { counter, rows, groups, orders });

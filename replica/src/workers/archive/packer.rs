@@ -129,8 +129,8 @@ impl<D: Disk> Packer<'_, D> {
         let main = self.finish(main, FileClass::Main);
         let compacted = self.finish(compacted, FileClass::Compacted);
 
-        // The two new files (main and compacted) must together fit into the space that is reserved
-        // for a full disk.
+        // The two new files (main and compacted) must together fit into `file_bytes`, the reserve
+        // that lets archiving continue when the disk is full.
         let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
         let room = file_bytes.saturating_sub(size(&compacted));
         let (main_from, main) = self.merge_with_previous(main, list.front, room, pace)?;

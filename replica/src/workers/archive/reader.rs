@@ -391,7 +391,8 @@ impl RecordReader {
         Ok(Archived { frames: frames.into(), end, _room: room.map(Arc::new) })
     }
 
-    /// The frame at the byte `position` of a file of format 1, for sampling.
+    /// The frame at the byte `position` of an uncompressed archive file (format 1). Used to
+    /// estimate from samples how much of the file is still needed.
     pub(super) fn frame_in(&self, file: &ArchiveFile, position: u64) -> Result<Option<Frame>, RecordReadError> {
         let is_wanted = |header: &Header, end| end > position || LogOffset(header.next_offset()) == file.next_offset;
         let opened = self.open(&mut self.file_table(), file);

@@ -153,7 +153,7 @@ impl StreamCursor {
     }
 
     /// Opens a cursor at the first record at or after `from`, and returns that record's location.
-    /// The search skips entries that end before the log offset `entry_begins`.
+    /// `entry_begins` is a lower bound for the search: the log offset at which a log entry begins.
     pub(super) fn open_at(
         entries: &mut Entries<'_>,
         stream: &Stream,

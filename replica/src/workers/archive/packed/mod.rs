@@ -183,7 +183,8 @@ impl PackedFile {
         Some(pages.collect::<Option<Vec<_>>>()?.concat())
     }
 
-    /// The index row of `stream` that covers the log position `place`, if any.
+    /// The index row of `stream` that covers the log position `place`. Returns `Some(None)` if
+    /// there is no such row, and `None` if the index cannot be read.
     pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: LogPosition) -> Option<Option<Row>> {
         Some(self.row_before(cache, stream, place)?.filter(|row| place <= row.last))
     }
