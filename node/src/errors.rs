@@ -173,3 +173,37 @@ impl std::fmt::Display for Fatal {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Error, ErrorKind};
+    use std::sync::Arc;
+
+    use graven_snapshot::CheckpointError;
+    use graven_wal::repair::MarkerError;
+    use graven_wal::{AppendError, SegmentId};
+
+    use super::*;
+
+    /// The messages for a failure of each kind of file in the data directory.
+    fn messages(kind: ErrorKind) -> [String; 3] {
+        let cause = || Error::from(kind);
+        let operation = "create";
+        let errors: [DiskError; 3] = [
+            AppendError::Closed { operation, segment: SegmentId(3), at: 0, cause: Arc::new(cause()) }.into(),
+            CheckpointError::Io { operation, name: "released.new".to_owned(), cause: cause() }.into(),
+            MarkerError::Io { operation, cause: cause() }.into(),
+        ];
+        errors.map(|error| Fatal::Log(error).to_string())
+    }
+
+    #[test]
+    fn a_missing_file_is_reported_as_a_deletion_and_a_failing_disk_is_not() {
+        for message in messages(ErrorKind::NotFound) {
+            assert!(message.starts_with("the data directory or a file in it was deleted or moved: "), "{message}");
+        }
+        for message in messages(ErrorKind::Other) {
+            assert!(!message.contains("deleted"), "{message}");
+        }
+    }
+}

@@ -360,6 +360,17 @@ mod tests {
     }
 
     #[test]
+    fn a_checkpoint_under_the_name_of_another_index_is_refused_by_both_reads() {
+        let disk = SimDisk::new(1);
+        save(&disk, &checkpoint(7)).expect("free space");
+        disk.rename(&name_of(7), &name_of(9)).expect("renamed");
+
+        let expected = "checkpoint-0000000000000009 is not usable: it ends with entry 7, which contradicts its name";
+        assert_eq!(load(&disk, 9).expect_err("misnamed").to_string(), expected);
+        assert_eq!(read_base(&disk, 9).expect_err("misnamed").to_string(), expected);
+    }
+
+    #[test]
     fn older_ones_are_forgotten_and_a_damaged_one_is_kept_aside() {
         let disk = SimDisk::new(1);
         for index in [2, 3, 5, 0x1234] {
