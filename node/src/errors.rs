@@ -1,10 +1,13 @@
 //! Errors that keep a node from starting, and those that stop a running one.
 
+use std::error::Error as _;
+use std::io;
 use std::path::PathBuf;
 
 use graven_replica::Alarm;
 use graven_replica::disk::jobs::DiskError;
 use graven_replica::disk::restore::RestoreError;
+use graven_wal::AppendError;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -157,10 +160,15 @@ impl Fatal {
 
 impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // After a deletion, any file operation may be the first to fail.
+        if let Fatal::Log(error) = self
+            && io_cause(error).is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound)
+        {
+            f.write_str("the data directory or a file in it was deleted or moved: ")?;
+        }
+
         match self {
-            Fatal::Log(DiskError::Log(error @ graven_wal::AppendError::Closed { cause, .. })) => {
-                write!(f, "{error}: {cause}")
-            }
+            Fatal::Log(DiskError::Log(error @ AppendError::Closed { cause, .. })) => write!(f, "{error}: {cause}"),
             Fatal::Log(cause) => write!(f, "{cause}"),
             Fatal::Alarm(alarm) => write!(f, "{alarm}"),
             Fatal::Machine(sentence) => f.write_str(sentence),
@@ -174,14 +182,24 @@ impl std::fmt::Display for Fatal {
     }
 }
 
+/// The operating system's error behind `error`, if there is one.
+fn io_cause(error: &DiskError) -> Option<&io::Error> {
+    match error {
+        DiskError::Log(AppendError::Closed { cause, .. }) => Some(cause),
+        DiskError::Log(_) => None,
+        DiskError::Checkpoint(error) => error.source()?.downcast_ref(),
+        DiskError::Marker(error) => error.source()?.downcast_ref(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::{Error, ErrorKind};
     use std::sync::Arc;
 
     use graven_snapshot::CheckpointError;
+    use graven_wal::SegmentId;
     use graven_wal::repair::MarkerError;
-    use graven_wal::{AppendError, SegmentId};
 
     use super::*;
 

@@ -56,8 +56,7 @@ pub enum Flaw {
     /// A length stored in the file is out of bounds, or contradicts the file's size.
     #[error("its {part} has an invalid length")]
     Length {
-        /// The part whose length is invalid: "state", "chunk", "footer" or "file". The value "name"
-        /// means that the log index in the file's name is wrong.
+        /// The part whose length is invalid: "state", "chunk", "footer" or "file".
         part: &'static str,
     },
     /// A newer version of the software wrote the file, in a format that this version cannot read.
@@ -69,6 +68,12 @@ pub enum Flaw {
         version: u32,
         /// The feature bits that the file requires. This version supports none.
         features: u32,
+    },
+    /// The log index in the file's name differs from the one in its header.
+    #[error("it ends with entry {index}, which contradicts its name")]
+    Misnamed {
+        /// The log index in the header.
+        index: u64,
     },
 }
 

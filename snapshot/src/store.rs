@@ -187,10 +187,8 @@ pub fn load<D: Disk>(disk: &D, index: u64) -> Result<Checkpoint, CheckpointError
     let bytes = read(disk, &name, file_bytes_max())?;
     let flawed = |flaw| CheckpointError::Flawed { name: name.clone(), flaw };
     let checkpoint = Checkpoint::decode(&bytes).map_err(flawed)?;
-    match checkpoint.base.index == index {
-        true => Ok(checkpoint),
-        false => Err(flawed(Flaw::Length { part: "name" })),
-    }
+    check_name(index, &checkpoint.base)?;
+    Ok(checkpoint)
 }
 
 /// Reads only the header of a checkpoint and returns its position in the log.
@@ -198,7 +196,18 @@ pub fn load<D: Disk>(disk: &D, index: u64) -> Result<Checkpoint, CheckpointError
 /// # Errors
 /// [`CheckpointError`].
 pub fn read_base<D: Disk>(disk: &D, index: u64) -> Result<LogBase, CheckpointError> {
-    head(disk, &name_of(index))
+    let base = head(disk, &name_of(index))?;
+    check_name(index, &base)?;
+    Ok(base)
+}
+
+/// Checks that the file that is named after the entry `index` ends with that entry.
+fn check_name(index: u64, base: &LogBase) -> Result<(), CheckpointError> {
+    if base.index == index {
+        Ok(())
+    } else {
+        Err(CheckpointError::Flawed { name: name_of(index), flaw: Flaw::Misnamed { index: base.index } })
+    }
 }
 
 fn head<D: Disk>(disk: &D, name: &str) -> Result<LogBase, CheckpointError> {
