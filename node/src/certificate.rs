@@ -25,7 +25,8 @@ pub fn load(config: &NodeConfig) -> Result<TlsIdentity, TlsError> {
     let own = &config.tls;
     let tls =
         TlsIdentity::load(TlsFiles { ca: own.ca.clone(), certificate: own.certificate.clone(), key: own.key.clone() })?;
-    let (http, kafka) = (&config.http, &config.kafka);
+
+    let NodeConfig { http, kafka, .. } = config;
     for (port, listen, chain) in [(Port::Http, http.listen, &http.chain), (Port::Kafka, kafka.listen, &kafka.chain)] {
         if let (Some(_), Some(files)) = (listen, chain) {
             tls.present(port, files.clone())?;

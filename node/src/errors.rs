@@ -99,23 +99,23 @@ pub enum StartError {
     Http {
         address: std::net::SocketAddr,
         #[source]
-        cause: std::io::Error,
+        cause: io::Error,
     },
     /// The address in `listen.kafka` cannot be bound.
     #[error("cannot listen on {address} for Kafka: {cause}; change listen.kafka, or remove it to have no Kafka port")]
     Kafka {
         address: std::net::SocketAddr,
         #[source]
-        cause: std::io::Error,
+        cause: io::Error,
     },
     /// The operating system could not create a thread or an async runtime.
     #[error("cannot start a thread: {0}")]
-    Thread(#[source] std::io::Error),
+    Thread(#[source] io::Error),
 }
 
 impl StartError {
     /// The operating system's error, if startup failed because an address could not be bound.
-    pub fn bind_error(&self) -> Option<&std::io::Error> {
+    pub fn bind_error(&self) -> Option<&io::Error> {
         match self {
             StartError::Peers(graven_net::peer::StartError::Bind { cause, .. })
             | StartError::Clients(graven_net::server::StartError::Bind { cause, .. })

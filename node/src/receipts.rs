@@ -142,7 +142,7 @@ impl LogCopy<'_> {
     fn removed(&self, receipt: &Receipt) -> Finding {
         let stream = receipt.stream.as_deref();
         let find = |stream| {
-            self.audit.after(Index(receipt.index)).find(move |event| {
+            self.audit.after(receipt.index).find(move |event| {
                 event.removed.is_some_and(|removed| {
                     removed.covers(None, receipt.log_offset) || removed.covers(stream, receipt.offset)
                 })

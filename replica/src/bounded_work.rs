@@ -205,8 +205,8 @@ fn free_space(node: &mut TestNode, note: &mut impl FnMut(&'static str, &mut Test
 
     // Hold a reference to the archive's file list, as readers and the archiver's thread do.
     let read = node.replica.archive().clone();
-    let file = archive_file(read.front);
-    let replaces = file.first_offset..file.next_offset;
+    let file = archive_file(read.front());
+    let replaces = file.first_offset()..file.next_offset();
     let step = Step { serial: 2, replaces, as_of: Index(1), file: Some(file), packed: Some(PackedStep::default()) };
     for command in [ArchiveCommand::Offer(step), ArchiveCommand::Complete(2)] {
         let entry = ControlEntry::new(Kind::RESERVE_COMMAND, command.encode());

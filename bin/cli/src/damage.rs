@@ -368,7 +368,7 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         state.archive().files.iter().map(|file| file.id).filter(|id| !stored.contains(id)).collect()
     };
     let suffices = |state: &ReplayedState| {
-        LogOffset(log.base.next_offset) <= LogOffset(state.first_offset()).max(state.archive().front)
+        LogOffset(log.base.next_offset) <= LogOffset(state.first_offset()).max(state.archive().front())
             && missing(state).is_empty()
     };
     if suffices(&state) {

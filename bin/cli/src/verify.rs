@@ -244,7 +244,7 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
     let offsets: BTreeSet<LogOffset> = receipts.iter().map(|receipt| LogOffset(receipt.log_offset)).collect();
     let mut archived = BTreeMap::new();
     for file in &archive.files {
-        let wanted: Vec<LogOffset> = offsets.range(file.first_offset..file.next_offset).copied().collect();
+        let wanted: Vec<LogOffset> = offsets.range(file.first_offset()..file.next_offset()).copied().collect();
         if !wanted.is_empty() {
             archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
@@ -260,7 +260,7 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
     let copy = LogCopy {
         last: (Index(last.index), last.term, last.timestamp_ms),
         first_offset: LogOffset(state.first_offset()),
-        archived: archive.front,
+        archived: archive.front(),
         streams: state.streams(),
         audit: state.audit(),
     };

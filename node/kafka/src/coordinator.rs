@@ -111,7 +111,7 @@ impl Session {
 
         let mut state = coordinator.lead(node)?;
         let teams = state.groups.entry(name.to_owned()).or_default();
-        let result = act(teams, now_ms(node));
+        let result = act(teams, uptime_ms(node));
 
         if teams.groups().any(|group| group.is_dirty() || !group.is_stable()) {
             coordinator.changed.notify_one();
@@ -156,7 +156,7 @@ impl Session {
 
     pub(crate) fn new_member_id(&self, prefix: &str) -> String {
         let node = &self.port.node;
-        member_id(prefix, led_term(node).unwrap_or(0), now_ms(node))
+        member_id(prefix, led_term(node).unwrap_or(0), uptime_ms(node))
     }
 
     /// The name, protocol type and state of each consumer group that has members and is visible to
@@ -177,7 +177,7 @@ pub(crate) fn led_term(node: &NodeHandle) -> Option<u64> {
     (view.role == graven_raft::Role::Leader).then_some(view.term.0)
 }
 
-fn now_ms(node: &NodeHandle) -> u64 {
+fn uptime_ms(node: &NodeHandle) -> u64 {
     node.uptime().as_millis() as u64
 }
 
@@ -198,7 +198,7 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
         let mut writes = Vec::new();
         for (name, teams) in &mut coordinator.lock().groups {
             for group in teams.groups_mut() {
-                group.tick(now_ms(node));
+                group.tick(uptime_ms(node));
             }
             if let Some(changed) = teams.groups().find(|group| group.is_dirty()) {
                 writes.push(store(&port, name.clone(), teams, changed));
@@ -223,7 +223,7 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
 /// node is not the leader.
 async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Teams>> {
     term?;
-    let resume = |(name, members): (String, Vec<u8>)| Some((name, Teams::resume(&members, now_ms(node))?));
+    let resume = |(name, members): (String, Vec<u8>)| Some((name, Teams::resume(&members, uptime_ms(node))?));
     Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
@@ -246,7 +246,7 @@ fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) 
         };
 
         let mut state = port.coordinator.lock();
-        let now = now_ms(&port.node);
+        let now = uptime_ms(&port.node);
         if let Some(why) = &refusal
             && state.warned_ms.is_none_or(|at| now >= at + WARN_EVERY_MS)
         {

@@ -182,7 +182,7 @@ fn replay_until(backup: &Backup, until: Until, state: &mut ReplayedState) -> Res
 /// entry trimmed or dropped records that the archive may lack.
 fn check_archive(backup: &Backup, after: Index) -> Result<(), BackupError> {
     let Some(list) = &backup.manifest().archive else { return Ok(()) };
-    let as_of = list.as_of;
+    let as_of = list.as_of();
 
     let mut reach = Reach::new(list, LogOffset(backup.manifest().first_offset));
     let mut found = None;

@@ -394,3 +394,25 @@ fn a_backup_of_version_2_is_read_and_written_as_it_was() {
 fn a_backup_of_version_3_is_read_and_written_as_it_was() {
     golden(3);
 }
+
+/// Programs that were written against earlier releases use these fields as `u64`.
+#[test]
+fn the_archive_in_a_manifest_has_plain_numbers() {
+    let text = "
+        serial = 1
+        front = 90
+        as_of = 7
+
+        [[files]]
+        id = { serial = 1, crc = 2 }
+        first_offset = 10
+        next_offset = 80
+        last_ms = 1000
+        bytes = 100
+        checksums = [3]
+    ";
+    let list: graven_replica::archive::table::FileList = toml::from_str(text).expect("a list of files");
+
+    let numbers: [u64; 4] = [list.front, list.as_of, list.files[0].first_offset, list.files[0].next_offset];
+    assert_eq!(numbers, [90, 7, 10, 80]);
+}

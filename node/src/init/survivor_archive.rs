@@ -52,9 +52,13 @@ pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Su
     let mut is_held =
         |id| *intact.entry(id).or_insert_with(|| is_intact(wal.disk(), id) || has_intact_index(wal.disk(), id));
     let mut lacks_before = |list: &FileList| {
-        let mut kept = list.newest_first().filter(|file| file.next_offset > first_offset);
+        let mut kept = list.newest_first().filter(|file| file.next_offset() > first_offset);
         let lacking = kept.find(|file| !is_held(file.id));
-        if log_begins > first_offset.max(list.front) { Some(log_begins) } else { lacking.map(|file| file.next_offset) }
+        if log_begins > first_offset.max(list.front()) {
+            Some(log_begins)
+        } else {
+            lacking.map(|file| file.next_offset())
+        }
     };
 
     let Some(offset) = lacks_before(state.archive()) else { return Ok(SurvivorArchive::Complete) };
@@ -62,7 +66,7 @@ pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Su
         return Ok(SurvivorArchive::LacksBefore(offset));
     };
 
-    list.files.retain(|file| file.next_offset > first_offset);
+    list.files.retain(|file| file.next_offset() > first_offset);
     state.restore_archive(FileList { as_of: state.archive().as_of, ..list });
     Ok(state.archive_entry().map_or(SurvivorArchive::Complete, |entry| SurvivorArchive::Earlier(entry.to_vec())))
 }

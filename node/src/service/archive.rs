@@ -66,7 +66,7 @@ impl Execute for ArchiveNow {
 
 /// The reason why the log cannot be archived up to `until`, if there is one.
 fn obstacle(replica: &Replica, until: LogOffset) -> Option<String> {
-    let front = replica.archive().front.max(LogOffset(replica.view().first_offset));
+    let front = replica.archive().front().max(LogOffset(replica.view().first_offset));
     match replica.transactional_ids().holder().filter(|(_, offset)| *offset < until && *offset <= front) {
         Some((id, _)) => Some(format!("the end of the Kafka transaction {id:?}")),
         None => {

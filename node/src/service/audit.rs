@@ -18,7 +18,6 @@ use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
-use graven_raft::Index;
 use graven_replica::audit::table::AuditCommand;
 use graven_replica::{LogOffset, Replica, StreamOffset};
 use ring::digest::{SHA256, digest};
@@ -157,7 +156,7 @@ async fn is_just_recorded(log: &ReplicatedLog, asked: &AuditEvent) -> bool {
     let asked = asked.clone();
     let has_same = move |replica: &Replica| {
         let since = asked.time_ms.saturating_sub(MINUTE_MS);
-        let mut recent = replica.audit().after(Index::ZERO).rev().take_while(|event| event.time_ms > since);
+        let mut recent = replica.audit().after(0).rev().take_while(|event| event.time_ms > since);
         recent.any(|event| event.target == asked.target && event.fingerprint == asked.fingerprint)
     };
     look(log, has_same).await.unwrap_or(false)
@@ -172,7 +171,7 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
     let is_repeated = move |replica: &Replica| {
         replica.streams().get(id).filter(|stream| before <= stream.first_offset()).is_some_and(|stream| {
             let removed = Some(Removed::new(Some(&stream.info.name), before.0));
-            may_be_pending || replica.audit().after(Index::ZERO).rev().any(|event| event.removed == removed)
+            may_be_pending || replica.audit().after(0).rev().any(|event| event.removed == removed)
         })
     };
     look(&context.log, is_repeated).await
@@ -281,7 +280,7 @@ pub(crate) async fn record_retention(
     }
 
     let known = move |replica: &Replica| {
-        let events = || replica.audit().after(Index::ZERO).rev();
+        let events = || replica.audit().after(0).rev();
         let is_known = first <= seen
             || events().any(|event| event.removed.is_some_and(|removed| removed.covers(None, first.0 - 1)));
         let mut last_hour = events().take_while(|event| event.time_ms > hour_ago);
@@ -348,7 +347,7 @@ impl Execute for RecordEvent {
 impl Execute for ReadAudit {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<AuditEvent>, Refused> {
         Ok(look_linearizable(&context.log, move |replica| {
-            replica.audit().after(Index(self.0)).take(PAGE_EVENTS).cloned().collect()
+            replica.audit().after(self.0).take(PAGE_EVENTS).cloned().collect()
         })
         .await?)
     }

@@ -62,7 +62,7 @@ pub(super) async fn open(
 
     context.archive.note_backup();
     let state =
-        |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
+        |replica: &Replica| (replica.view(), replica.archive().front(), replica.transactional_ids().first_needed());
     let (view, archived, first_staged) = look(&context.log, state).await?;
     check(&view)?;
 

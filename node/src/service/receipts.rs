@@ -207,7 +207,7 @@ impl Execute for FindEvidence {
             let audit = replica.audit();
             let first_offset = LogOffset(replica.view().first_offset);
             let last = (last.index, last.term, last.timestamp_ms);
-            let archived = replica.archive().front;
+            let archived = replica.archive().front();
             let copy = LogCopy { last, first_offset, archived, streams, audit };
             let mut finding = copy.compare(&receipt, entry.as_ref());
             if !is_admin && let Finding::Removed(Some(event)) = &mut finding {

@@ -315,7 +315,8 @@ impl<'a> ArchiveThread<'a> {
     }
 
     fn update_reach(&mut self, list: &FileList) {
-        if list.front == LogOffset::ZERO || self.reach.as_ref().is_some_and(|known| known.as_of == Some(list.as_of)) {
+        if list.front() == LogOffset::ZERO || self.reach.as_ref().is_some_and(|known| known.as_of == Some(list.as_of()))
+        {
             return;
         }
 
@@ -329,7 +330,7 @@ impl<'a> ArchiveThread<'a> {
 
         let found = earliest_ms(&context.storage.reader, list, context.storage.records.first_offset()).ok();
         self.reach = Some(KnownReach {
-            as_of: found.map(|_| list.as_of),
+            as_of: found.map(|_| list.as_of()),
             earliest_ms: found.unwrap_or_else(now_ms),
             next_search: began + began.elapsed() * SURVEY_REST,
         });
@@ -358,7 +359,7 @@ impl<'a> ArchiveThread<'a> {
             bytes: list.bytes(),
             raw_bytes: list.raw_bytes(),
             missing_files: round.missing as u64,
-            front: list.front,
+            front: list.front(),
             step: round.step_in_use,
             used_percent: list.used_percent(),
             is_compacting: self.archiver.is_compacting(),

@@ -131,7 +131,7 @@ pub(super) fn add_other_tables(node: &mut TestNode, rows: Rows) {
     add_scheduled_records(node, rows);
 
     let files = (0..rows.archive_files).map(LogOffset).map(archive_file).collect();
-    let list = FileList { serial: 1, front: LogOffset(rows.archive_files), files, ..FileList::default() };
+    let list = FileList { serial: 1, front: rows.archive_files, files, ..FileList::default() };
     let set = Change::Command(ArchiveCommand::Set(list));
     node.replica.tables.archive.change(|archive| archive.apply(&set));
 
@@ -204,8 +204,8 @@ pub(super) fn archive_file(offset: LogOffset) -> ArchiveFile {
     };
     ArchiveFile {
         id: FileId { serial: 1, crc: offset.0 as u32 },
-        first_offset: offset,
-        next_offset: offset.next(),
+        first_offset: offset.0,
+        next_offset: offset.next().0,
         last_ms: 1,
         bytes: 1 << 20,
         checksums: Vec::new(),

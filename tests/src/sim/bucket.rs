@@ -282,7 +282,7 @@ impl Cluster {
             return Err(format!("its log has only the entries after {} up to {}", begins.index, at.index));
         }
         if begins.next_offset > state.first_offset()
-            && (base.list != *state.archive() || base.list.front.0 < begins.next_offset)
+            && (base.list != *state.archive() || base.list.front < begins.next_offset)
         {
             return Err(format!("it lacks records before offset {}", begins.next_offset));
         }

@@ -85,7 +85,7 @@ impl Source<'_> {
         let describe = |file: &ArchiveFile| {
             Some(Loss {
                 cause: lost.get(&file.id)?.clone(),
-                lost: Lost::File(file.first_offset..file.next_offset),
+                lost: Lost::File(file.first_offset()..file.next_offset()),
                 streams: coverage.missing_in(file, checkpoint, restored),
             })
         };

@@ -78,7 +78,7 @@ impl Admitted {
     pub fn wait_for_compacted_files(&self, source: DescribeCompacted, from: u64) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.node.context;
-            let listed_as_of = look(&context.log, |replica| replica.archive().as_of).await?;
+            let listed_as_of = look(&context.log, |replica| replica.archive().as_of()).await?;
             if files_as_of(context) >= listed_as_of {
                 return Ok(());
             }
@@ -109,7 +109,7 @@ const FILES_POLL: Duration = Duration::from_millis(20);
 /// The version of the archive files that this node reads. It lags behind the node's tables until
 /// the node has fetched the newer files.
 fn files_as_of(context: &NodeContext) -> Index {
-    context.storage.records.list().as_of
+    context.storage.records.list().as_of()
 }
 
 /// What compaction has removed from one or more streams.

@@ -225,7 +225,7 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
             None => None,
         };
         let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
-        (streams.has_dead_records() && offset >= tables.archive().front).then_some(LogFront {
+        (streams.has_dead_records() && offset >= tables.archive().front()).then_some(LogFront {
             stream,
             offset: offset.0,
             age_ms,

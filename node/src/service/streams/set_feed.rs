@@ -418,7 +418,8 @@ impl SetFeed {
     /// not received yet.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
         let change = self.archive.take_change(&self.context);
-        let Some(as_of) = change.filter(|_| self.delivered < self.context.storage.records.list().front.min(self.until))
+        let Some(as_of) =
+            change.filter(|_| self.delivered < self.context.storage.records.list().front().min(self.until))
         else {
             return Ok(());
         };

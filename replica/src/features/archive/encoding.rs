@@ -30,8 +30,8 @@ const PACKED_SECTION: u8 = 0;
 #[derive(Serialize, Deserialize)]
 struct OldFile {
     id: FileId,
-    first_offset: LogOffset,
-    next_offset: LogOffset,
+    first_offset: u64,
+    next_offset: u64,
     last_ms: u64,
     bytes: u64,
     checksums: Vec<u32>,
@@ -40,8 +40,8 @@ struct OldFile {
 #[derive(Serialize, Deserialize)]
 struct OldList {
     serial: u64,
-    front: LogOffset,
-    as_of: Index,
+    front: u64,
+    as_of: u64,
     files: Vec<OldFile>,
 }
 
@@ -62,8 +62,8 @@ struct NewFile {
 #[derive(Serialize, Deserialize)]
 struct NewList {
     serial: u64,
-    front: LogOffset,
-    as_of: Index,
+    front: u64,
+    as_of: u64,
     whole_offsets: u64,
     files: Vec<NewFile>,
 }

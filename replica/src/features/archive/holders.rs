@@ -197,8 +197,8 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
 /// this node may no longer propose it.
 pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
     let list = tables.archive.latest().list();
-    let end_max = front_max(tables).max(list.front);
-    let omits_max = keeps_from(tables).max(list.whole_from());
+    let end_max = front_max(tables).max(list.front());
+    let omits_max = keeps_from(tables).max(list.complete_from());
     let is_allowed = |step: &Step| step.replaces.end <= end_max && step.omits_before() <= omits_max;
     let step = report.step.filter(|step| may_offer(ctx, tables) && is_allowed(step))?;
 

@@ -55,14 +55,16 @@ pub struct FileId {
 }
 
 /// The metadata of an archive file, as stored in the file list.
+///
+/// The manifest of a backup is released API and contains this type, so its offsets are `u64`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ArchiveFile {
     pub id: FileId,
     /// Log offset of the first record.
-    pub first_offset: LogOffset,
+    pub first_offset: u64,
     /// The log offset after the last record.
-    pub next_offset: LogOffset,
+    pub next_offset: u64,
     /// Timestamp of the last record.
     pub last_ms: u64,
     pub bytes: u64,
@@ -108,6 +110,18 @@ pub enum FileClass {
 }
 
 impl ArchiveFile {
+    /// The field `first_offset` as a [`LogOffset`].
+    #[must_use]
+    pub fn first_offset(&self) -> LogOffset {
+        LogOffset(self.first_offset)
+    }
+
+    /// The field `next_offset` as a [`LogOffset`].
+    #[must_use]
+    pub fn next_offset(&self) -> LogOffset {
+        LogOffset(self.next_offset)
+    }
+
     /// Splits a file of size `bytes` into the chunks in which it is verified and fetched.
     pub fn chunks(bytes: u64) -> impl Iterator<Item = Range<u64>> {
         let size = bytes.div_ceil(CHUNKS).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
@@ -165,21 +179,23 @@ impl ArchiveFile {
                     && self.checksums.is_empty()
             }
         };
-        self.first_offset < self.next_offset && has_valid_sizes
+        self.first_offset() < self.next_offset() && has_valid_sizes
     }
 }
 
 /// The list of archive files. Together they hold all live records before `front`.
+///
+/// The manifest of a backup is released API and contains this type, so its fields are `u64`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
     /// Serial number of the last change to this list that was announced in the log; 0 if the log
     /// was never archived.
     pub serial: u64,
     /// The offset up to which the log is archived.
-    pub front: LogOffset,
+    pub front: u64,
     /// The index of the log entry whose state decided which records are live. Records that were
     /// trimmed or dropped up to that entry may be missing from the files.
-    pub as_of: Index,
+    pub as_of: u64,
     /// The length of the archive's complete tail: in this many offsets at its end, the archive has
     /// every record, even trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -198,11 +214,23 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl FileList {
+    /// The field `front` as a [`LogOffset`].
+    #[must_use]
+    pub fn front(&self) -> LogOffset {
+        LogOffset(self.front)
+    }
+
+    /// The field `as_of` as an [`Index`].
+    #[must_use]
+    pub fn as_of(&self) -> Index {
+        Index(self.as_of)
+    }
+
     /// Whether the files are valid and sorted, and none extends beyond the archived part of the
     /// log.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.front.checked_sub(self.whole_offsets).is_some() && self.would_accept(self.files.iter(), self.front)
+        self.front().checked_sub(self.whole_offsets).is_some() && self.would_accept(self.files.iter(), self.front())
     }
 
     /// Whether this list would be valid with these `files` and this `front`.
@@ -211,13 +239,13 @@ impl FileList {
         let mut previous_end = (FileClass::Main, LogOffset::ZERO);
         for file in files {
             let has_home = file.packed.is_none_or(|packed| usize::from(packed.prefix) <= self.homes.len());
-            let is_in_order = previous_end <= (file.class(), file.first_offset) && file.next_offset <= front;
+            let is_in_order = previous_end <= (file.class(), file.first_offset()) && file.next_offset() <= front;
             if !(file.is_valid() && has_home && is_in_order) {
                 return false;
             }
 
             weight += file.weight();
-            previous_end = (file.class(), file.next_offset);
+            previous_end = (file.class(), file.next_offset());
         }
         weight <= FILES_MAX * PACKED_PER_FILE
     }
@@ -257,15 +285,22 @@ impl FileList {
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
         let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.files_of(class));
         std::iter::from_fn(move || {
-            classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
+            classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset()))?.split_off_last()
         })
     }
 
     /// The log offset from which the archive has every record, including trimmed and dropped ones.
     /// A named snapshot may be taken at or after this offset.
     #[must_use]
-    pub fn whole_from(&self) -> LogOffset {
-        self.front.saturating_sub(self.whole_offsets)
+    pub fn complete_from(&self) -> LogOffset {
+        self.front().saturating_sub(self.whole_offsets)
+    }
+
+    /// The former form of [`FileList::complete_from`].
+    #[deprecated(note = "use `complete_from`")]
+    #[must_use]
+    pub fn whole_from(&self) -> u64 {
+        self.complete_from().0
     }
 
     /// Total size of the files' appends without compression.
@@ -286,10 +321,17 @@ impl FileList {
         let mut files = Vec::with_capacity(self.files.len() + 2);
         files.extend(self.files_after(step).cloned());
 
-        let front = self.front.max(step.replaces.end);
-        let whole_offsets = front.since(self.whole_from().max(step.omits_before()));
-        let as_of = self.as_of.max(step.as_of);
-        FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
+        let front = self.front().max(step.replaces.end);
+        let whole_offsets = front.since(self.complete_from().max(step.omits_before()));
+        let as_of = self.as_of().max(step.as_of);
+        FileList {
+            serial: step.serial,
+            front: front.0,
+            as_of: as_of.0,
+            whole_offsets,
+            files,
+            homes: self.homes.clone(),
+        }
     }
 
     /// Iterates over the files that this list would have after the change `step`, without copying
@@ -297,7 +339,7 @@ impl FileList {
     fn files_after<'a>(&'a self, step: &'a Step) -> impl Iterator<Item = &'a ArchiveFile> {
         let spliced = |class, replaces: &Range<LogOffset>, new: Option<&'a ArchiveFile>| {
             let files = self.files_of(class);
-            let position = |offset| files.partition_point(|file| file.first_offset < offset);
+            let position = |offset| files.partition_point(|file| file.first_offset() < offset);
             files[..position(replaces.start)].iter().chain(new).chain(&files[position(replaces.end)..])
         };
 
@@ -312,7 +354,9 @@ impl FileList {
     /// offsets. The records in the rest of that file would be lost.
     pub(crate) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<LogOffset>| {
-            self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
+            self.files_of(class)
+                .iter()
+                .any(|file| range.contains(&file.first_offset()) && file.next_offset() > range.end)
         };
         splits(FileClass::Main, &step.replaces)
             || step.packed.as_ref().is_some_and(|packed| splits(FileClass::Compacted, &packed.replaces))
@@ -501,16 +545,16 @@ impl Archive {
     }
 
     /// The log offset from which the archive will have every record, once the pending change to the
-    /// file list is applied. See [`FileList::whole_from`].
-    pub(crate) fn next_whole_from(&self) -> LogOffset {
-        self.offered().map_or(LogOffset::ZERO, Step::omits_before).max(self.list.whole_from())
+    /// file list is applied. See [`FileList::complete_from`].
+    pub(crate) fn next_complete_from(&self) -> LogOffset {
+        self.offered().map_or(LogOffset::ZERO, Step::omits_before).max(self.list.complete_from())
     }
 
     /// Stores `step` as the pending change to the file list, unless the list would become invalid.
     fn offer(&mut self, step: Option<Arc<Step>>) {
         self.offered = step.and_then(|step| {
             let list = &self.list;
-            let is_valid = list.would_accept(list.files_after(&step), list.front.max(step.replaces.end));
+            let is_valid = list.would_accept(list.files_after(&step), list.front().max(step.replaces.end));
             let fingerprint = fingerprint_of(list.files_after(&step));
             is_valid.then_some(PendingStep { step, fingerprint })
         });
@@ -547,11 +591,11 @@ impl Archive {
     }
 
     fn trim(&mut self, before: LogOffset, index: Index) {
-        let is_trimmed = |class| self.list.files_of(class).first().is_some_and(|file| file.next_offset <= before);
+        let is_trimmed = |class| self.list.files_of(class).first().is_some_and(|file| file.next_offset() <= before);
         if is_trimmed(FileClass::Main) || is_trimmed(FileClass::Compacted) {
             let list = Arc::make_mut(&mut self.list);
-            list.files.retain(|file| file.next_offset > before);
-            list.as_of = index;
+            list.files.retain(|file| file.next_offset() > before);
+            list.as_of = index.0;
             let offered = self.offered.take();
             self.offer(offered.map(|pending| pending.step));
             self.prune();
@@ -638,8 +682,8 @@ mod tests {
     fn step(serial: u64, replaces: Range<u64>, records: Option<Range<u64>>) -> Change {
         let file = records.map(|records| ArchiveFile {
             id: FileId { serial, crc: 7 },
-            first_offset: LogOffset(records.start),
-            next_offset: LogOffset(records.end),
+            first_offset: records.start,
+            next_offset: records.end,
             last_ms: 5,
             bytes: 600,
             checksums: vec![1, 2],
@@ -664,7 +708,7 @@ mod tests {
     }
 
     fn shape(archive: &Archive) -> (u64, Vec<u64>) {
-        (archive.list.front.0, archive.list.files.iter().map(|file| file.id.serial).collect())
+        (archive.list.front, archive.list.files.iter().map(|file| file.id.serial).collect())
     }
 
     #[test]
@@ -681,9 +725,9 @@ mod tests {
     fn a_rewrite_replaces_the_files_in_its_range_and_a_trim_removes_whole_ones() {
         let mut changes = vec![step(1, 0..10, Some(2..4)), complete(1), step(2, 10..20, Some(10..20)), complete(2)];
         changes.extend([step(3, 2..4, Some(3..4)), complete(3), trim(3, 70)]);
-        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![3, 2]), Index(3)));
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of()), ((20, vec![3, 2]), Index(3)));
         changes.push(trim(19, 80));
-        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![2]), Index(80)));
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of()), ((20, vec![2]), Index(80)));
         changes.extend([step(4, 12..14, Some(12..14)), complete(4)]);
         assert_eq!(shape(&after(&changes)), (20, vec![2]), "the files would overlap");
     }

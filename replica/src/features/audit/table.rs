@@ -10,7 +10,6 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::audit::AuditEvent;
 use graven_protocol::receipts::Chain;
 use graven_protocol::wire;
-use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
@@ -77,8 +76,8 @@ pub struct Audit {
 
 impl Audit {
     /// The audit events whose log index is above `index`, oldest first.
-    pub fn after(&self, index: Index) -> impl DoubleEndedIterator<Item = &AuditEvent> {
-        self.events.range(self.events.partition_point(|event| event.index <= index.0)..).map(|event| &**event)
+    pub fn after(&self, index: u64) -> impl DoubleEndedIterator<Item = &AuditEvent> {
+        self.events.range(self.events.partition_point(|event| event.index <= index)..).map(|event| &**event)
     }
 
     /// The certificates of the cluster's current and past certificate authorities, in DER encoding.
@@ -95,7 +94,7 @@ impl Audit {
     pub(crate) fn has(&self, command: &AuditCommand) -> bool {
         match command {
             AuditCommand::Event(new) | AuditCommand::FairEvent(new) => self
-                .after(Index::ZERO)
+                .after(0)
                 .any(|event| event.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..event.clone() }),
             AuditCommand::Authority(der) => self.authorities.contains(der),
             AuditCommand::Chain(chain) => self.chains.contains(chain),
@@ -154,7 +153,7 @@ impl Table for Audit {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let events: Vec<&AuditEvent> = self.after(Index::ZERO).collect();
+        let events: Vec<&AuditEvent> = self.after(0).collect();
         if !self.chains.is_empty() {
             let all = (events, &self.authorities, &self.chains);
             return Some(wire::encode::<DECODED_BYTES_MAX>(&all).expect("the table is bounded"));
@@ -195,7 +194,7 @@ mod tests {
         let mut audit = Audit::decode(&mut Fields::new(&audit.encode().expect("not empty"))).expect("valid");
         audit.apply(&AuditCommand::FairEvent(event(20_000, "app")));
         audit.apply(&AuditCommand::FairEvent(event(20_001, "admin")));
-        assert_eq!(Vec::from_iter(audit.after(Index::ZERO).take(2).map(|event| event.index)), [1, 4]);
+        assert_eq!(Vec::from_iter(audit.after(0).take(2).map(|event| event.index)), [1, 4]);
     }
 
     #[test]
@@ -216,7 +215,7 @@ mod tests {
         (1..=EVENTS_MAX as u64 + 2).for_each(|index| audit.apply(&AuditCommand::Event(event(index))));
         let audit = Audit::decode(&mut Fields::new(&audit.encode().expect("not empty"))).expect("valid");
         assert_eq!(
-            (audit.after(Index::ZERO).count(), audit.after(Index::ZERO).next(), audit.after(Index(5)).next()),
+            (audit.after(0).count(), audit.after(0).next(), audit.after(5).next()),
             (EVENTS_MAX, Some(&event(3)), Some(&event(6)))
         );
         assert!(audit.has(&AuditCommand::Event(AuditEvent { index: 0, ..event(9) })));

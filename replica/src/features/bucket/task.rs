@@ -80,7 +80,7 @@ fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: In
     // A cluster that is restored from a checkpoint has no log before that checkpoint. So a
     // checkpoint qualifies only if all earlier records are trimmed or archived, and no unfinished
     // transaction needs an earlier entry.
-    let max_offset = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
+    let max_offset = tables.trims.visible().first_offset.max(tables.archive.visible().list().front());
     let first_needed = tables.transactional_ids.visible().first_needed().unwrap_or(committed);
     checkpoints.iter().rfind(|checkpoint| checkpoint.next_offset <= max_offset && checkpoint.index < first_needed)
 }

@@ -30,8 +30,8 @@ impl LeasedKeys for Tables {
 }
 
 impl ArchiveGaps for Tables {
-    fn whole_from(&self) -> LogOffset {
-        self.archive.latest().next_whole_from()
+    fn complete_from(&self) -> LogOffset {
+        self.archive.latest().next_complete_from()
     }
 }
 

@@ -93,11 +93,11 @@ impl TableHooks for Tables {
     }
 
     fn archived_before(&self) -> LogOffset {
-        self.archive.visible().list().front
+        self.archive.visible().list().front()
     }
 
     fn latest_archived_before(&self) -> LogOffset {
-        self.archive.latest().list().front
+        self.archive.latest().list().front()
     }
 
     #[inline]

@@ -117,7 +117,7 @@ impl ReplayedState {
     /// `list` names the archive files that the backup has.
     #[must_use]
     pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
-        self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front.0))
+        self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
     }
 
     /// Whether a backup whose log begins after entry `index` may lack records of a Kafka

@@ -13,7 +13,7 @@ impl Tables {
     /// trim would delete them, so the operator must decide.
     pub(crate) fn trim_of_lost(&self, ctx: &Context, log_begins: LogOffset) -> Option<ControlEntry> {
         let list = self.archive.latest().list();
-        let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
+        let is_lost = self.trims.latest().first_offset.max(list.front()) < log_begins && list.files.is_empty();
         (is_lost && ctx.not_serving().is_none() && ctx.knows_its_term())
             .then(|| ControlEntry::new(Kind::RESERVE_COMMAND, crate::trims::table::encode_trim(log_begins)))
     }

@@ -218,7 +218,7 @@ impl RetentionMarks {
     fn too_much(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
         let keep = self.retention.bytes?;
         let is_in_log =
-            |place: &&Waypoint| LogOffset(place.next_offset) >= archive.front && Index(place.index) >= released;
+            |place: &&Waypoint| LogOffset(place.next_offset) >= archive.front() && Index(place.index) >= released;
         let log_start = self.places.iter().find(is_in_log).unwrap_or(&self.end);
 
         let mut kept = self.end.bytes - log_start.bytes;
@@ -229,7 +229,7 @@ impl RetentionMarks {
 
         for file in archive.newest_first() {
             if kept >= keep {
-                return Some(file.next_offset);
+                return Some(file.next_offset());
             }
             kept += file.bytes;
         }
@@ -242,7 +242,7 @@ impl RetentionMarks {
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<LogOffset> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
-            Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
+            Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset())
         };
         let in_files = old(archive.files_of(FileClass::Main)).max(old(archive.files_of(FileClass::Compacted)));
         self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
@@ -429,14 +429,8 @@ mod tests {
     use crate::append::sessions::Placed;
     use crate::features::archive::table::FileId;
 
-    const NO_ARCHIVE: FileList = FileList {
-        serial: 0,
-        front: LogOffset::ZERO,
-        as_of: Index::ZERO,
-        whole_offsets: 0,
-        files: Vec::new(),
-        homes: Vec::new(),
-    };
+    const NO_ARCHIVE: FileList =
+        FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new(), homes: Vec::new() };
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = 60 * YEAR_MS;
 
@@ -486,14 +480,14 @@ mod tests {
     fn archive(front: u64) -> FileList {
         let file = |nth: u64| ArchiveFile {
             id: FileId { serial: nth, crc: 0 },
-            first_offset: LogOffset(nth * 10 - 5),
-            next_offset: LogOffset(nth * 10),
+            first_offset: nth * 10 - 5,
+            next_offset: nth * 10,
             last_ms: nth * 1_000,
             bytes: 100,
             checksums: vec![0],
             packed: None,
         };
-        FileList { front: LogOffset(front), files: (1..=4).map(file).collect(), ..FileList::default() }
+        FileList { front, files: (1..=4).map(file).collect(), ..FileList::default() }
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub const UPLOADS_MAX: usize = 16;
 pub(crate) trait ArchiveGaps {
     /// The log offset from which the archive has every record. If a change to the archive files is
     /// in progress, the records that it will remove already count as missing.
-    fn whole_from(&self) -> LogOffset;
+    fn complete_from(&self) -> LogOffset;
 }
 
 #[derive(Debug, Default)]
@@ -117,7 +117,7 @@ impl SnapshotFiles {
         }
         // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
         // streams. A client could not replay the log from such an offset.
-        let first_offset = tables.trims.latest().first_offset.max(tables.whole_from());
+        let first_offset = tables.trims.latest().first_offset.max(tables.complete_from());
         let first_offset = first_offset.max(tables.expiry.latest().before);
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });

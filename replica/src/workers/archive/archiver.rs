@@ -302,7 +302,7 @@ impl<D: Disk> Archiver<D> {
         // files is missing or damaged, or if the disk has no room for a new file.
         let old = self.records.list();
         let log_begins = LogOffset(self.records.log().base().next_offset);
-        let old_suffices = old.front >= log_begins && old.files.iter().all(|file| self.has(file));
+        let old_suffices = old.front() >= log_begins && old.files.iter().all(|file| self.has(file));
         if round.missing == 0 || lacks_room || !old_suffices {
             self.records.set_list(list);
         }
@@ -310,7 +310,7 @@ impl<D: Disk> Archiver<D> {
         // On a full disk, delete replaced files before fetching new ones. That is safe, because a
         // majority has the listed files.
         if (round.missing == 0 && (!task.is_backed_up || task.is_full)) || lacks_room {
-            self.front = self.front.max(list.front);
+            self.front = self.front.max(list.front());
             let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
             // Keep files with a higher serial number than the file list's: a log entry that has not
             // arrived yet may list them.
@@ -361,7 +361,7 @@ impl<D: Disk> Archiver<D> {
         for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file)) {
             let Some(stream) = stream_in(&self.records, input, file) else {
                 let step = Step { serial: list.serial + 1, as_of: input.as_of, ..Step::default() };
-                let replaces = file.first_offset..file.next_offset;
+                let replaces = file.first_offset()..file.next_offset();
                 round.report.step = Some(match file.class() {
                     FileClass::Main => Step { replaces, ..step },
                     FileClass::Compacted => {
@@ -466,8 +466,8 @@ impl<D: Disk> Archiver<D> {
                     }
 
                     let name = file.id.name();
-                    let first = file.first_offset;
-                    let next = file.next_offset;
+                    let first = file.first_offset();
+                    let next = file.next_offset();
                     let fault = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
                     round.problem = Some(format!(
                         "no node that answers has the bytes {start} to {end} of {name}, which has records from \
@@ -686,8 +686,8 @@ mod tests {
             let id = FileId { serial: 1, crc: 0 };
             let file = ArchiveFile {
                 id,
-                first_offset: LogOffset::ZERO,
-                next_offset: LogOffset(1),
+                first_offset: 0,
+                next_offset: 1,
                 last_ms: 0,
                 bytes,
                 checksums: Vec::new(),

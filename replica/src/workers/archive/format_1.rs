@@ -107,8 +107,8 @@ impl Frames {
         let chunks = ArchiveFile::chunks(bytes.len() as u64);
         let file = ArchiveFile {
             id: FileId { serial, crc: crc32fast::hash(&bytes) },
-            first_offset: LogOffset(first.base_offset),
-            next_offset: LogOffset(last.next_offset()),
+            first_offset: first.base_offset,
+            next_offset: last.next_offset(),
             last_ms: last.timestamp_ms,
             bytes: bytes.len() as u64,
             checksums: chunks.map(|chunk| crc32fast::hash(&bytes[chunk.start as usize..chunk.end as usize])).collect(),

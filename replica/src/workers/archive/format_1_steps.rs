@@ -74,7 +74,7 @@ impl<D: Disk> Planner<'_, D> {
 
         let mut merged = self.live_in(&files[first..])?;
         merged.append(&frames);
-        let start = files.get(first).map_or(self.list.front, |file| file.first_offset);
+        let start = files.get(first).map_or(self.list.front(), |file| file.first_offset());
         Ok(Some(self.built(start..front, merged)))
     }
 
@@ -114,14 +114,14 @@ impl<D: Disk> Planner<'_, D> {
         frames.append(&self.live_in(&files[at + 1..end])?);
         let mut merged = self.live_in(&files[first..at])?;
         merged.append(&frames);
-        Ok(Some(self.built(files[first].first_offset..files[end - 1].next_offset, merged)))
+        Ok(Some(self.built(files[first].first_offset()..files[end - 1].next_offset(), merged)))
     }
 
     fn live_in(&self, files: &[ArchiveFile]) -> Result<Frames, RecordReadError> {
         let mut frames = Frames::default();
         for file in files {
-            let bytes =
-                assemble(self.disk, file, |_, _| None).map_err(|_| self.records.damaged(file.id, file.first_offset))?;
+            let bytes = assemble(self.disk, file, |_, _| None)
+                .map_err(|_| self.records.damaged(file.id, file.first_offset()))?;
             for frame in frames_in(bytes) {
                 frames.append(&Frames::of(&frame, self.live));
             }

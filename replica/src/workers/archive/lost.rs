@@ -15,11 +15,11 @@ use crate::workers::streams::reader::StreamCursor;
 
 /// Returns a stream that may still have live records in `file`, if there is one.
 pub(super) fn stream_in<'a>(records: &RecordReader, input: &'a PlanInput, file: &ArchiveFile) -> Option<&'a Stream> {
-    let from = file.first_offset.max(input.first_offset);
+    let from = file.first_offset().max(input.first_offset);
     let may_have_records = |stream: &&Stream| {
         // Finds the stream's first record at or after the start of the file.
         let open = || StreamCursor::open(records, stream, from, StreamStart::Beginning);
-        let is_after_file = |place: LogPosition| place >= LogPosition::of(file.next_offset);
+        let is_after_file = |place: LogPosition| place >= LogPosition::of(file.next_offset());
         stream.newest() >= LogPosition::of(from)
             && (file.class() == FileClass::Main || stream.may_have_gaps())
             && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(is_after_file))

@@ -133,9 +133,9 @@ impl<D: Disk> Packer<'_, D> {
         // that lets archiving continue when the disk is full.
         let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
         let room = file_bytes.saturating_sub(size(&compacted));
-        let (main_from, main) = self.merge_with_previous(main, list.front, room, pace)?;
+        let (main_from, main) = self.merge_with_previous(main, list.front(), room, pace)?;
         let room = file_bytes.saturating_sub(size(&main));
-        let (compacted_from, compacted) = self.merge_with_previous(compacted, list.front, room, pace)?;
+        let (compacted_from, compacted) = self.merge_with_previous(compacted, list.front(), room, pace)?;
         Ok(Some(self.built([
             Replacement { replaces: main_from..front, new: main },
             Replacement { replaces: compacted_from..front, new: compacted },
@@ -178,7 +178,8 @@ impl<D: Disk> Packer<'_, D> {
         if file.packed.is_some() {
             self.copy(&*records.packed(file)?, edit, &mut builder[0], pace)?;
         } else {
-            let bytes = assemble(*disk, file, |_, _| None).map_err(|_| records.damaged(file.id, file.first_offset))?;
+            let bytes =
+                assemble(*disk, file, |_, _| None).map_err(|_| records.damaged(file.id, file.first_offset()))?;
             for frame in frames_in(bytes) {
                 pace.spend(frame.encoded_len() as u64)?;
                 self.add_live(&frame, &|_| 0, &mut builder);
@@ -188,9 +189,9 @@ impl<D: Disk> Packer<'_, D> {
 
         let [builder] = builder;
         let (from, new) =
-            self.merge_with_previous(self.finish(builder, file.class()), file.first_offset, *file_bytes, pace)?;
+            self.merge_with_previous(self.finish(builder, file.class()), file.first_offset(), *file_bytes, pace)?;
         let mut by_class: [Replacement; 2] = Default::default();
-        by_class[file.class() as usize] = Replacement { replaces: from..file.next_offset, new };
+        by_class[file.class() as usize] = Replacement { replaces: from..file.next_offset(), new };
         Ok(self.built(by_class))
     }
 
@@ -211,7 +212,7 @@ impl<D: Disk> Packer<'_, D> {
         let Some((new, new_bytes)) = new else { return Ok((from, None)) };
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let files = list.files_of(new.class());
-        let files = &files[..files.partition_point(|file| file.first_offset < from)];
+        let files = &files[..files.partition_point(|file| file.first_offset() < from)];
 
         let mut first = files.len();
         let mut bytes = new.bytes;
@@ -226,7 +227,7 @@ impl<D: Disk> Packer<'_, D> {
             bytes += file.bytes;
             raw_bytes += file.raw_bytes();
         }
-        let Some(start) = files.get(first).map(|file| file.first_offset) else {
+        let Some(start) = files.get(first).map(|file| file.first_offset()) else {
             return Ok((from, Some((new, new_bytes))));
         };
 
@@ -327,7 +328,7 @@ impl<D: Disk> Packer<'_, D> {
     fn built(&self, by_class: [Replacement; 2]) -> Built {
         for file in &self.planner.list.files {
             let replaces = &by_class[file.class() as usize].replaces;
-            let is_lost = replaces.contains(&file.first_offset) && !self.copied.borrow().contains(&file.id);
+            let is_lost = replaces.contains(&file.first_offset()) && !self.copied.borrow().contains(&file.id);
             assert!(!is_lost, "{} would be replaced without its records", file.id.name());
         }
 

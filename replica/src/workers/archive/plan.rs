@@ -66,7 +66,7 @@ pub(super) fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
 impl<D: Disk> Planner<'_, D> {
     /// The first offset that is neither archived nor trimmed.
     pub(super) fn from(&self) -> LogOffset {
-        self.list.front.max(self.first_offset)
+        self.list.front().max(self.first_offset)
     }
 
     /// Maximum number of log bytes that are read for one change to the list of archive files.

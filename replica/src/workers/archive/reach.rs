@@ -25,7 +25,7 @@ use crate::offsets::{LogOffset, LogPosition};
 /// # Errors
 /// The log cannot be read.
 pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: LogOffset) -> Result<u64, ReadError> {
-    let last_archived = log.index_of_offset(list.front.saturating_sub(1).0).ok().flatten();
+    let last_archived = log.index_of_offset(list.front().saturating_sub(1).0).ok().flatten();
     let mut needed_ms = match last_archived {
         Some(index) => log.header(index)?.timestamp_ms,
         None => log.base().timestamp_ms,
@@ -34,11 +34,11 @@ pub fn earliest_ms(log: &LogReader, list: &FileList, first_offset: LogOffset) ->
     let mut reach = Reach::new(list, first_offset);
     let mut index = Index(last_archived.unwrap_or(log.first_index()));
     let mut read_bytes = 0;
-    while index <= list.as_of && reach.has_omissions {
+    while index <= list.as_of() && reach.has_omissions {
         if read_bytes > SEARCH_BYTES_MAX {
-            return Ok(log.header(list.as_of.0)?.timestamp_ms + 1);
+            return Ok(log.header(list.as_of)?.timestamp_ms + 1);
         }
-        for entry in log.frames(index.0, list.as_of.0, BATCH_BYTES)? {
+        for entry in log.frames(index.0, list.as_of, BATCH_BYTES)? {
             if reach.needs(&entry) {
                 needed_ms = entry.header().timestamp_ms;
             }
@@ -68,8 +68,8 @@ impl Reach {
     /// `list`. The log is trimmed up to `first_offset`.
     #[must_use]
     pub fn new(list: &FileList, first_offset: LogOffset) -> Reach {
-        let has_omissions = first_offset > LogOffset::ZERO || list.whole_from() > LogOffset::ZERO;
-        Reach { front: list.front, has_omissions, beyond: HashSet::new() }
+        let has_omissions = first_offset > LogOffset::ZERO || list.complete_from() > LogOffset::ZERO;
+        Reach { front: list.front(), has_omissions, beyond: HashSet::new() }
     }
 
     /// Whether a restore with this archive must include `entry`, because the entry's records are

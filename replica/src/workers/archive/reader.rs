@@ -139,7 +139,7 @@ impl RecordReader {
         let shared = Shared {
             open,
             first_offset,
-            front: AtomicU64::new(list.front.0),
+            front: AtomicU64::new(list.front),
             file_table: Mutex::new(FileTable { list, ..FileTable::default() }),
             directories: Directories::default(),
             cache: Cache::default(),
@@ -247,7 +247,7 @@ impl RecordReader {
         drop(file_table);
 
         let streams = Vec::from_iter(streams);
-        let mut missing = offset >= list.front;
+        let mut missing = offset >= list.front();
         let mut loss = None;
         for (file, opened) in opened {
             match opened.and_then(|opened| self.find_in(opened, place, &streams)) {
@@ -291,8 +291,8 @@ impl RecordReader {
         // A node that is catching up may not know the archive file yet. Use offset 0 as the bound
         // then. A search from there hits the missing file and fails, whereas a higher bound could
         // make it skip records silently.
-        let bound = if offset < list.front { offset } else { LogOffset::ZERO };
-        files_at(&list, offset).map(|file| file.first_offset).fold(bound, LogOffset::min)
+        let bound = if offset < list.front() { offset } else { LogOffset::ZERO };
+        files_at(&list, offset).map(|file| file.first_offset()).fold(bound, LogOffset::min)
     }
 
     /// The offset of the first stored record with at least this timestamp, in an entry up to
@@ -319,8 +319,8 @@ impl RecordReader {
         }
         match found.into_iter().min() {
             Some(offset) => Ok(Some(offset)),
-            None if list.front >= log_begins => Ok(in_log),
-            None => Err(RecordReadError::Missing { offset: list.front }),
+            None if list.front() >= log_begins => Ok(in_log),
+            None => Err(RecordReadError::Missing { offset: list.front() }),
         }
     }
 
@@ -335,7 +335,7 @@ impl RecordReader {
             }
             Opened::Packed(packed) => packed.offset_of_time(self.cache(), ms),
         });
-        found.ok_or_else(|| self.damaged(file.id, file.first_offset))
+        found.ok_or_else(|| self.damaged(file.id, file.first_offset()))
     }
 
     /// Reads about `max_bytes` or more of archived records, starting at `offset`, which must
@@ -356,20 +356,20 @@ impl RecordReader {
         let offset = offsets.start;
         let mut file_table = self.file_table();
         let list = Arc::clone(&file_table.list);
-        if offset >= list.front {
+        if offset >= list.front() {
             return Err(RecordReadError::Missing { offset });
         }
 
         // Stop reading at the next offset where any archive file begins or ends.
         let edges = next_files(&list, offset)
-            .map(|file| if file.first_offset > offset { file.first_offset } else { file.next_offset });
-        let end = edges.fold(offsets.end.min(list.front), LogOffset::min);
+            .map(|file| if file.first_offset() > offset { file.first_offset() } else { file.next_offset() });
+        let end = edges.fold(offsets.end.min(list.front()), LogOffset::min);
         let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut file_table, file))).collect();
         drop(file_table);
 
         let mut packed = Vec::new();
         for (file, opened) in opened {
-            let damaged = || self.damaged(file.id, file.first_offset);
+            let damaged = || self.damaged(file.id, file.first_offset());
             match opened.ok_or_else(damaged)? {
                 Opened::Packed(file) => packed.push(file),
                 // No other file has records in this range, because a format 1 file never overlaps a
@@ -394,19 +394,19 @@ impl RecordReader {
     /// The frame at the byte `position` of an uncompressed archive file (format 1). Used to
     /// estimate from samples how much of the file is still needed.
     pub(super) fn frame_in(&self, file: &ArchiveFile, position: u64) -> Result<Option<Frame>, RecordReadError> {
-        let is_wanted = |header: &Header, end| end > position || LogOffset(header.next_offset()) == file.next_offset;
+        let is_wanted = |header: &Header, end| end > position || LogOffset(header.next_offset()) == file.next_offset();
         let opened = self.open(&mut self.file_table(), file);
         let frames = match opened {
             Some(Opened::Mapped(mapped)) => mapped.frames(|point| point.position <= position, is_wanted, 0),
             _ => None,
         };
-        Ok(frames.ok_or_else(|| self.damaged(file.id, file.first_offset))?.pop())
+        Ok(frames.ok_or_else(|| self.damaged(file.id, file.first_offset()))?.pop())
     }
 
     /// Opens a packed archive file for the `Archiver`.
     pub(super) fn packed(&self, file: &ArchiveFile) -> Result<Arc<PackedFile>, RecordReadError> {
         let opened = self.open(&mut self.file_table(), file);
-        let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset)) };
+        let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset())) };
         Ok(packed)
     }
 
@@ -489,7 +489,7 @@ impl RecordReader {
             let FileTable { list: old, open, .. } = &mut *file_table;
             open.retain(|id, _| object(list, *id).is_some_and(|home| object(old, *id) == Some(home)));
             file_table.list = Arc::clone(list);
-            self.shared.front.store(list.front.0, Ordering::Release);
+            self.shared.front.store(list.front, Ordering::Release);
         }
     }
 
@@ -502,12 +502,12 @@ impl RecordReader {
 /// and compacted).
 fn next_files(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
     let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class));
-    classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
+    classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset() <= offset)))
 }
 
 /// The archive files whose offset ranges include `offset`.
 fn files_at(list: &FileList, offset: LogOffset) -> impl Iterator<Item = &ArchiveFile> {
-    next_files(list, offset).filter(move |file| file.first_offset <= offset)
+    next_files(list, offset).filter(move |file| file.first_offset() <= offset)
 }
 
 impl Replica {

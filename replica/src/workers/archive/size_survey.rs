@@ -55,7 +55,7 @@ impl SizeSurveyor {
         self.invalidate_files(survey);
 
         let base = records.log().base();
-        let in_log = sample_log(survey, &counted, records.log(), list.front.max(survey.first_offset));
+        let in_log = sample_log(survey, &counted, records.log(), list.front().max(survey.first_offset));
         if records.log().base() != base {
             return None;
         }
@@ -63,7 +63,7 @@ impl SizeSurveyor {
         let before = match in_log {
             LogSample::Exceeds { before } => before,
             LogSample::Has { bytes } => {
-                let files = list.newest_first().take_while(|file| file.next_offset > survey.first_offset);
+                let files = list.newest_first().take_while(|file| file.next_offset() > survey.first_offset);
                 self.excess_in_files(files, &counted, records, survey.keep_bytes.saturating_sub(bytes))
             }
         };
@@ -94,7 +94,7 @@ impl SizeSurveyor {
         let cached = std::mem::take(&mut self.file_bytes);
         for file in files {
             if missing_bytes == 0 {
-                return file.next_offset;
+                return file.next_offset();
             }
             if let Some(bytes) = cached.get(&file.id).copied().or_else(|| bytes_in_file(file, counted, records)) {
                 self.file_bytes.insert(file.id, bytes);

@@ -97,7 +97,7 @@ impl Steps {
     ) -> Result<Option<Built>, RecordReadError> {
         let Planner { records, live, list, .. } = *packer.planner;
         let dead_bytes = if file.packed.is_some() {
-            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
+            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset()))?;
             rows.iter().map(|row| live.dead_bytes(row)).sum()
         } else {
             packer.planner.sampled_dead_bytes(file)?

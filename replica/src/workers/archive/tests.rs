@@ -199,7 +199,7 @@ fn the_front_follows_the_age_and_the_size_of_the_log_unless_that_is_turned_off()
         fixture.node.pass(wait_ms);
         (0..10).for_each(|_| assert!(fixture.node.append()));
         fixture.rounds();
-        fixture.node.replica.archive().front.0
+        fixture.node.replica.archive().front
     };
     let by_age = Timing { after_ms: Some(8000), ..Timing::default() };
     assert_eq!([8500, 9100].map(|ms| front_after(by_age, ms)), [0, 10], "steps wait for an eighth more");

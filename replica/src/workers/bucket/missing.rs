@@ -63,7 +63,7 @@ impl Coverage {
         checkpoint: &ReplayedState,
         restored: &ReplayedState,
     ) -> Vec<MissingRecords> {
-        let is_lost = |offset: LogOffset| (lost.first_offset..lost.next_offset).contains(&offset);
+        let is_lost = |offset: LogOffset| (lost.first_offset()..lost.next_offset()).contains(&offset);
         let mut missing = Vec::new();
         for stream in restored.streams().list("", "") {
             let Some(archived) = checkpoint.streams().get(stream.info.id) else { continue };

@@ -217,7 +217,7 @@ impl Leader {
             node.settle();
         }
         let list = FileList::clone(node.replica.archive());
-        assert!(list.front == LogOffset(node.replica.view().next_offset) && list.files.len() > 1, "{list:?}");
+        assert!(list.front() == LogOffset(node.replica.view().next_offset) && list.files.len() > 1, "{list:?}");
         list
     }
 

@@ -218,7 +218,7 @@ impl HoldSurvey {
             .expiring(self.expired_before);
 
         let mut sums = Sums::new(self);
-        let front = self.list.front.max(self.first_offset);
+        let front = self.list.front().max(self.first_offset);
         let mut visit = |piece: Piece| sums.add_piece(piece, &live);
         footprint::of_log(records.log(), &live, front, &mut visit);
         footprint::of_files(records, &self.local_files().kept, &live, Dead::WithLive, &mut visit);

@@ -150,7 +150,7 @@ impl Tally {
                 bytes += piece.bytes;
             }
         };
-        footprint::of_log(reader.log(), &live, list.front, &mut add);
+        footprint::of_log(reader.log(), &live, list.front(), &mut add);
         footprint::of_files(reader, &Vec::from_iter(&list.files), &live, footprint::Dead::Apart, &mut add);
         Some(self.scheduled + bytes as u64)
     }

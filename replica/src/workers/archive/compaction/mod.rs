@@ -104,7 +104,7 @@ impl Position {
     const START: Position = Position { class: FileClass::Main, offset: LogOffset::ZERO };
 
     fn after(file: &ArchiveFile) -> Position {
-        Position { class: file.class(), offset: file.next_offset }
+        Position { class: file.class(), offset: file.next_offset() }
     }
 }
 
@@ -205,7 +205,7 @@ impl Compaction {
             last_ms,
             is_thorough: demand.is_some() || self.is_behind || is_new_day,
             demand,
-            limit: list.front,
+            limit: list.front(),
             members: policies.by_stream.keys().map(|id| (*id, Member::default())).collect(),
             keys: Keys::default(),
             is_partial: false,
@@ -248,7 +248,7 @@ impl Pass {
                 continue;
             };
 
-            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
+            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset()))?;
             bytes += rows.len() as u64 * ROW_BYTES;
             self.files_counted += u64::from(self.phase == Phase::Counting);
             for row in &rows {
@@ -288,7 +288,7 @@ impl Pass {
         let next = |class: FileClass, end: LogOffset| {
             let files = list.files_of(class);
             let done = files.partition_point(|file| Position::after(file) <= self.position);
-            files.get(done).filter(|file| file.first_offset < end)
+            files.get(done).filter(|file| file.first_offset() < end)
         };
         next(FileClass::Main, main_class_end.min(self.limit)).or_else(|| next(FileClass::Compacted, self.limit))
     }
@@ -471,5 +471,5 @@ fn read_batches(
     pace: &mut Paced<'_>,
 ) -> Result<Vec<ArchivedBatch>, RecordReadError> {
     pace.spend(row.stored_bytes)?;
-    records.packed(file)?.batches(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset))
+    records.packed(file)?.batches(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset()))
 }

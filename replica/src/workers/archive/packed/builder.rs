@@ -167,8 +167,8 @@ impl Builder {
         };
         let file = ArchiveFile {
             id: FileId { serial, crc: crc32fast::hash(&out) },
-            first_offset,
-            next_offset: rows.iter().map(|row| row.log_end).max()?,
+            first_offset: first_offset.0,
+            next_offset: rows.iter().map(|row| row.log_end).max()?.0,
             last_ms: rows.iter().map(|row| row.last_ms).max()?,
             bytes: out.len() as u64,
             checksums: Vec::new(),

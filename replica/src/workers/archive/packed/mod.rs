@@ -158,7 +158,14 @@ impl PackedFile {
     pub(super) fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
         let (range, crc) = file.root()?;
         let root = Root::decode(&read(range, crc).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
-        Some(PackedFile { id: file.id, first_offset: file.first_offset, bytes: file.bytes, read, announce: None, root })
+        Some(PackedFile {
+            id: file.id,
+            first_offset: file.first_offset(),
+            bytes: file.bytes,
+            read,
+            announce: None,
+            root,
+        })
     }
 
     fn load(&self, extent: &Extent) -> Option<Bytes> {

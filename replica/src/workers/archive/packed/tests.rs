@@ -78,7 +78,7 @@ fn changed(file: &ArchiveFile, bytes: &[u8], change: &Change) -> Option<PackedFi
 #[test]
 fn randomly_changed_packed_files_are_decoded_or_refused() {
     // Skip the files of the stream `filler`: their blocks are nearly all payload.
-    for (file, bytes) in Golden::load().files().into_iter().filter(|(file, _)| file.first_offset < LogOffset(9)) {
+    for (file, bytes) in Golden::load().files().into_iter().filter(|(file, _)| file.first_offset() < LogOffset(9)) {
         for_changes(&|change| {
             let Some(file) = changed(&file, &bytes, change) else { return };
             let (cache, windows) = (Cache::default(), window::Windows::default());

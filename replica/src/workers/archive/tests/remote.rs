@@ -180,7 +180,7 @@ fn steps_go_on_without_the_bucket_and_compaction_reads_from_it() {
     tiered.fixture.append("a=2 c=2");
     tiered.fixture.timing.demand = Some(Demand { until: LogOffset(5), since_ms: tiered.fixture.node.now.wall_ms });
     (0..12).for_each(|_| _ = tiered.round());
-    assert_eq!(tiered.fixture.node.replica.archive().front, LogOffset(5));
+    assert_eq!(tiered.fixture.node.replica.archive().front(), LogOffset(5));
     tiered.set_down(false);
     (0..24).for_each(|_| _ = tiered.round());
     assert_eq!((tiered.fixture.offsets(), tiered.stored()), (vec![1, 3, 4], [false, false]));
