@@ -244,7 +244,7 @@ pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 /// for example because the leader that received it is gone.
 pub const WITHDRAWAL_LEVEL: u32 = 14;
 
-// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
+// The manual calls this feature: generations of Kafka groups
 /// The lowest feature level at which a Kafka consumer group keeps its generation number after its
 /// last member has left.
 pub const LAST_GENERATION_LEVEL: u32 = 14;

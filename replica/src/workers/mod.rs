@@ -2,7 +2,7 @@
 //!
 //! The workers and readers in this folder do not run on the replica's thread. Each gets a copy of
 //! the state that it needs, and reports its result to the replica as an input. Nothing else in this
-//! crate uses this folder.
+//! crate uses this folder. Its few methods of `Replica` are those that make such a copy.
 
 pub(crate) mod archive;
 pub(crate) mod bucket;
