@@ -160,7 +160,8 @@ impl Fatal {
 
 impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // After a deletion, any file operation may be the first to fail.
+        // Name the likely cause of `ENOENT`. The error itself names only the file that the node
+        // happened to access first after the deletion.
         if let Fatal::Log(error) = self
             && io_cause(error).is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound)
         {

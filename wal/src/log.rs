@@ -391,10 +391,9 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Measures by how many bytes the log and the other files in its directory can still grow. The
-    /// space for spare segments does not count. The result falls evenly with the appends, although
-    /// whole segments are allocated at once. `None` if the file system does not report its free
-    /// space. If a failed allocation has revealed a [quota](Wal::quota), the result stays within
-    /// that quota.
+    /// space for spare segments does not count. The unused part of the active segment does, so
+    /// each append lowers the result. `None` if the file system does not report its free space. If
+    /// a failed allocation has revealed a [quota](Wal::quota), the result stays within that quota.
     ///
     /// If space is scarce, surplus spare segments are deleted, because other files cannot use them.
     ///

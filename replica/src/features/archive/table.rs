@@ -110,13 +110,13 @@ pub enum FileClass {
 }
 
 impl ArchiveFile {
-    /// The field `first_offset` as a [`LogOffset`].
+    /// The log offset of the file's first record.
     #[must_use]
     pub fn first_offset(&self) -> LogOffset {
         LogOffset(self.first_offset)
     }
 
-    /// The field `next_offset` as a [`LogOffset`].
+    /// The log offset after the file's last record.
     #[must_use]
     pub fn next_offset(&self) -> LogOffset {
         LogOffset(self.next_offset)
@@ -214,13 +214,13 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl FileList {
-    /// The field `front` as a [`LogOffset`].
+    /// The log offset up to which the log is archived.
     #[must_use]
     pub fn front(&self) -> LogOffset {
         LogOffset(self.front)
     }
 
-    /// The field `as_of` as an [`Index`].
+    /// The index of the log entry whose state decided which records the files keep.
     #[must_use]
     pub fn as_of(&self) -> Index {
         Index(self.as_of)
@@ -296,7 +296,7 @@ impl FileList {
         self.front().saturating_sub(self.whole_offsets)
     }
 
-    /// The former form of [`FileList::complete_from`].
+    /// Like [`FileList::complete_from`], but returns a plain number.
     #[deprecated(note = "use `complete_from`")]
     #[must_use]
     pub fn whole_from(&self) -> u64 {

@@ -450,8 +450,8 @@ impl Stream {
         self.places.last().map_or(LogPosition::NONE, |(_, place)| *place)
     }
 
-    /// The stream's highest timestamp so far. The next append's header must not state a lower one,
-    /// because searches by time need these values to be sorted.
+    /// An upper bound on the stream's timestamps so far. The next append's header must not state a
+    /// lower maximum, because searches by time need these maxima to be sorted.
     pub(super) fn timestamp_floor(&self) -> i64 {
         if self.first_offset() == self.next_offset() {
             return NO_TIMESTAMP;
