@@ -56,7 +56,7 @@ pub struct FileId {
 
 /// The metadata of an archive file, as stored in the file list.
 ///
-/// The manifest of a backup is released API and contains this type, so its offsets are `u64`.
+/// The offsets are `u64`, because existing programs can read them through `graven::backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ArchiveFile {
@@ -185,7 +185,7 @@ impl ArchiveFile {
 
 /// The list of archive files. Together they hold all live records before `front`.
 ///
-/// The manifest of a backup is released API and contains this type, so its fields are `u64`.
+/// The fields are `u64`, because existing programs can read them through `graven::backup`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
     /// Serial number of the last change to this list that was announced in the log; 0 if the log
