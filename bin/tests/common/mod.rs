@@ -3,6 +3,7 @@
 
 #[path = "../../../tests/tests/common/child.rs"]
 mod child;
+mod ports;
 #[path = "../../../tests/tests/common/skip.rs"]
 pub(crate) mod skip;
 #[path = "../../../tests/tests/common/watchdog.rs"]
@@ -10,11 +11,9 @@ pub(crate) mod watchdog;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -24,6 +23,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 pub(crate) use self::child::isolated;
+pub(crate) use self::ports::free_base_port;
 use self::watchdog::watch;
 
 /// Deadline for any command of a test, on a busy machine with one slow core.
@@ -217,35 +217,6 @@ pub(crate) fn is_running(pid: i32) -> bool {
     let is_gone = fields.next().is_some_and(|state| ["Z", "X"].contains(&state));
     let threads: u32 = fields.nth(THREADS_AFTER_STATE).and_then(|count| count.parse().ok()).unwrap_or(0);
     !is_gone || threads > 1
-}
-
-/// Distance between the first ports of two nodes.
-const PORTS_A_NODE: u16 = 10;
-/// Below the ports of `graven bench`, and far below the ephemeral ports of the system.
-const PORTS: std::ops::Range<u16> = 10_000..20_000;
-
-/// The last port of a node's range, which no node uses. This process keeps it bound as a
-/// reservation of the range.
-const RESERVATION: u16 = PORTS_A_NODE - 1;
-
-/// Reserves free ports for this many nodes and returns the first. Clusters never share ports, not
-/// even those of concurrent test runs: otherwise a restarted node might find its port taken.
-pub(crate) fn free_base_port(nodes: u16) -> u16 {
-    static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
-    static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(rand::random::<u16>().into()));
-    // Tests of embedded nodes use no other fixture.
-    watch();
-    let bases: Vec<u16> = PORTS.step_by(PORTS_A_NODE.into()).collect();
-    wait_for("free ports", || {
-        let first = NEXT.fetch_add(nodes.into(), Ordering::Relaxed) % bases.len();
-        let base = *bases.get(first..first + usize::from(nodes))?.first()?;
-        let bind = |port: u16| -> Option<Vec<UdpSocket>> {
-            (0..nodes).map(|node| UdpSocket::bind(("127.0.0.1", base + node * PORTS_A_NODE + port)).ok()).collect()
-        };
-        let reserved = bind(RESERVATION).filter(|_| (0..3).all(|port| bind(port).is_some()))?;
-        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).extend(reserved);
-        Some(base)
-    })
 }
 
 /// A cluster run by `graven dev`. Dropping it stops or kills the processes.
