@@ -1,46 +1,6 @@
 //! Derives the findings of `graven doctor` from the collected data, without any I/O.
 //!
-//! | code | level | finding |
-//! |---|---|---|
-//! | `no_leader` | error | the cluster has no leader |
-//! | `cannot_commit` | error | the leader has committed nothing for 10 s |
-//! | `unreachable` | error | a member does not answer |
-//! | `certificate_refused` | error | the cluster and this client refuse each other's certificate |
-//! | `damaged`, `recovering` | error, warning | a log lacks entries |
-//! | `diverged`, `vote_in_doubt` | error | a node must not start again |
-//! | `no_copy`, `few_copies` | error, warning | no member, or no majority, has a snapshot |
-//! | `lacks_copy` | warning | a running member lacks a snapshot or a state |
-//! | `no_checkpoint` | warning | the leader has lost the checkpoint that a member needs |
-//! | `no_room` | error | the leader refuses new records |
-//! | `disk_tight` | warning | a node has less room than obligations |
-//! | `compaction_lag` | note | a topic makes the archive run early |
-//! | `disk_full` | error | only the log's reserve is left |
-//! | `disowned` | error | the peers refuse a process that uses a member's identity |
-//! | `data_directory`, `newer_format`, `unreadable` | error | the node cannot start |
-//! | `memory_disk`, `no_sync` | error | a power failure loses the log |
-//! | `certificate` | error | it has expired or is not usable |
-//! | `certificate` | warning | it is near its expiry, or lacks the node's address |
-//! | `certificate` | note | the authority's certificate expires, which stops nothing |
-//! | `clock` | error from 5 s, warning from 0.5 s | the clocks of a node and this host differ |
-//! | `disk_space` | error below the reserve, warning below 5 % or a day of writing | |
-//! | `disk_stalled` | warning | the disk did not answer |
-//! | `slow_sync` | warning | 1 of 100 syncs takes longer than 50 ms |
-//! | `lag` | warning | a member lacks entries that were committed half a second ago |
-//! | `falling_behind` | warning | a member's lag grows, or it needs checkpoint after checkpoint |
-//! | `queue_full` | warning | a work queue gives out no new records |
-//! | `table_full` | warning | a shared table is three quarters full |
-//! | `long_transaction` | warning | a Kafka transaction has been open for 15 minutes |
-//! | `few_voters` | warning | one loss stops the cluster |
-//! | `zone_majority` | warning | the loss of one of several zones stops the cluster |
-//! | `leader_zones` | warning | no voter is in these zones, or the nodes' settings differ |
-//! | `round_trip` | warning | a follower is more than a second away from the leader |
-//! | `even_voters` | note | one voter is of no use |
-//! | `versions`, `feature_level` | warning, note | the nodes differ |
-//! | `elections` | warning | the leadership does not settle |
-//! | `peer_down` | warning | two members answer here but do not reach each other |
-//! | `socket_buffers`, `open_files`, `readable_keys`, `network_disk`, `quarantine` | warning | |
-//! | `no_member` | note | a node that was removed is still asked for, or runs |
-//! | `cut_files`, `torn`, `not_running`, `changing`, `no_health` | note | |
+//! The codes and their levels are listed under "Doctor" in `docs/operate/operations.md`.
 
 mod cluster;
 mod inventory;
