@@ -391,7 +391,8 @@ impl SnapshotItem {
     ///
     /// The first call uses the download that the subscription has already opened. That download
     /// works even if the snapshot is replaced meanwhile, as long as the node that serves it stays
-    /// up.
+    /// up. The node ends a download that is not read for 30 s, and a replaced snapshot then fails
+    /// with `conflict`.
     #[must_use]
     pub fn reader(&self) -> SnapshotReader {
         let opened = lock(&self.opened).take();
