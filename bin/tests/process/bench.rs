@@ -244,15 +244,17 @@ fn positive<const N: usize>(report: &Value, keys: [&str; N]) -> [f64; N] {
 #[test]
 fn append_tells_what_a_record_takes_and_costs() {
     let args = "append --dev --clients 2 --connections 1 --batch 4 --seconds 1 --runs 2";
-    let report = measured_calmly(args, |report| report["elections"] == 0);
+    // A call is in one frame, and 2 x 4 of them are in flight. Records and frames are not counted
+    // at exactly the same time, so a busy machine distorts their ratio.
+    let is_plausible = |in_frame: f64| (3.5..=36.0).contains(&in_frame);
+    let report = measured_calmly(args, |report| {
+        report["elections"] == 0 && report["records_per_frame"].as_f64().is_some_and(is_plausible)
+    });
     let [rate, mb, records] = positive(&report, ["records_per_second", "mb_per_second", "records"]);
     assert!((mb / (rate * 256.0 / 1e6) - 1.0).abs() < 0.01 && (rate / records - 1.0).abs() < 0.1, "{report}");
     assert!(positive(&report, ["p50_us", "p99_us", "p999_us", "max_us"]).is_sorted());
     assert_eq!(report["errors"], 0);
-    // A call is in one frame, and 2 x 4 of them are in flight. Records and frames are not counted
-    // at exactly the same time.
-    let [in_frame, _] = positive(&report, ["records_per_frame", "clients_cpu_seconds_per_million_records"]);
-    assert!((3.5..=36.0).contains(&in_frame), "{report}");
+    positive(&report, ["clients_cpu_seconds_per_million_records"]);
     let nodes = report["nodes"].as_array().expect("nodes");
     assert_eq!(
         nodes.iter().map(|node| node["name"].as_str()).collect::<Vec<_>>(),

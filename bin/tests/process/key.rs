@@ -63,7 +63,8 @@ fn a_transaction_commits_only_at_the_expected_revision_of_a_key() {
 
 #[test]
 fn the_commands_do_as_their_help_says() {
-    let dev = Dev::start(3, &[]);
+    // A busy machine must not cause an election, which leaves the outcome of a change unknown.
+    let dev = Dev::start(3, &["raft.election_ms=3000"]);
     assert_eq!(json_of(&dev, &["put", "db/url", "X"]), json!({"key": "db/url", "revision": 1}));
     assert_eq!(dev.run(&["key", "get", "db/url"]).expect(0).text(), "X\n");
     assert_eq!(json_of(&dev, &["get", "db/url"]), json!({"key": "db/url", "revision": 1, "value": "X"}));

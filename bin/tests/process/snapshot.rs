@@ -424,14 +424,35 @@ fn a_snapshot_and_its_tail_equal_a_full_replay() {
 }
 
 #[test]
+fn an_open_download_survives_the_replacement_of_its_snapshot() {
+    let dev = Dev::start(1, &[]);
+    block_on(async {
+        let client = connect(&dev.client).await;
+        let records = vec![b"first".to_vec(), b"second".to_vec()];
+        client.append(records.clone()).await.expect("acknowledged");
+        client.put_snapshot("fold", 1, &State::of(&records[..1]).body()[..]).await.expect("put");
+        let mut consumer = Consumer::start(&client).await;
+
+        client.put_snapshot("fold", 2, &b"newer"[..]).await.expect("put");
+
+        consumer.follow(2, None).await.expect("goes on");
+        consumer.check(&records).expect("equal");
+        assert_eq!(consumer.snapshots, [1]);
+    });
+}
+
+#[test]
 fn a_consumer_whose_records_are_trimmed_goes_on_with_the_newer_snapshot() {
-    let dev = Dev::start(3, &["wal.segment_bytes=64K"]);
+    // A busy machine must not cause an election, which would end an upload.
+    let dev = Dev::start(3, &["wal.segment_bytes=64K", "raft.election_ms=3000"]);
     block_on(async {
         let client = connect(&dev.client).await;
         let mut records: Vec<Vec<u8>> = vec![b"first".to_vec()];
         client.append(records.clone()).await.expect("acknowledged");
         client.put_snapshot("fold", 1, &State::of(&records).body()[..]).await.expect("put");
         let mut slow = Consumer::start(&client).await;
+        // Reads the snapshot now, because the appends may outlast an unread download.
+        slow.follow(1, None).await.expect("the first snapshot");
         // More than the client and the node buffer for a slow reader.
         for number in 0..sized(200, 2_000) as u64 {
             let batch = vec![noise(number, 50_000)];
