@@ -9,7 +9,8 @@ use std::thread;
 use super::wait_for;
 use super::watchdog::watch;
 
-/// Below the ports of `graven bench`, and far below the ephemeral ports of the system.
+/// The port range of the process tests. It lies below the ports of `graven bench` and the system's
+/// ephemeral ports.
 const PORTS: Range<u16> = 10_000..20_000;
 /// Each node gets a block of this many ports.
 const PORTS_PER_BLOCK: u16 = 10;
@@ -34,7 +35,7 @@ thread_local! {
 /// might find its port taken.
 pub(crate) fn free_base_port(nodes: u16) -> u16 {
     assert!(thread::current().name().is_some(), "reserve ports in the test's own thread, which outlives its nodes");
-    // Tests of embedded nodes use no other fixture.
+    // Starts the test's deadline, because tests of embedded nodes call no other fixture.
     watch();
 
     wait_for("free ports", || {

@@ -244,8 +244,8 @@ fn positive<const N: usize>(report: &Value, keys: [&str; N]) -> [f64; N] {
 #[test]
 fn append_tells_what_a_record_takes_and_costs() {
     let args = "append --dev --clients 2 --connections 1 --batch 4 --seconds 1 --runs 2";
-    // A call is in one frame, and 2 x 4 of them are in flight. Records and frames are not counted
-    // at exactly the same time, so a busy machine distorts their ratio.
+    // A frame holds one to eight calls of four records each. Records and frames are not counted at
+    // exactly the same time, so a busy machine distorts their ratio.
     let is_plausible = |in_frame: f64| (3.5..=36.0).contains(&in_frame);
     let report = measured_calmly(args, |report| {
         report["elections"] == 0 && report["records_per_frame"].as_f64().is_some_and(is_plausible)

@@ -451,7 +451,8 @@ fn a_consumer_whose_records_are_trimmed_goes_on_with_the_newer_snapshot() {
         client.append(records.clone()).await.expect("acknowledged");
         client.put_snapshot("fold", 1, &State::of(&records).body()[..]).await.expect("put");
         let mut slow = Consumer::start(&client).await;
-        // Reads the snapshot now, because the appends may outlast an unread download.
+        // Reads the snapshot now. A node ends an unread download after 30 s, and the appends may
+        // take longer.
         slow.follow(1, None).await.expect("the first snapshot");
         // More than the client and the node buffer for a slow reader.
         for number in 0..sized(200, 2_000) as u64 {
