@@ -4,14 +4,17 @@ use graven_frame::{Frame, Kind};
 
 use crate::disk::{Disk, DiskFile, LockError, WriteMode};
 use crate::error::CreateError;
-use crate::format::{OPENING_BYTES, Opening, Prefix, RecordKind, extent, segment_name};
-use crate::log::{InvalidOption, follows, head_crc, settled_options};
+use crate::format::{OPENING_BYTES, Opening, Prefix, RecordKind, extent, segment_name, segment_of};
+use crate::limits::{InvalidOption, settled_options};
+use crate::log::{follows, head_crc};
 use crate::open::{LOCK_NAME, NO_DIRECT, knows_direct};
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{HardState, Identity, LogBase, Options, SyncMethod};
 
 /// Temporary file name of a new log's first segment, until its content is durable.
 pub(crate) const UNFINISHED: &str = "first.new";
+/// A directory that the root of a new ext4 file system has.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 pub(crate) fn create<D: Disk>(
     disk: &D,
@@ -30,6 +33,9 @@ pub(crate) fn create<D: Disk>(
 
     let bytes = first_segment(disk, identity, &options, first)?;
     let io = |operation| move |cause| CreateError::Io { operation, cause };
+    if disk.open(UNFINISHED, None).is_ok() {
+        torn_tail::remove_if_unused(disk).map_err(io("remove an unfinished log"))?;
+    }
     disk.remove_unfinished(UNFINISHED).map_err(io("remove an unfinished log"))?;
     let file = disk.create(UNFINISHED, WriteMode::Buffered).map_err(io("create the first segment"))?;
     file.allocate(options.segment_bytes).map_err(io("allocate the first segment"))?;
@@ -40,6 +46,9 @@ pub(crate) fn create<D: Disk>(
         disk.remove(UNFINISHED).map_err(io("remove the first segment"))?;
         return Err(CreateError::Config { setting: "sync", why: NO_DIRECT });
     }
+
+    // The file for cut bytes must not survive a power failure alone: see `has_lost_its_segments`.
+    disk.sync_dir().map_err(io("sync the directory"))?;
     torn_tail::reserve(disk).map_err(io("allocate space for cut bytes"))?;
 
     // The rename creates the log atomically: after a power failure there is either a complete first
@@ -48,10 +57,18 @@ pub(crate) fn create<D: Disk>(
     disk.sync_dir().map_err(io("sync the directory"))
 }
 
+/// Whether a directory without segments once held a log. During a creation, the file for cut bytes
+/// exists only together with the unfinished first segment.
+pub(crate) fn has_lost_its_segments<D: Disk>(disk: &D) -> bool {
+    let names = disk.list().unwrap_or_default();
+    let has_segment = names.iter().any(|name| name == UNFINISHED || segment_of(name).is_some());
+    !has_segment && names.iter().any(|name| name == CUT_AREA)
+}
+
 /// Checks that the directory is empty, apart from files that an unfinished creation left.
 fn check_empty<D: Disk>(disk: &D) -> Result<(), CreateError> {
     let names = disk.list().map_err(|cause| CreateError::Io { operation: "list", cause })?;
-    match names.into_iter().find(|name| ![LOCK_NAME, CUT_AREA, UNFINISHED].contains(&name.as_str())) {
+    match names.into_iter().find(|name| ![LOCK_NAME, CUT_AREA, UNFINISHED, LOST_AND_FOUND].contains(&name.as_str())) {
         Some(found) => Err(CreateError::NotEmpty { found }),
         None => Ok(()),
     }

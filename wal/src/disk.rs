@@ -17,6 +17,7 @@ use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
+use crate::borrow::{BorrowPermit, ReadersLock, Sealed};
 #[cfg(target_os = "linux")]
 use crate::btrfs;
 use crate::map::FileMap;
@@ -27,6 +28,10 @@ compile_error!(
 );
 
 /// A data directory: all file access of the log goes through it, so that tests can simulate it.
+///
+/// A log on a [`RealDisk`] lends its readers bytes of its segments. While such bytes are alive, do
+/// not write to a segment or truncate it by any other way: by this trait, by a log on your own
+/// implementation of it, or by `std::fs`.
 pub trait Disk: Clone + Send + Sync + 'static {
     /// A handle for positional reads and writes, returned by [`Disk::create`] and [`Disk::open`].
     type File: DiskFile;
@@ -135,6 +140,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// # Errors
     /// If the operating system's random source fails.
     fn random(&self) -> io::Result<u64>;
+
+    #[doc(hidden)]
+    fn lock_for_readers(&self, _: Sealed) -> io::Result<ReadersLock> {
+        Ok(ReadersLock::default())
+    }
 }
 
 /// Removes a file, unless it is missing. Durable after [`Disk::sync_dir`].
@@ -197,11 +207,19 @@ pub trait DiskFile: Send + Sync + 'static {
     /// `StorageFull` if the disk is full, or another disk error.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Maps the file's first `len` bytes for reading.
+    /// Gives read access to the file's first `len` bytes, also to those that are written later.
+    ///
+    /// The map of a [`RealFile`] returns copies, which no later write changes. Bytes that cannot be
+    /// read, or lie beyond the file's end, are zeros; [`DiskMap::load`] reports such pages.
     ///
     /// # Errors
     /// A disk error.
     fn map(&self, len: u64) -> io::Result<Arc<dyn DiskMap>>;
+
+    #[doc(hidden)]
+    fn map_borrowed(&self, len: u64, _: BorrowPermit) -> io::Result<Arc<dyn DiskMap>> {
+        self.map(len)
+    }
 
     /// Whether [`DiskFile::len`] is 0. A preallocated file is not empty.
     ///
@@ -307,16 +325,20 @@ pub enum LockError {
 #[derive(Debug, Clone)]
 pub struct RealDisk {
     path: Arc<PathBuf>,
+    absolute: Arc<PathBuf>,
     /// See [`Disk::cap_free_bytes`].
     free_bytes_max: Arc<AtomicU64>,
 }
 
 impl RealDisk {
-    /// Creates a handle for the directory at `path`, which need not exist yet. Does not access the
-    /// file system.
+    /// Creates a handle for the directory at `path`, which need not exist yet. A relative path is
+    /// resolved now, so that a later change of the working directory has no effect.
     #[must_use]
     pub fn open(path: impl Into<PathBuf>) -> RealDisk {
-        RealDisk { path: Arc::new(path.into()), free_bytes_max: Arc::new(u64::MAX.into()) }
+        let path = path.into();
+        // This fails for an empty path or a deleted working directory, as the first access will.
+        let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
+        RealDisk { path: Arc::new(path), absolute: Arc::new(absolute), free_bytes_max: Arc::new(u64::MAX.into()) }
     }
 
     /// The path as it was passed to [`RealDisk::open`], not canonicalised.
@@ -346,7 +368,7 @@ impl RealDisk {
     /// Returns an error of kind `Unsupported` for direct I/O on a file system that does not support
     /// it.
     fn check_direct(&self, mode: WriteMode) -> io::Result<()> {
-        if mode == WriteMode::Direct && !knows_direct(&self.path)? {
+        if mode == WriteMode::Direct && !knows_direct(&self.absolute)? {
             return Err(no_direct());
         }
         Ok(())
@@ -364,7 +386,7 @@ impl RealDisk {
 /// A locked lock file. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct RealLock {
-    file: File,
+    pub(crate) file: File,
 }
 
 impl Drop for RealLock {
@@ -380,20 +402,21 @@ impl Disk for RealDisk {
     type Lock = RealLock;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let names = std::fs::read_dir(&*self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let names =
+            std::fs::read_dir(&*self.absolute)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
     }
 
     fn create(&self, name: &str, mode: WriteMode) -> io::Result<RealFile> {
         self.check_direct(mode)?;
-        let file = Self::options(mode).create_new(true).open(self.path.join(name))?;
+        let file = Self::options(mode).create_new(true).open(self.absolute.join(name))?;
         #[cfg(target_os = "linux")]
         btrfs::overwrite_in_place(&file);
         Ok(RealFile::new(file, mode))
     }
 
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<RealFile> {
-        let path = self.path.join(name);
+        let path = self.absolute.join(name);
         let file = match mode {
             Some(mode) => {
                 self.check_direct(mode)?;
@@ -413,35 +436,36 @@ impl Disk for RealDisk {
     #[cfg(target_os = "linux")]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         // A refused rename has changed nothing, so it can be repeated on any file system.
-        btrfs::outlast_quota(|| std::fs::rename(self.path.join(from), self.path.join(to)))
+        btrfs::outlast_quota(|| std::fs::rename(self.absolute.join(from), self.absolute.join(to)))
     }
 
     #[cfg(not(target_os = "linux"))]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        std::fs::rename(self.path.join(from), self.path.join(to))
+        std::fs::rename(self.absolute.join(from), self.absolute.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        std::fs::remove_file(self.path.join(name))
+        std::fs::remove_file(self.absolute.join(name))
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
-        match std::fs::create_dir(self.path.join(name)) {
+        match std::fs::create_dir(self.absolute.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
         }
     }
 
     fn sync_subdir(&self, name: &str) -> io::Result<()> {
-        File::open(self.path.join(name))?.sync_all()
+        File::open(self.absolute.join(name))?.sync_all()
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        File::open(&*self.path)?.sync_all()
+        File::open(&*self.absolute)?.sync_all()
     }
 
     fn lock(&self, name: &str) -> Result<RealLock, LockError> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.path.join(name))?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.absolute.join(name))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => return Err(LockError::Held { pid: Self::holder(&file) }),
@@ -461,7 +485,7 @@ impl Disk for RealDisk {
     }
 
     fn lock_holder(&self, name: &str) -> io::Result<Option<u32>> {
-        let file = match File::open(self.path.join(name)) {
+        let file = match File::open(self.absolute.join(name)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -477,7 +501,7 @@ impl Disk for RealDisk {
     }
 
     fn is_unlinked(&self, name: &str, file: &RealFile) -> io::Result<bool> {
-        let named = match std::fs::metadata(self.path.join(name)) {
+        let named = match std::fs::metadata(self.absolute.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
             found => found?,
         };
@@ -486,7 +510,7 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(&*self.path)?;
+        let stat = rustix::fs::statvfs(&*self.absolute)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize).min(self.free_bytes_max.load(Ordering::Relaxed)))
     }
 
@@ -498,6 +522,10 @@ impl Disk for RealDisk {
         let mut number = [0; 8];
         File::open("/dev/urandom")?.read_exact(&mut number)?;
         Ok(u64::from_ne_bytes(number))
+    }
+
+    fn lock_for_readers(&self, _: Sealed) -> io::Result<ReadersLock> {
+        ReadersLock::take(&self.absolute)
     }
 }
 
@@ -690,7 +718,11 @@ impl DiskFile for RealFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn DiskMap>> {
-        Ok(Arc::new(FileMap::new(&self.file, len)?))
+        Ok(Arc::new(FileMap::new(&self.file, len, None)?))
+    }
+
+    fn map_borrowed(&self, len: u64, permit: BorrowPermit) -> io::Result<Arc<dyn DiskMap>> {
+        Ok(Arc::new(FileMap::new(&self.file, len, Some(permit))?))
     }
 }
 

@@ -182,7 +182,7 @@ pub enum OpenError {
     },
     /// A segment file is missing, although the other segments show that it existed.
     #[error(
-        "segment {segment} is missing (entries from {first_index}); restore its file, or rebuild this node from its peers"
+        "segment {segment} is missing (entries from {first_index}); restore its file, or the log from another copy"
     )]
     MissingSegment {
         /// The id of the missing segment; the lowest one if several are missing.
@@ -192,7 +192,7 @@ pub enum OpenError {
         first_index: u64,
     },
     /// Bytes that were synced have changed on the disk. See [`crate::repair`].
-    #[error("the log is damaged: {0}; nothing was changed, the entries can be fetched from peers")]
+    #[error("the log is damaged: {0}; nothing was changed; repair it from another copy, or salvage it")]
     Damaged(Damage),
     /// All checksums are right, but an entry does not follow from the previous entry: the segment
     /// files are from different logs.
@@ -317,6 +317,18 @@ pub enum AppendError {
         size: usize,
         /// The largest size in bytes: 16 MiB.
         limit: usize,
+    },
+    /// The format cannot store a number. Nothing was written.
+    #[error("{what} {number} cannot be stored: the range is {min} to {max}")]
+    OutOfRange {
+        /// One of "index", "offset" and "vote".
+        what: &'static str,
+        /// The number that was refused.
+        number: u64,
+        /// The lowest legal number.
+        min: u64,
+        /// The highest legal number.
+        max: u64,
     },
     /// The append would leave a gap after the log's last entry. Nothing was written.
     #[error("entry {index} cannot follow entry {last}")]

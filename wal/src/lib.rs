@@ -2,6 +2,7 @@
 #![doc = "\n\n"]
 #![doc = include_str!("../FORMAT.md")]
 
+mod borrow;
 #[cfg(target_os = "linux")]
 mod btrfs;
 pub mod change_identity;
@@ -17,6 +18,7 @@ pub mod fuzzing;
 mod index;
 pub mod inspect;
 mod joint_release;
+mod limits;
 mod log;
 mod map;
 mod open;

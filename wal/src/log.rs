@@ -6,19 +6,23 @@ use std::sync::atomic::Ordering;
 
 use graven_frame::{Frame, HEADER_BYTES, Header};
 
+use crate::borrow::ReadersLock;
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, Lease, WriteMode};
 use crate::error::{AppendError, CreateError, OpenError, SegmentId};
 use crate::format::{
     PREFIX_BYTES, Prefix, RecordKind, SMALL_RECORD, encode_hard_state, encode_reset, extent, segment_name, twin_of,
 };
 use crate::free_space::FreeSpace;
+use crate::limits::check_numbers;
 use crate::map::Mirror;
 use crate::open::LOCK_NAME;
 use crate::pool::{Failure, Pool, zero_fill};
 use crate::quota::QuotaWatch;
 use crate::reader::{LogReader, Shared};
-use crate::segment_fill::{Fill, MIN_SEGMENT_BYTES, Rotation};
-use crate::types::{Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, SyncMethod, WalStats};
+use crate::segment_fill::{Fill, Rotation};
+use crate::types::{
+    Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, RecoveryReport, SyncMethod, WalStats,
+};
 use crate::view::View;
 
 /// A log that is open for appending. [`Wal::reader`] returns readers for other threads.
@@ -46,11 +50,17 @@ pub struct Wal<D: Disk> {
     /// With direct I/O: the in-memory copy of the previous segment, kept so that the next segment
     /// can reuse the memory.
     pub(crate) retired: Option<RetiredMirror>,
-    /// Trim target: segments whose entries all have a lower index are due for deletion.
+    /// Trim target: segments whose entries all have a lower index are due for deletion. It is
+    /// never above the index of an entry that was written after the release.
     pub(crate) release_to: u64,
     /// Weak reference to a token owned by the running segment repair. The token limits the log to
     /// one repair at a time.
     pub(crate) repairing: std::sync::Weak<()>,
+    pub(crate) recovery: RecoveryReport,
+    /// The id of the last segment that an earlier opening has begun.
+    pub(crate) last_inherited: u64,
+    /// Declared before the writer's lock, so that it is dropped before the next opening begins.
+    pub(crate) readers_lock: Arc<ReadersLock>,
     pub(crate) _lock: D::Lock,
 }
 
@@ -142,7 +152,10 @@ impl<D: Disk> Wal<D> {
     pub fn append(&mut self, frames: &[Frame]) -> Result<(), AppendError> {
         self.check_open()?;
         self.check_follow(frames)?;
-        let rotations = self.admit(frames)?;
+        let rotations = match self.admit(frames) {
+            Err(AppendError::DiskFull { .. }) if self.maybe_release_active(frames)? => self.admit(frames)?,
+            admitted => admitted?,
+        };
 
         let mut done = 0;
         for Rotation { first_frame, capacity } in rotations {
@@ -159,14 +172,17 @@ impl<D: Disk> Wal<D> {
     /// Writes a hard state. Durable after the next [`Wal::sync`].
     ///
     /// # Errors
-    /// If the term would decrease, the vote would change within a term, the space reserved for a
-    /// full disk is used up, or the log is closed.
+    /// If the term would decrease, the vote would change within a term or is for node 0, the space
+    /// reserved for a full disk is used up, or the log is closed.
     pub fn set_hard_state(&mut self, hard_state: HardState) -> Result<(), AppendError> {
         self.check_open()?;
         let current = self.hard_state;
         let changes_vote = hard_state.term == current.term && current.vote.is_some() && hard_state.vote != current.vote;
         if hard_state.term < current.term || changes_vote {
             return Err(AppendError::HardStateBack { term: hard_state.term, current });
+        }
+        if hard_state.vote == Some(0) {
+            return Err(AppendError::OutOfRange { what: "vote", number: 0, min: 1, max: u64::MAX });
         }
         if hard_state == current {
             return Ok(());
@@ -203,9 +219,11 @@ impl<D: Disk> Wal<D> {
     /// The segments of the old entries are deleted by [`Wal::release_before`].
     ///
     /// # Errors
-    /// If the space reserved for a full disk is used up, or the log is closed.
+    /// If the index or offset of `base` exceeds [`graven_frame::MAX_INDEX`], the space reserved for
+    /// a full disk is used up, or the log is closed.
     pub fn reset(&mut self, base: LogBase) -> Result<(), AppendError> {
         self.check_open()?;
+        check_numbers(base.index, base.next_offset)?;
         self.make_room(|_| SMALL_RECORD)?;
         let payload = encode_reset(&base);
         let at = self.active.written;
@@ -220,23 +238,32 @@ impl<D: Disk> Wal<D> {
         drop(index);
 
         self.tail = base;
+        self.noted_commit = self.noted_commit.min(base.index);
         self.durable_index = self.durable_index.min(base.index);
         self.note_stable();
         Ok(())
     }
 
     /// Notes that entries up to `index` are committed, so that appends may not overwrite them.
-    /// Later records store this commit index, capped at the last durable entry.
+    /// Later records store this commit index, capped at the last durable entry. Entries that are
+    /// not written yet do not become committed.
     pub fn note_commit(&mut self, index: u64) {
-        self.noted_commit = self.noted_commit.max(index);
+        self.noted_commit = self.noted_commit.max(index.min(self.tail.index));
     }
 
-    /// Makes everything written so far durable.
+    /// Makes everything written so far durable, and checks that the file was not deleted or moved.
     ///
     /// # Errors
     /// The first error closes the log for good. Entries written since the last success may or may
     /// not be durable.
     pub fn sync(&mut self) -> Result<(), AppendError> {
+        self.sync_data()?;
+        self.check_active_in_place()
+    }
+
+    /// [`Wal::sync`] without its check, for a caller that runs [`Wal::check_in_place`] by a timer.
+    #[doc(hidden)]
+    pub fn sync_data(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         if self.options.sync == SyncMethod::UnsafeNone || self.active.synced == self.active.written {
             return Ok(());
@@ -364,21 +391,14 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Checks that the active segment is still in the data directory. Also recreates spare segments
-    /// and the lock file if they were deleted. Call this method regularly: writes to a deleted file
-    /// succeed, and would be acknowledged.
+    /// and the lock file if they were deleted.
     ///
     /// # Errors
     /// The active segment or its directory was deleted, moved or replaced, or the disk fails. The
     /// log is closed for good.
     pub fn check_in_place(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
-        let id = self.active.view.id;
-        // If `is_unlinked` fails, assume that the file is in place. On a failing file system, the
-        // next write reports the error.
-        if self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
-            let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
-            return Err(self.close_for(Failure::at("check", id, 0)(cause)));
-        }
+        self.check_active_in_place()?;
 
         // Recreate a deleted lock file, or a second process could open the log. If that fails, the
         // next call retries.
@@ -388,6 +408,18 @@ impl<D: Disk> Wal<D> {
             self._lock = lock;
         }
         self.pool.replace_deleted().map_err(|failure| self.close_for(failure))
+    }
+
+    /// Closes the log if the active segment has lost its name. Writes to such a file still succeed.
+    fn check_active_in_place(&mut self) -> Result<(), AppendError> {
+        let id = self.active.view.id;
+        // If `is_unlinked` fails, assume that the file is in place. On a failing file system, the
+        // next write reports the error.
+        if self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
+            let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
+            return Err(self.close_for(Failure::at("check", id, 0)(cause)));
+        }
+        Ok(())
     }
 
     /// Measures by how many bytes the log and the other files in its directory can still grow. The
@@ -489,6 +521,12 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
+    }
+
+    /// What the recovery cut, rewrote or found damaged when the log was opened.
+    #[must_use]
+    pub fn recovery(&self) -> &RecoveryReport {
+        &self.recovery
     }
 
     /// Statistics since the log was opened.
@@ -614,6 +652,7 @@ impl<D: Disk> Wal<D> {
         let Some(first) = frames.first() else { return Ok(()) };
         let mut staging = std::mem::take(&mut self.staging);
         staging.clear();
+        self.release_to = self.release_to.min(first.header().index);
 
         // The new entries may overwrite durable entries. Lower the durable index before building
         // the record prefixes, because the durable index caps the commit index that the prefixes
@@ -726,34 +765,6 @@ pub(crate) fn head_crc(head: &[u8]) -> u32 {
     u32::from_le_bytes(crc)
 }
 
-/// A setting of [`Options`] that is out of bounds.
-pub(crate) struct InvalidOption {
-    setting: &'static str,
-    why: &'static str,
-}
-
-impl InvalidOption {
-    pub(crate) fn into_open_error(self) -> OpenError {
-        OpenError::Config { setting: self.setting, why: self.why }
-    }
-
-    pub(crate) fn into_create_error(self) -> CreateError {
-        CreateError::Config { setting: self.setting, why: self.why }
-    }
-}
-
-/// Validates the options and rounds the segment size up to a multiple of 4 KiB.
-pub(crate) fn settled_options(options: &Options) -> Result<Options, InvalidOption> {
-    let segment_bytes = options.segment_bytes.max(MIN_SEGMENT_BYTES).next_multiple_of(4096);
-    if segment_bytes > MAX_SEGMENT_BYTES {
-        return Err(InvalidOption { setting: "segment_bytes", why: "at most 64 GiB" });
-    }
-    Ok(Options { segment_bytes, prepared_segments: options.prepared_segments.max(1), ..options.clone() })
-}
-
-/// Maximum segment size. The format would allow 256 GiB: a hard-state record stores its file
-/// position in 32 bits, in units of 64 bytes.
-const MAX_SEGMENT_BYTES: u64 = 64 << 30;
 /// Surplus spare segments are deleted when the free disk space is less than this many segments.
 const SCARCE_SEGMENTS: u64 = 6;
 /// Free space below which [`Wal::disk_full`] becomes true. The margin covers the entries that still

@@ -1,17 +1,24 @@
 //! Memory maps of segment files, and the in-memory copy of a segment that is written with direct
 //! I/O. Contains the `unsafe` code for both, and for [`start_writing`].
 //!
-//! Segments are written by positional writes and read through these maps. That is sound because:
+//! Segments are written by positional writes and read through these maps. A file's mapping is
+//! dereferenced only under a [`BorrowPermit`], which only an open log issues, for its own segments.
+//! Any other map copies with `pread`. Borrowed bytes neither change nor disappear, because:
 //!
-//! - slices cover only bytes that are written already. The log is physically append-only, so these
-//!   bytes never change while they are borrowed;
-//! - the data directory is locked, and nothing in this crate truncates a segment file, so mapped
-//!   bytes do not disappear;
-//! - the map lives as long as the last `Bytes` that borrows from it.
+//! - readers get only entries that are written already, and the log is physically append-only;
+//! - the mapping lives as long as the last `Bytes` that borrows from it;
+//! - a released file is reused, or handed out to be truncated, only if no reader of this opening or
+//!   of an earlier one can reach it (`Wal::release_one`, [`crate::borrow`]);
+//! - repair and salvage replace a file by renaming another. So does recovery before it erases a
+//!   torn write, if earlier readers are alive.
+//!
+//! Nothing protects against writes that bypass the log, or against a disk that returns other bytes
+//! when an evicted page is read again.
 #![allow(unsafe_code)]
 
 use std::fs::File;
 use std::io;
+use std::ops::Deref;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
@@ -21,11 +28,27 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::disk::{DiskMap, Lease};
+use crate::borrow::BorrowPermit;
+use crate::disk::{DiskMap, Lease, RealLock};
+
+/// Mapped memory, shared by all bytes that borrow from it.
+struct Mapping {
+    memory: MmapRaw,
+    /// Tells later openings of the log that this mapping of a file may be borrowed from.
+    lock: Option<Arc<RealLock>>,
+}
+
+impl Deref for Mapping {
+    type Target = MmapRaw;
+
+    fn deref(&self) -> &MmapRaw {
+        &self.memory
+    }
+}
 
 /// A mapped segment file.
 pub(crate) struct FileMap {
-    raw: Arc<MmapRaw>,
+    raw: Arc<Mapping>,
     /// Cached `Bytes` for the written part of the file, so that most reads only take a slice of
     /// them. The cache is extended when a read goes beyond its end.
     known: RwLock<Bytes>,
@@ -51,7 +74,7 @@ const GIVE_BACK_BYTES: u64 = 8 << 20;
 /// The next segment reuses the memory unless readers still borrow from it. Bytes after the write
 /// position may be left from the previous segment, and are zeroed before use.
 pub(crate) struct Mirror {
-    raw: Arc<MmapRaw>,
+    raw: Arc<Mapping>,
 }
 
 impl Mirror {
@@ -63,7 +86,7 @@ impl Mirror {
         // writes cheaper. This is only a hint, so errors are ignored.
         #[cfg(target_os = "linux")]
         let _ = raw.advise(memmap2::Advice::HugePage);
-        Ok(Mirror { raw: Arc::new(raw) })
+        Ok(Mirror { raw: Arc::new(Mapping { memory: raw, lock: None }) })
     }
 
     /// Whether this memory is free of borrows by readers, so that the next segment may reuse it.
@@ -126,7 +149,7 @@ impl Mirror {
 
 /// The first `len` bytes of a memory map, all of which have been written.
 struct Written {
-    raw: Arc<MmapRaw>,
+    raw: Arc<Mapping>,
     len: usize,
 }
 
@@ -134,21 +157,32 @@ impl AsRef<[u8]> for Written {
     fn as_ref(&self) -> &[u8] {
         debug_assert!(self.len <= self.raw.len());
         // SAFETY: the pointer is the start of a live mapping of at least `len` bytes (checked in
-        // `FileMap::slice`), which `self.raw` keeps mapped, and the file is not truncated (the
-        // directory is locked). The bytes are before the write position, so no write changes them
-        // while this slice lives.
+        // `FileMap::upto`), which `self.raw` keeps mapped. The bytes are before the write position,
+        // and the module's documentation says why such bytes stay as they are.
         unsafe { std::slice::from_raw_parts(self.raw.as_ptr(), self.len) }
     }
 }
 
 impl FileMap {
-    pub(crate) fn new(file: &File, len: u64) -> io::Result<FileMap> {
+    pub(crate) fn new(file: &File, len: u64, permit: Option<BorrowPermit>) -> io::Result<FileMap> {
+        let file = file.try_clone()?;
+        let existing = permit.as_ref().and_then(|permit| permit.mapping.clone()?.downcast().ok());
+        if let Some(mapping) = existing {
+            return Ok(FileMap::of(mapping, Some(file)));
+        }
+
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
-        let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
-        Ok(FileMap::of(Arc::new(raw), Some(file.try_clone()?)))
+        let memory = MmapOptions::new().len(len).map_raw_read_only(&file)?;
+        let mapping = Mapping { memory, lock: permit.map(|permit| permit.lock) };
+        Ok(FileMap::of(Arc::new(mapping), Some(file)))
     }
 
-    fn of(raw: Arc<MmapRaw>, file: Option<File>) -> FileMap {
+    /// The mapped file, if its mapping must not be dereferenced.
+    fn file_to_copy_from(&self) -> Option<&File> {
+        self.file.as_ref().filter(|_| self.raw.lock.is_none())
+    }
+
+    fn of(raw: Arc<Mapping>, file: Option<File>) -> FileMap {
         let words = file.as_ref().map_or(0, |_| (raw.len() as u64).div_ceil(PAGE * u64::from(u64::BITS)));
         let pages = (0..words).map(|_| AtomicU64::new(0)).collect();
         FileMap { raw, known: RwLock::new(Bytes::new()), file, loaded: AtomicU64::new(0), pages }
@@ -221,10 +255,22 @@ impl FileMap {
 
 impl DiskMap for FileMap {
     fn slice(&self, from: u64, to: u64, written: u64) -> Bytes {
+        if self.file_to_copy_from().is_some() {
+            let mut bytes = vec![0; (to - from) as usize];
+            self.copy(from, &mut bytes, written);
+            return bytes.into();
+        }
         self.upto(to, written).slice(from as usize..to as usize)
     }
 
     fn copy(&self, at: u64, into: &mut [u8], written: u64) {
+        if let Some(file) = self.file_to_copy_from() {
+            // `load` reports errors. The bytes after one stay zero, and fail their checksum.
+            into.fill(0);
+            let _ = file.read_exact_at(into, at);
+            return;
+        }
+
         let end = at + into.len() as u64;
         assert!(
             end <= written && written <= self.raw.len() as u64,
@@ -328,7 +374,7 @@ mod tests {
         let page = rustix::param::page_size() as u64;
         let len = 3 * PAGES_AT_ONCE as u64 * page;
         file.set_len(len).expect("free space");
-        let map = FileMap::new(&file, len).expect("mapped");
+        let map = FileMap::new(&file, len, None).expect("mapped");
         assert!(!map.is_resident(0, 1));
         let missing = len - 2 * page;
         file.write_all_at(&vec![1; missing as usize], 0).expect("written");

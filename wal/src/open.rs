@@ -7,13 +7,15 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::borrow::{Sealed, replace_by_copy};
 use crate::change_identity::{self, JOURNAL, UNFINISHED_JOURNAL};
-use crate::create::UNFINISHED;
+use crate::create::{LOST_AND_FOUND, UNFINISHED};
 use crate::disk::{Disk, DiskFile, LockError, WriteMode, is_full, is_unreadable};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
 use crate::joint_release;
-use crate::log::{Active, InvalidOption, Wal, settled_options};
+use crate::limits::{InvalidOption, settled_options};
+use crate::log::{Active, Wal};
 use crate::map::Mirror;
 use crate::pool::{FoundPrepared, Pool};
 use crate::quota::QuotaWatch;
@@ -25,6 +27,7 @@ use crate::replay::{Ended, Ending, Replay};
 use crate::scan::Scanner;
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{Counters, Identity, Options, Recovered, RecoveryReport, SyncMethod};
+use crate::view::Maps;
 
 /// The lock file; it contains the process id of the holder.
 pub(crate) const LOCK_NAME: &str = "LOCK";
@@ -186,6 +189,7 @@ pub(crate) fn list_segments_under_change<D: Disk>(disk: &D) -> Result<Vec<u64>, 
             [LOCK_NAME, CUT_AREA, UNFINISHED, MARKER, UNFINISHED_MARKER, REQUEST, JOURNAL, UNFINISHED_JOURNAL]
                 .contains(&name.as_str())
                 || name.starts_with(REPLACEMENT_PREFIX)
+                || name == LOST_AND_FOUND
         };
         return Err(match names.into_iter().find(|name| !ours(name)) {
             Some(found) => OpenError::NotALog { found },
@@ -346,6 +350,12 @@ fn settle<D: Disk>(
     ended: &Ended,
     prepared: &[FoundPrepared],
 ) -> Result<(Wal<D>, Recovered), OpenError> {
+    let readers_lock = Arc::new(disk.lock_for_readers(Sealed).map_err(io_at("lock", 0, 0))?);
+    replay.maps.allow_borrowing(&readers_lock);
+    if readers_lock.has_earlier_readers {
+        copy_torn_segments(&disk, ended, prepared)?;
+    }
+
     let mode = options.sync.mode_of_others();
     let id = ended.view.id;
     let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
@@ -371,7 +381,7 @@ fn settle<D: Disk>(
     let mut pool = Pool::new(disk.clone(), mode, &options, id + 1);
     take_prepared(&disk, &mut pool, id, prepared, mode, &mut replay.report, &counters)?;
     remove_unfinished(&disk).map_err(io_at("remove an unfinished replacement from", 0, 0))?;
-    let (file, mirror) = reopen(&disk, file, ended, &options)?;
+    let (file, mirror) = reopen(&disk, file, ended, &options, &replay.maps)?;
 
     let Replay { index, tail, hard_state, known_commit, report, maps, .. } = replay;
     Counters::add(&counters.segments, index.segments.len() as u64);
@@ -427,9 +437,23 @@ fn settle<D: Disk>(
         release_to: 0,
         quota: QuotaWatch::default(),
         repairing: std::sync::Weak::new(),
+        recovery: recovered.report.clone(),
+        last_inherited: id,
+        readers_lock,
         _lock: lock,
     };
     Ok((wal, recovered))
+}
+
+/// Replaces the files that have a torn write by copies. Recovery erases such a write, and readers
+/// of an earlier opening may have borrowed its intact entries.
+fn copy_torn_segments<D: Disk>(disk: &D, ended: &Ended, prepared: &[FoundPrepared]) -> Result<(), OpenError> {
+    let active = (ended.ending != Ending::Clean).then_some(ended.view.id);
+    let spares = prepared.iter().filter(|spare| spare.unfinished_to > 0).map(|spare| spare.id);
+    for id in active.into_iter().chain(spares) {
+        replace_by_copy(disk, id).map_err(io_at("copy, for the readers that the program still has,", id, 0))?;
+    }
+    Ok(())
 }
 
 /// Repairs the end of the log's last segment, `file`. Erases a torn write. Restores a hard state's
@@ -466,13 +490,14 @@ fn reopen<D: Disk>(
     file: D::File,
     ended: &Ended,
     options: &Options,
+    maps: &Maps,
 ) -> Result<(D::File, Option<Mirror>), OpenError> {
     let id = ended.view.id;
     if ended.sealed {
         return Ok((file, None));
     }
     if options.sync != SyncMethod::Direct {
-        ended.view.set_map(file.map(ended.capacity).map_err(io_at("map", id, 0))?);
+        ended.view.set_map(maps.map(&file, ended.capacity, &[]).map_err(io_at("map", id, 0))?);
         return Ok((file, None));
     }
 

@@ -50,7 +50,8 @@ use graven_frame::{Frame, HEADER_BYTES, Header};
 use crate::disk::{Disk, DiskFile};
 use crate::error::{OpenError, SegmentId};
 use crate::format::{OPENING_BYTES, PREFIX_BYTES, segment_name};
-use crate::log::{InvalidOption, follows, settled_options};
+use crate::limits::{InvalidOption, settled_options};
+use crate::log::follows;
 use crate::open::{Surveyed, identify, io_at, judge, list_segments, lock, survey};
 use crate::recovery::RecordsIn;
 use crate::types::{HardState, Identity, LogBase, Options};
@@ -61,7 +62,6 @@ use error::io_of;
 use hidden_hard_state::{Hidden, hidden_in, hides_pair};
 use plan::{find_start, hole_without_loss, holes, plan};
 use refused::{hides_records, note_refused, rewrite_prepared};
-use replacement::put_in_place;
 use sequence::Sequence;
 use survey::{Highest, Run, Segment, entry_of, lost_segment, read_segment};
 
@@ -70,7 +70,7 @@ pub use error::RepairError;
 pub(crate) use marker::{MARKER, UNFINISHED_MARKER};
 pub use marker::{Marker, MarkerError};
 pub use readable_entries::{EntryUnavailable, ReadableEntries};
-pub(crate) use replacement::{REPLACEMENT_PREFIX, remove_unfinished};
+pub(crate) use replacement::{REPLACEMENT_PREFIX, put_in_place, remove_unfinished, replacement_name};
 pub use sealed_segment::{RepairStep, SegmentRepair};
 pub(crate) use tolerant_disk::{TolerantDisk, UnreadableRange};
 

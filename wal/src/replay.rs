@@ -166,6 +166,7 @@ impl Replay {
             self.tail = footer.tail;
             if footer.reset {
                 self.unanchored = None;
+                self.known_commit = self.known_commit.min(footer.base.index).max(footer.known_commit);
             }
             self.index.push_sealed(entries, footer);
             return Ok(());
@@ -453,6 +454,7 @@ impl Replay {
             Content::Reset(base) => {
                 self.index.reset(*base);
                 self.tail = *base;
+                self.known_commit = self.known_commit.min(base.index);
                 self.unanchored = None;
                 if let Some(segment) = self.index.segments.last_mut() {
                     segment.reset = true;

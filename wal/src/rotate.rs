@@ -19,7 +19,9 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
-use crate::disk::{Disk, DiskFile, WriteMode, remove_if_there};
+use graven_frame::Frame;
+
+use crate::disk::{Disk, WriteMode, remove_if_there};
 use crate::error::AppendError;
 use crate::format::{
     Footer, OPENING_BYTES, Opening, POINT_BYTES, PREFIX_BYTES, RecordKind, TRAILER_BYTES, encode_trailer, extent,
@@ -35,7 +37,8 @@ use crate::view::View;
 
 impl<D: Disk> Wal<D> {
     /// Deletes the segments at the start of the log that have only entries before `index`. Returns
-    /// the first remaining entry.
+    /// the first remaining entry. Entries that are appended later are not released, whatever their
+    /// index.
     ///
     /// Up to [`crate::Options::recycled_segments`] files that no reader has mapped are kept for
     /// reuse; the others are removed. A removed file occupies the disk until its last reader is
@@ -78,7 +81,7 @@ impl<D: Disk> Wal<D> {
 
     /// Like [`Wal::release_step`], but returns an open handle to the deleted file, if no reader
     /// maps the file. The file's space is freed when the handle is dropped, or gradually by
-    /// [`DiskFile::give_back`]. If several segments are deleted together, no handle is returned,
+    /// [`crate::DiskFile::give_back`]. If several segments go together, no handle is returned,
     /// and their space is freed at once.
     ///
     /// # Errors
@@ -116,6 +119,21 @@ impl<D: Disk> Wal<D> {
         Ok(true)
     }
 
+    /// Makes room for `frames` on a full disk, if all entries are released: moves on to the reserve
+    /// segment, and makes the active segment the new reserve. Returns whether it did.
+    pub(crate) fn maybe_release_active(&mut self, frames: &[Frame]) -> Result<bool, AppendError> {
+        let is_all_released = self.release_to > self.tail.index;
+        let extends_log = frames.first().is_some_and(|first| first.header().index > self.tail.index);
+        let is_only_segment = self.shared.read().segments.len() == 1;
+        let is_used = self.active.written > OPENING_BYTES;
+        if !(is_all_released && extends_log && is_only_segment && is_used) || self.pool.len() != 1 {
+            return Ok(false);
+        }
+
+        self.rotate(self.options.segment_bytes)?;
+        self.release_step()
+    }
+
     fn release_together(&mut self, released: Vec<SegmentIndex>) -> Result<(), AppendError> {
         let first = released[0].view.id;
         let count = released.len() as u64;
@@ -147,7 +165,8 @@ impl<D: Disk> Wal<D> {
 
         // A lease is a weak reference to a memory map, and shows whether readers still use the map.
         let leases = released.view.release();
-        let has_no_readers = leases.iter().all(|lease| lease.strong_count() == 0);
+        let may_have_earlier_readers = self.readers_lock.has_earlier_readers && id <= self.last_inherited;
+        let has_no_readers = !may_have_earlier_readers && leases.iter().all(|lease| lease.strong_count() == 0);
         // The fence makes all reads through the dropped memory maps happen before any write into
         // the recycled file.
         fence(Ordering::Acquire);
@@ -217,7 +236,7 @@ impl<D: Disk> Wal<D> {
             let direct = self.disk.open(&segment_name(id), Some(WriteMode::Direct));
             (direct.map_err(Failure::at("open", id, 0))?, mirror.view(), Some(mirror))
         } else {
-            let map = file.map(capacity).map_err(Failure::at("map", id, 0))?;
+            let map = self.shared.maps().map(&file, capacity, &[]).map_err(Failure::at("map", id, 0))?;
             (file, map, None)
         };
         let view = Arc::new(View::new(id, salt, capacity, OPENING_BYTES, self.shared.maps()));

@@ -374,7 +374,7 @@ pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Re
     disk.sync_subdir(quarantine)
 }
 
-fn copy_range<F: DiskFile>(source: &F, copy: &F, from: u64, to: u64) -> io::Result<()> {
+pub(crate) fn copy_range<F: DiskFile>(source: &F, copy: &F, from: u64, to: u64) -> io::Result<()> {
     let mut buffer = vec![0; STEP_BYTES.min((to - from) as usize)];
     let mut next = from;
     while next < to {

@@ -82,7 +82,7 @@ impl ScrubPosition {
     /// The start of the segment after `segment`, to continue after [`ScrubError::Io`].
     #[must_use]
     pub fn after(segment: SegmentId) -> ScrubPosition {
-        ScrubPosition { segment: segment.0 + 1, inside: None }
+        ScrubPosition { segment: segment.0.saturating_add(1), inside: None }
     }
 }
 

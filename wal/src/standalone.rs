@@ -8,8 +8,10 @@ use std::path::Path;
 
 use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, MAX_RECORD_BYTES};
 
+use crate::create::has_lost_its_segments;
 use crate::disk::{Disk, RealDisk};
-use crate::error::{AppendError, CreateError, OpenError};
+use crate::error::{AppendError, CreateError, OpenError, SegmentId};
+use crate::limits::check_numbers;
 use crate::log::Wal;
 use crate::types::{Identity, Options};
 
@@ -19,32 +21,45 @@ const STANDALONE: Identity = Identity { cluster: u128::from_be_bytes(*b"a standa
 
 impl Wal<RealDisk> {
     /// Opens and recovers the standalone log in `dir`, or creates one if `dir` is empty or missing.
-    /// The parent of `dir` must exist.
+    /// The parent of `dir` must exist. [`Wal::recovery`] tells what the recovery has cut.
     ///
     /// To tell several logs apart, give each its own [`Options::expect_cluster`]. A new log gets
     /// that id, and a log with another id is refused.
     ///
     /// # Errors
-    /// As [`Wal::open`], with [`OpenError::WrongCluster`] for the directory of a graven node.
-    /// [`OpenError::Create`] if a new log cannot be created.
-    pub fn open_or_create(dir: impl AsRef<Path>, mut options: Options) -> Result<Wal<RealDisk>, OpenError> {
-        let disk = RealDisk::open(dir.as_ref());
-        let identity = Identity {
-            cluster: *options.expect_cluster.get_or_insert(STANDALONE.cluster),
-            node: *options.expect_node.get_or_insert(STANDALONE.node),
-            ..STANDALONE
-        };
-
-        match Wal::open(disk.clone(), options.clone()) {
-            Err(OpenError::Missing | OpenError::Empty) => {}
-            opened => return opened.map(|(wal, _)| wal),
-        }
-
-        create_directory(disk.path())
-            .map_err(|cause| OpenError::Create(CreateError::Io { operation: "create the log", cause }))?;
-        Wal::create(disk.clone(), identity, options.clone(), &[]).map_err(OpenError::Create)?;
-        Wal::open(disk, options).map(|(wal, _)| wal)
+    /// As [`Wal::open`], with [`OpenError::WrongCluster`] for the directory of a graven node or of
+    /// a journal. [`OpenError::Create`] if a new log cannot be created.
+    pub fn open_or_create(dir: impl AsRef<Path>, options: Options) -> Result<Wal<RealDisk>, OpenError> {
+        let dir = dir.as_ref();
+        open_or_create(RealDisk::open(dir), STANDALONE, options, || create_directory(dir))
     }
+}
+
+/// Opens the log on `disk`, or else calls `create_directory` and creates a log. The ids in
+/// `options` override those of `default`.
+pub(crate) fn open_or_create<D: Disk>(
+    disk: D,
+    default: Identity,
+    mut options: Options,
+    create_directory: impl FnOnce() -> io::Result<()>,
+) -> Result<Wal<D>, OpenError> {
+    let identity = Identity {
+        cluster: *options.expect_cluster.get_or_insert(default.cluster),
+        node: *options.expect_node.get_or_insert(default.node),
+        ..default
+    };
+
+    match Wal::open(disk.clone(), options.clone()) {
+        Err(OpenError::Empty | OpenError::NotALog { .. }) if has_lost_its_segments(&disk) => {
+            return Err(OpenError::MissingSegment { segment: SegmentId(1), first_index: 1 });
+        }
+        Err(OpenError::Missing | OpenError::Empty) => {}
+        opened => return opened.map(|(wal, _)| wal),
+    }
+
+    create_directory().map_err(|cause| OpenError::Create(CreateError::Io { operation: "create the log", cause }))?;
+    Wal::create(disk.clone(), identity, options.clone(), &[]).map_err(OpenError::Create)?;
+    Wal::open(disk, options).map(|(wal, _)| wal)
 }
 
 impl<D: Disk> Wal<D> {
@@ -54,14 +69,15 @@ impl<D: Disk> Wal<D> {
     /// [`Wal::sync`]; a crash before that leaves it whole or absent.
     ///
     /// # Errors
-    /// [`AppendError::TooLarge`] or [`AppendError::DiskFull`], and nothing was written.
-    /// [`AppendError::Closed`] after a disk error.
+    /// [`AppendError::Closed`] after a disk error. After any other error, such as
+    /// [`AppendError::TooLarge`] or [`AppendError::DiskFull`], nothing was written.
     pub fn append_bytes(&mut self, bytes: &[u8]) -> Result<u64, AppendError> {
         let mut builder = GroupBuilder::new();
         builder.push(&[], bytes).map_err(|_| AppendError::TooLarge { size: bytes.len(), limit: MAX_RECORD_BYTES })?;
         let group = builder.finish(GroupHeaderSpec::default());
 
         let tail = self.tail();
+        check_numbers(tail.index + 1, tail.next_offset + 1)?;
         let spec = HeaderSpec {
             kind: Kind::Records,
             term: tail.term.max(1),
@@ -75,7 +91,8 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-fn create_directory(dir: &Path) -> io::Result<()> {
+/// Durably creates `dir`, unless it exists.
+pub(crate) fn create_directory(dir: &Path) -> io::Result<()> {
     match std::fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}

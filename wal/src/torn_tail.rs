@@ -47,6 +47,14 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
     Ok(())
 }
 
+/// Durably removes the file that collects torn writes, unless it holds one.
+pub(crate) fn remove_if_unused<D: Disk>(disk: &D) -> io::Result<()> {
+    match disk.open(CUT_AREA, None) {
+        Ok(area) if used(&area)? == 0 => disk.remove_unfinished(CUT_AREA),
+        _ => Ok(()),
+    }
+}
+
 /// Durably saves a copy of the torn write at `from..to` of a segment, before recovery truncates
 /// those bytes.
 pub(crate) fn save<D: Disk>(

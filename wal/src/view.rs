@@ -13,11 +13,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use bytes::Bytes;
 
-use crate::disk::{DiskMap, Lease, is_unreadable};
+use crate::borrow::{BorrowPermit, ReadersLock};
+use crate::disk::{DiskFile, DiskMap, Lease, is_unreadable};
 use crate::error::{Damage, ReadError, SegmentId};
 use crate::scrub::Files;
 
@@ -52,6 +53,8 @@ struct OpenMap {
     current: Option<Arc<dyn DiskMap>>,
     /// Weak references to closed maps of this segment that readers may still borrow from.
     borrowed: Vec<Lease>,
+    /// Whether the segment has left the index, so that its name may belong to another file.
+    is_released: bool,
 }
 
 /// Cache that limits how many sealed segments are mapped at once.
@@ -59,11 +62,50 @@ pub(crate) struct Maps {
     files: Box<dyn Files>,
     /// The mapped segments, in the order in which they were mapped.
     open: Mutex<VecDeque<Weak<View>>>,
+    /// Unset during recovery, and dead once the writer is dropped. New maps then return copies.
+    writer: OnceLock<Weak<ReadersLock>>,
 }
 
 impl Maps {
     pub(crate) fn new(files: Box<dyn Files>) -> Arc<Maps> {
-        Arc::new(Maps { files, open: Mutex::default() })
+        Arc::new(Maps { files, open: Mutex::default(), writer: OnceLock::new() })
+    }
+
+    /// Lets readers borrow from new maps for as long as the writer keeps `lock`.
+    pub(crate) fn allow_borrowing(&self, lock: &Arc<ReadersLock>) {
+        self.writer.get_or_init(|| Arc::downgrade(lock));
+
+        let copying = std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
+        for view in copying.iter().filter_map(Weak::upgrade) {
+            view.close_map();
+        }
+    }
+
+    /// Maps a segment's file. `borrowed` has the earlier maps of that file.
+    pub(crate) fn map(&self, file: &dyn DiskFile, len: u64, borrowed: &[Lease]) -> io::Result<Arc<dyn DiskMap>> {
+        // If the writer is alive now, no later opening can have reused the file before it was
+        // opened.
+        let writer = self.writer.get().and_then(Weak::upgrade);
+        match writer.and_then(|writer| writer.lock.clone()) {
+            Some(lock) => {
+                file.map_borrowed(len, BorrowPermit { lock, mapping: borrowed.iter().find_map(Weak::upgrade) })
+            }
+            None => file.map(len),
+        }
+    }
+
+    fn open_file(&self, segment: u64) -> io::Result<Box<dyn DiskFile>> {
+        self.files.open(segment).map_err(|cause| {
+            let is_closed = self.writer.get().is_some_and(|writer| writer.strong_count() == 0);
+            if is_closed && cause.kind() == io::ErrorKind::NotFound {
+                // This is no damage: a later opening may have released the segment.
+                return io::Error::new(
+                    io::ErrorKind::NotConnected,
+                    "it was deleted after this reader's log was closed",
+                );
+            }
+            cause
+        })
     }
 
     pub(crate) fn files(&self) -> &dyn Files {
@@ -116,7 +158,7 @@ impl View {
         if let Some(closed) = closed {
             let lease = closed.lease();
             drop(closed);
-            if lease.strong_count() > 0 {
+            if lease.strong_count() > 0 && !open.borrowed.iter().any(|known| known.ptr_eq(&lease)) {
                 open.borrowed.push(lease);
             }
         }
@@ -129,6 +171,7 @@ impl View {
         let lease = Arc::downgrade(&view);
         drop(view);
 
+        self.lock().is_released = true;
         self.close_map();
         let mut leases = self.lock().borrowed.clone();
         match Arc::into_inner(self) {
@@ -158,7 +201,13 @@ impl View {
         if let Some(map) = &open.current {
             return Ok(Arc::clone(map));
         }
-        let map = self.maps.files.open(self.id)?.map(self.capacity)?;
+
+        let file = self.maps.open_file(self.id)?;
+        let map = if open.is_released {
+            file.map(self.capacity)?
+        } else {
+            self.maps.map(&*file, self.capacity, &open.borrowed)?
+        };
         open.current = Some(Arc::clone(&map));
         drop(open);
         self.maps.note(self);

@@ -268,7 +268,7 @@ impl LogThread {
         measures.activity.begin();
         let ran = jobs::run_with(&mut self.wal, &mut self.queue, |wal| {
             let began = Instant::now();
-            let synced = wal.sync();
+            let synced = wal.sync_data();
             measures.sync_duration.record(began.elapsed());
             synced
         })?;

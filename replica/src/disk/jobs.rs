@@ -94,7 +94,7 @@ impl From<CheckpointError> for DiskError {
 /// # Errors
 /// The first disk error. The log is then closed, and none of the jobs may be reported as done.
 pub fn run<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>) -> Result<Ran, DiskError> {
-    run_with(wal, queue, Wal::sync)
+    run_with(wal, queue, Wal::sync_data)
 }
 
 /// Like [`run`], but calls `sync` for the final sync, for example to measure it.

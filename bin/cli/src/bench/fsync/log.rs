@@ -84,7 +84,7 @@ impl Target for LogTarget {
 
     fn write_synced(&mut self) -> CliResult {
         self.append()?;
-        self.wal.sync().map_err(append_failure)
+        self.wal.sync_data().map_err(append_failure)
     }
 
     /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.
