@@ -53,7 +53,7 @@ impl fmt::Display for Location {
 /// A damaged range of a segment, whose bytes differ from the bytes that were written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The segment whose file contains the damaged bytes.
+    /// The segment whose file contains the damaged bytes; 0 for the state file of a journal.
     pub segment: SegmentId,
     /// Position of the first damaged byte in the segment's file.
     pub from: u64,
@@ -79,6 +79,9 @@ impl Damage {
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if Location::of(self.segment, self.from) == Location::Directory {
+            return write!(f, "file `journal`: {}", self.what);
+        }
         write!(f, "segment {} bytes {}..{}: {}", self.segment, self.from, self.to, self.what)?;
         if self.first_index <= self.last_index {
             write!(f, " (entries {} to {})", self.first_index, self.last_index)?;

@@ -11,6 +11,7 @@ use graven_frame::{Frame, Header};
 use crate::disk::{Disk, DiskFile};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, PREFIX_BYTES, segment_name, segment_of};
+use crate::journal;
 use crate::open::{
     Surveyed, begun, check_successor, check_unlocked, identify, io_at, judge, list_segments, refuse, survey,
 };
@@ -100,6 +101,15 @@ pub struct EntryInfo {
     pub header: Header,
 }
 
+/// The owner of a log, from the headers of its segments. Works for a damaged log too.
+///
+/// # Errors
+/// If there is no log, or no header is intact.
+pub fn identity<D: Disk>(disk: &D) -> Result<Identity, OpenError> {
+    let disk = TolerantDisk::new(disk.clone());
+    identify(&survey(&disk, &list_segments(&disk)?)?, &Options::default())
+}
+
 /// Inspects a log quickly, reading the same data as recovery: all records of the last segment, but
 /// only the footers of earlier segments.
 ///
@@ -109,7 +119,7 @@ pub fn scan<D: Disk>(disk: &D) -> Result<Inspection, OpenError> {
     examine(&TolerantDisk::new(disk.clone()), false)
 }
 
-/// Reads and verifies every byte of a closed log.
+/// Reads and verifies every byte of a closed log, and the state file of a [`crate::Journal`].
 ///
 /// # Errors
 /// [`OpenError::Locked`] if the log is open, otherwise as [`scan`].
@@ -169,6 +179,13 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
         replay.check_anchored()?;
     }
     damage.extend(refused_elsewhere(disk, &damage, replay.tail.index));
+
+    // `scan` leaves the state file out, because an open journal may be changing it.
+    if deep && identity.is_journal() {
+        let loaded = journal::state::load(disk, replay.index.base, replay.tail)?;
+        damage.extend(loaded.damage);
+        replay.report.healed.extend(loaded.healed);
+    }
 
     fill_in_entries(&mut segments, &replay);
     let mut torn_bytes = 0;

@@ -15,9 +15,12 @@ mod free_space;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod housekeeping;
 mod index;
 pub mod inspect;
 mod joint_release;
+mod journal;
 mod limits;
 mod log;
 mod map;
@@ -42,6 +45,7 @@ mod types;
 mod view;
 mod walk;
 
+pub use bytes::Bytes;
 #[allow(deprecated, reason = "old names stay usable")]
 pub use deprecated::{Room, adopt, mend};
 pub use disk::{
@@ -50,6 +54,9 @@ pub use disk::{
 };
 pub use error::{AppendError, CreateError, Damage, Location, OpenError, ReadError, SegmentId};
 pub use free_space::FreeSpace;
+pub use graven_frame as frame;
+pub use graven_frame::Frame;
+pub use journal::{Items, Journal, JournalError, Pending};
 pub use log::Wal;
 pub use quota::Quota;
 pub use reader::{Age, LogReader};

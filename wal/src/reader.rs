@@ -187,6 +187,15 @@ impl LogReader {
     /// # Errors
     /// If the log does not have the entry, the entry is damaged, or it is not a single record.
     pub fn bytes(&self, index: u64) -> Result<Bytes, ReadError> {
+        let frame = self.verified_frame(index)?;
+        match frame.records().next() {
+            Some(Ok((_, record))) if frame.header().count == 1 => Ok(record.payload()),
+            _ => Err(ReadError::NotOneRecord { index }),
+        }
+    }
+
+    /// Like [`LogReader::frame`], but also verifies the body.
+    pub(crate) fn verified_frame(&self, index: u64) -> Result<Frame, ReadError> {
         let located = self.locate_near(index)?;
         let entry = walk(&located, |entry| entry.header.index >= index)?;
         let frame = frame_of(&located.source, &entry)?;
@@ -196,11 +205,7 @@ impl LogReader {
             let damage = Damage::new(located.source.view.id, range, index..=index, "frame body is damaged");
             return Err(ReadError::Damaged(damage));
         }
-
-        match frame.records().next() {
-            Some(Ok((_, record))) if frame.header().count == 1 => Ok(record.payload()),
-            _ => Err(ReadError::NotOneRecord { index }),
-        }
+        Ok(frame)
     }
 
     /// Reads only the header of an entry; cheaper than [`LogReader::frame`].
@@ -304,6 +309,22 @@ impl LogReader {
         let mut located = self.resolve(lookup, |point| point.base_offset, offset)?;
         approach(&mut located, offset, |header| header.base_offset, |point| point.base_offset);
         self.find(located, |header| header.kind == Kind::Records && header.next_offset() > offset)
+    }
+
+    /// Like [`LogReader::index_of_offset`], for a record that is known to be written.
+    pub(crate) fn index_of_record(&self, offset: u64) -> Result<u64, ReadError> {
+        self.index_of_offset(offset)?.ok_or_else(|| {
+            let last = self.last_index();
+            ReadError::NotYet { index: last + 1, last }
+        })
+    }
+
+    /// The index of the first entry in the segment that holds the record at `offset`; 0 if that
+    /// record is trimmed. Does not read the disk.
+    pub(crate) fn segment_start_of(&self, offset: u64) -> u64 {
+        let index = self.shared.read();
+        let starts = index.segments.iter().filter_map(|segment| segment.points.first());
+        starts.take_while(|start| start.base_offset <= offset).last().map_or(0, |start| start.index)
     }
 
     /// The index of the first entry with at least this timestamp; `None` if there is none.

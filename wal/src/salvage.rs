@@ -22,6 +22,8 @@ use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, Prefix, PrefixFound, RecordKind, SMALL_PAYLOAD,
     SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, extent, segment_name,
 };
+use crate::inspect;
+use crate::journal::state::{self, FILE_NAME};
 use crate::open::{
     SHORTER, Surveyed, begun, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey,
 };
@@ -94,7 +96,48 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
         work.run(&disk, &plan)?;
         plan.done = true;
     }
+
+    if plan.done || plan.reason.is_none() {
+        salvage_journal_state(&disk, consent, &mut plan)?;
+    }
     Ok(plan)
+}
+
+/// Lets a journal begin with the first item of its intact log, if its first segment or its state
+/// file is lost. In the second case its metadata becomes empty.
+fn salvage_journal_state<D: Disk>(
+    disk: &TolerantDisk<D>,
+    consent: Consent,
+    plan: &mut SalvagePlan,
+) -> Result<(), OpenError> {
+    if !inspect::identity(disk)?.is_journal() {
+        return Ok(());
+    }
+    let log = inspect::scan(disk.inner())?;
+    let loaded = state::load(disk, log.base, log.tail)?;
+    let Some(damage) = loaded.damage else { return Ok(()) };
+
+    let metadata = if loaded.state.is_some() { "keeps" } else { "loses" };
+    let front = log.base.next_offset;
+    plan.reason
+        .get_or_insert(format!("{damage}; the salvaged journal starts at item {front}, and {metadata} its metadata"));
+    let quarantine = plan.quarantine.get_or_insert(quarantine_name(disk)?);
+    if consent == Consent::DryRun {
+        return Ok(());
+    }
+
+    let replace = || {
+        disk.create_dir(quarantine)?;
+        disk.sync_dir()?;
+        match keep_file_aside(disk, quarantine, FILE_NAME) {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
+            kept => kept?,
+        }
+        state::create(disk, &state::State { front, ..loaded.state.unwrap_or_default() })
+    };
+    replace().map_err(io_at("replace the file journal in", 0, 0))?;
+    plan.done = true;
+    Ok(())
 }
 
 /// The data needed to write the truncated last segment of a salvaged log.
@@ -364,8 +407,11 @@ impl Work {
 /// Copies a segment's file to the quarantine directory, durably. If `disk` is a [`TolerantDisk`],
 /// unreadable blocks are copied as filler bytes.
 pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
-    let name = segment_name(id);
-    let source = disk.open(&name, None)?;
+    keep_file_aside(disk, quarantine, &segment_name(id))
+}
+
+fn keep_file_aside<D: Disk>(disk: &D, quarantine: &str, name: &str) -> io::Result<()> {
+    let source = disk.open(name, None)?;
     let kept_as = format!("{quarantine}/{name}");
     remove_if_there(disk, &kept_as)?;
     let copy = disk.create(&kept_as, WriteMode::Buffered)?;

@@ -16,11 +16,11 @@ use graven_replica::disk::jobs;
 use graven_replica::disk::jobs::{DiskError, DiskReport};
 use graven_replica::space::Measurement;
 use graven_replica::{DiskJob, Stages};
-use graven_wal::{Disk as _, FreeSpace, PrepareState, RealDisk, Wal};
+use graven_wal::housekeeping::Housekeeping;
+use graven_wal::{Disk as _, FreeSpace, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
 use tracing::warn;
 
-use super::freeing::Freeing;
 use super::spawn;
 use crate::background_io::LogActivity;
 use crate::context::write_times::WriteTimes;
@@ -81,19 +81,6 @@ pub struct Synced {
 /// Maximum bytes written per sync. Bounds the memory held by a batch, and how long the batch's
 /// first job waits to be reported durable.
 const BATCH_BYTES: usize = 8 << 20;
-/// If the log is idle this long after a sync, a sync-point record is written to prove that the
-/// preceding entries were durable. Until then, recovery could mistake corruption of those entries
-/// for a torn write.
-const SYNC_POINT_AFTER: Duration = Duration::from_millis(8);
-/// Bytes of segment space preallocated in one step. Small, because an arriving write has to wait
-/// until the current step is finished.
-const PREPARE_STEP_BYTES: u64 = 256 << 10;
-/// Pause between segment preallocation steps while the log is idle. It limits preallocation to 4
-/// MB/s, leaving disk and CPU to readers.
-const PREPARE_PAUSE: Duration = Duration::from_millis(64);
-/// Write batches of at least this size go into segment space that was not zeroed beforehand. That
-/// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/storage.md).
-const BULK_BYTES: usize = 64 << 10;
 /// A log segment of this size is large enough for any single entry.
 const LARGE_SEGMENT_BYTES: u64 = 17 << 20;
 /// How often the log thread checks whether a full disk has room again.
@@ -162,11 +149,8 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
         done: 0,
         full: false,
         limits_entries: false,
-        preparing: true,
-        behind_bytes: 0,
         released: None,
-        freeing: Freeing::new(Instant::now()),
-        prepared: Instant::now(),
+        housekeeping: Housekeeping::new(Instant::now()),
         slow_warned_at: None,
         next_measurement: Instant::now(),
         unmeasured_bytes: 0,
@@ -192,16 +176,10 @@ struct LogThread {
     /// the disk is nearly full. That limit follows the free space. So while this is set, this
     /// thread keeps sending reports even if it has nothing to write.
     limits_entries: bool,
-    preparing: bool,
-    /// Bytes of preallocated segment space that appends have used up, and that have not been
-    /// preallocated again yet.
-    behind_bytes: u64,
     /// If set, the entries up to this index are no longer needed, and some of their segment files
     /// have yet to be deleted.
     released: Option<Index>,
-    freeing: Freeing<<RealDisk as graven_wal::Disk>::File>,
-    /// Time of the last preallocation step.
-    prepared: Instant,
+    housekeeping: Housekeeping<RealDisk>,
     /// When the last warning about a slow disk was printed.
     slow_warned_at: Option<Instant>,
     next_measurement: Instant,
@@ -235,7 +213,7 @@ impl LogThread {
 
             // Check here whether a full disk has free space again. The thread also checks this when
             // idle, but under steady load it may never be idle.
-            if self.full && self.prepared.elapsed() >= FULL_RETRY {
+            if self.full && self.housekeeping.prepared_at().elapsed() >= FULL_RETRY {
                 self.prepare()?;
             }
 
@@ -247,15 +225,12 @@ impl LogThread {
                 if reports.blocking_send(report).is_err() {
                     return Ok(());
                 }
-                self.freeing.note_append(appended as u64, Instant::now());
+                self.housekeeping.note_write(&self.wal, appended as u64, Instant::now());
                 self.unmeasured_bytes += appended as u64;
-                self.keep_ahead(appended)?;
             }
 
             self.free_space()?;
-            // Preallocate as much segment space as was just appended. The thread also preallocates
-            // when idle, but under steady load it may never be idle.
-            while self.preparing && self.behind_bytes >= PREPARE_STEP_BYTES {
+            while self.housekeeping.is_behind() {
                 self.prepare()?;
             }
         }
@@ -328,31 +303,27 @@ impl LogThread {
     /// Deletes at most one trimmed log segment per call. Each deletion costs a directory sync, and
     /// one trim may release a thousand segment files.
     fn free_space(&mut self) -> Result<(), DiskError> {
-        if self.freeing.due().is_none() && self.released.is_some() {
+        if !self.housekeeping.is_freeing() && self.released.is_some() {
             let file = jobs::let_go_step_open(&mut self.wal, &mut self.released)?;
-            self.freeing.begin(file, Instant::now());
+            self.housekeeping.begin_freeing(file, Instant::now());
         }
-        if self.freeing.due().is_some() {
-            self.freeing.step(Instant::now(), self.full || self.is_low);
+
+        if self.full || self.is_low {
+            self.housekeeping.free_at_once();
+        } else if self.housekeeping.is_freeing() {
+            self.housekeeping.free_step(Instant::now());
         }
         Ok(())
     }
 
     fn pause(&self) -> Duration {
-        if let Some(due) = self.freeing.due() {
-            due.saturating_duration_since(Instant::now())
-        } else if self.released.is_some() {
+        if self.released.is_some() && !self.housekeeping.is_freeing() {
             Duration::ZERO
         } else if self.full {
             FULL_RETRY
-        } else if self.wal.sync_point_due() {
-            SYNC_POINT_AFTER
-        } else if self.preparing {
-            PREPARE_PAUSE
-        } else if self.is_low {
-            MEASURE_EVERY
         } else {
-            IDLE
+            let longest = if self.is_low { MEASURE_EVERY } else { IDLE };
+            self.housekeeping.pause(&self.wal, Instant::now()).unwrap_or(longest)
         }
     }
 
@@ -395,36 +366,16 @@ impl LogThread {
             self.released = Some(Index::ZERO);
         }
 
-        // While files are being deleted, the main loop calls this function without waiting for the
-        // log to be idle. A sync point is meant for an idle log, so check the time of the last
-        // append.
-        let is_deleting = self.released.is_some() || self.freeing.due().is_some();
-        if self.wal.sync_point_due() && (!is_deleting || self.freeing.quiet_for(Instant::now()) >= SYNC_POINT_AFTER) {
-            let began = Instant::now();
-            self.wal.write_sync_point()?;
-            self.note_slow(began.elapsed());
-            return Ok(());
-        }
-        if is_deleting { Ok(()) } else { self.prepare() }
-    }
-
-    fn prepare(&mut self) -> Result<(), DiskError> {
-        self.prepared = Instant::now();
-        self.behind_bytes = self.behind_bytes.saturating_sub(PREPARE_STEP_BYTES);
-        self.preparing = matches!(self.wal.prepare(PREPARE_STEP_BYTES)?, PrepareState::More);
-        self.note_slow(self.prepared.elapsed());
+        let began = Instant::now();
+        self.housekeeping.on_idle(&mut self.wal, began)?;
+        self.note_slow(began.elapsed());
         Ok(())
     }
 
-    /// Preallocates segment space after a write of `appended` bytes. After a small write, the
-    /// preallocation is only scheduled.
-    fn keep_ahead(&mut self, appended: usize) -> Result<(), DiskError> {
-        self.preparing |= appended > 0;
-        if appended < BULK_BYTES {
-            self.behind_bytes += appended as u64;
-        } else if self.wal.wants_space() {
-            self.prepare()?;
-        }
+    fn prepare(&mut self) -> Result<(), DiskError> {
+        let began = Instant::now();
+        self.housekeeping.prepare(&mut self.wal, began)?;
+        self.note_slow(began.elapsed());
         Ok(())
     }
 

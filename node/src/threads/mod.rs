@@ -16,7 +16,6 @@
 pub(crate) mod archive;
 mod archive_surveys;
 pub(crate) mod bucket;
-mod freeing;
 pub(crate) mod load;
 pub(crate) mod log;
 mod peer_watch;

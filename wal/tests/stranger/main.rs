@@ -6,6 +6,10 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod hooked_disk;
+mod journal;
+mod journal_cases;
+mod journal_crashes;
 mod log;
 mod process;
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use graven_wal::DiskFile;
+use crate::disk::DiskFile;
 
 const STEP_BYTES: u64 = 1 << 20;
 /// Pause between two steps of freeing a deleted segment. Each step frees [`STEP_BYTES`], plus as
@@ -59,10 +59,14 @@ impl<F: DiskFile> Freeing<F> {
         self.file.as_ref().map(|_| self.next_step.min(self.busy_until))
     }
 
+    pub(super) fn finish(&mut self) {
+        self.file = None;
+    }
+
     /// Frees the next part of the deleted file, if a step is due. Frees the whole file if the log
-    /// is idle or `is_full` reports a full disk.
-    pub(super) fn step(&mut self, now: Instant, is_full: bool) {
-        if is_full || now >= self.busy_until {
+    /// is idle.
+    pub(super) fn step(&mut self, now: Instant) {
+        if now >= self.busy_until {
             self.file = None;
         }
         let Some((file, len)) = self.file.as_mut().filter(|_| now >= self.next_step) else { return };
@@ -79,9 +83,8 @@ impl<F: DiskFile> Freeing<F> {
 
 #[cfg(test)]
 mod tests {
-    use graven_wal::{Disk, RealDisk, WriteMode};
-
     use super::*;
+    use crate::disk::{Disk, RealDisk, WriteMode};
 
     #[test]
     fn space_is_freed_in_steps_that_keep_up_with_appends_and_at_once_without_them() {
@@ -94,7 +97,7 @@ mod tests {
         freeing.begin(Some(file), now);
         freeing.note_append(2 * STEP_BYTES, now);
         let mut left_at = |after| {
-            freeing.step(now + after, false);
+            freeing.step(now + after);
             freeing.file.as_ref().map(|(file, _)| file.len().expect("a length") / STEP_BYTES)
         };
         let times = [Duration::ZERO, STEP_PAUSE / 2, STEP_PAUSE, IDLE_AFTER];
