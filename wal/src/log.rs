@@ -601,11 +601,16 @@ impl<D: Disk> Wal<D> {
     /// rotation for each new segment.
     fn admit(&mut self, frames: &[Frame]) -> Result<Vec<Rotation>, AppendError> {
         let has_client_data = frames.iter().any(|frame| !frame.header().kind.may_use_reserve());
+        // Client data must leave one spare segment, as the reserve for a full disk.
+        self.allocate_for(frames, usize::from(has_client_data))
+    }
+
+    /// Allocates the segments that `frames` need and, if they need any, `spare` more.
+    pub(crate) fn allocate_for(&mut self, frames: &[Frame], spare: usize) -> Result<Vec<Rotation>, AppendError> {
         let rotations = self.fill().plan(frames, self.options.segment_bytes);
         if !rotations.is_empty() {
             let capacities: Vec<u64> = rotations.iter().map(|rotation| rotation.capacity).collect();
-            // Client data must leave one spare segment, as the reserve for a full disk.
-            self.ensure(&capacities, usize::from(has_client_data))?;
+            self.ensure(&capacities, spare)?;
         }
         Ok(rotations)
     }

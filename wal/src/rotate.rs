@@ -124,14 +124,14 @@ impl<D: Disk> Wal<D> {
     pub(crate) fn maybe_release_active(&mut self, frames: &[Frame]) -> Result<bool, AppendError> {
         let is_all_released = self.release_to > self.tail.index;
         let extends_log = frames.first().is_some_and(|first| first.header().index > self.tail.index);
-        let is_only_segment = self.shared.read().segments.len() == 1;
         let is_used = self.active.written > OPENING_BYTES;
-        if !(is_all_released && extends_log && is_only_segment && is_used) || self.pool.len() != 1 {
+        if !(is_all_released && extends_log && is_used) || self.is_releasing() || !self.has_reserve() {
             return Ok(false);
         }
 
         self.rotate(self.options.segment_bytes)?;
-        self.release_step()
+        while self.release_step()? {}
+        Ok(true)
     }
 
     fn release_together(&mut self, released: Vec<SegmentIndex>) -> Result<(), AppendError> {

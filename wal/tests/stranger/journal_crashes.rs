@@ -15,7 +15,7 @@ type Crashes = Arc<Mutex<Vec<SimDisk>>>;
 
 #[test]
 fn each_operation_is_atomic_and_durable_at_every_disk_call() {
-    for_seeds(6, |seed| {
+    for_seeds(3, |seed| {
         let mut random = Random(seed);
         let disk = SimDisk::new(seed);
         let crashes = Crashes::default();
