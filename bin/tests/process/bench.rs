@@ -64,6 +64,20 @@ fn rows<'a>(report: &'a Value, list: &str, method: &str, prepared: &str) -> Vec<
 }
 
 #[test]
+fn fsync_measures_group_commit_for_1_to_64_writers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let report = run(fsync(dir.path(), &["--json"])).expect(0).json();
+
+    let rows = report["group_commit"].as_array().expect("rows");
+    assert_eq!(Vec::from_iter(rows.iter().filter_map(|row| row["writers"].as_u64())), [1, 2, 4, 8, 16, 32, 64]);
+    for row in rows {
+        let [writers, _, per_sync, p50, p99] =
+            positive(row, ["writers", "appends_per_second", "appends_per_sync", "p50_us", "p99_us"]);
+        assert!(per_sync <= writers && p50 <= p99, "{row}");
+    }
+}
+
+#[test]
 fn append_never_reports_more_than_its_rate() {
     let report = measured("append --dev --batch 2 --rate 300 --seconds 2");
 

@@ -14,6 +14,7 @@ use clap::Args;
 use graven_net::task;
 use graven_wal::{Disk, RealDisk, SyncMethod};
 
+use self::group_commit::GroupCommit;
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, interrupted};
 use self::place::Place;
@@ -29,6 +30,7 @@ use crate::progress::Progress;
 use crate::scratch::Scratch;
 use crate::{Global, context, out};
 
+mod group_commit;
 mod log;
 mod measure;
 mod place;
@@ -40,7 +42,7 @@ mod verdict;
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, and group commit with 1 to 64 writers, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -77,6 +79,8 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 const LOG_SEGMENTS: u64 = 6;
 /// Duration of a run without `--full`, including the preparation and removal of files.
 const QUICK: Duration = Duration::from_secs(16);
+/// The part of [`QUICK`] that measures group commit.
+const QUICK_GROUP_COMMIT: Duration = Duration::from_millis(2100);
 /// Length of a time slice with `--writers`.
 const SLICE: Duration = Duration::from_millis(100);
 
@@ -185,7 +189,7 @@ impl Session {
             size,
             segment_bytes: segment_bytes(size),
             each: Duration::from_secs_f64(bench.seconds),
-            deadline: Instant::now() + QUICK,
+            deadline: Instant::now() + (QUICK - QUICK_GROUP_COMMIT),
             warnings,
             stop,
             plan,
@@ -198,7 +202,13 @@ impl Session {
     fn measure(mut self) -> CliResult<Report> {
         if let Some(writers) = self.writers {
             let raw = self.together(writers)?;
-            return Ok(Report { place: self.place, warnings: self.warnings, raw, wal: Vec::new() });
+            return Ok(Report {
+                place: self.place,
+                warnings: self.warnings,
+                raw,
+                wal: Vec::new(),
+                group_commit: Vec::new(),
+            });
         }
 
         let mut results = Vec::new();
@@ -215,7 +225,16 @@ impl Session {
             raw.push(result.raw);
         }
         self.warn_too_fast(&raw);
-        Ok(Report { place: self.place, warnings: self.warnings, raw, wal })
+
+        let group_commit = self.group_commit()?;
+        Ok(Report { place: self.place, warnings: self.warnings, raw, wal, group_commit })
+    }
+
+    fn group_commit(&self) -> CliResult<Vec<GroupCommit>> {
+        self.progress.show(u64::from(self.weight), format_args!("group commit"));
+        let quick = QUICK_GROUP_COMMIT / group_commit::WRITERS.len() as u32;
+        let time = if self.full { self.each } else { self.each.min(quick) };
+        group_commit::measure(&self.subdirectory("journal")?, self.segment_bytes, time, &self.stop)
     }
 
     /// Measures `cases` at each batch size, interleaved in short time slices.

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::group_commit::{self, GroupCommit};
 use super::measure::Figures;
 use super::place::Place;
 use super::raw::{Method, Prepared};
@@ -14,6 +15,7 @@ pub(super) struct Report {
     pub(super) warnings: Vec<String>,
     pub(super) raw: Vec<Row>,
     pub(super) wal: Vec<Pair>,
+    pub(super) group_commit: Vec<GroupCommit>,
 }
 
 /// The results for one combination of sync method, initial file state and batch size.
@@ -102,6 +104,7 @@ impl Report {
             "warnings": self.warnings,
             "raw": self.raw.iter().map(Row::json).collect::<Vec<_>>(),
             "wal": wal.collect::<Vec<_>>(),
+            "group_commit": self.group_commit.iter().map(GroupCommit::json).collect::<Vec<_>>(),
             "verdict": self.verdict().map(|verdict| verdict.json()),
         })
     }
@@ -129,6 +132,9 @@ impl Report {
             });
             let head = [&HEAD[..1], &["WAL.SYNC"], &HEAD[1..], &["RAW SYNCS/S", "SHARE"]].concat();
             text.push_str(&table(&head, 3.., rows));
+        }
+        if !self.group_commit.is_empty() {
+            text.push_str(&group_commit::text(&self.group_commit));
         }
 
         text.push_str(
@@ -185,6 +191,7 @@ SYNCS/S      batches a second, one after the other; MB/S is the same in bytes
 SPREAD       how much SYNCS/S varies between rounds: the range of their middle half
 P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
 RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that
+WRITERS      threads that each wait until one append is synced before they make the next
 ";
 
 /// Returns the histogram column for a duration. The scale is logarithmic: the upper bound of column

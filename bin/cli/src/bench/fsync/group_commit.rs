@@ -1,0 +1,132 @@
+//! The part of the fsync benchmark that measures group commit: threads that append to one journal,
+//! and each wait for the sync of one item before they append the next.
+
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use graven_wal::{Journal, JournalError, Options};
+use serde_json::{Value, json};
+
+use super::measure::Stop;
+use super::show::rounded;
+use crate::bench::latencies::Latencies;
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::out::table;
+
+pub(super) const WRITERS: [u32; 7] = [1, 2, 4, 8, 16, 32, 64];
+const ITEM: [u8; 256] = [0xa5; 256];
+
+/// The result for one number of writers.
+pub(super) struct GroupCommit {
+    writers: u32,
+    appends_per_second: f64,
+    appends_per_sync: f64,
+    latencies: Latencies,
+}
+
+/// Measures each number of [`WRITERS`] for `time`, in a new journal in `dir`.
+pub(super) fn measure(dir: &Path, segment_bytes: u64, time: Duration, stop: &Stop) -> CliResult<Vec<GroupCommit>> {
+    let journal = Journal::open(dir, Options { segment_bytes, ..Options::default() }).map_err(failure)?;
+    let load = Load { journal, items_per_trim: segment_bytes / 2 / ITEM.len() as u64, time, stop };
+    WRITERS.into_iter().map(|writers| load.run(writers)).collect()
+}
+
+struct Load<'a> {
+    journal: Journal,
+    /// The journal is trimmed after this many items, so that it stays within a few segments.
+    items_per_trim: u64,
+    time: Duration,
+    stop: &'a Stop,
+}
+
+impl Load<'_> {
+    fn run(&self, writers: u32) -> CliResult<GroupCommit> {
+        let mut of_each = (0..writers).map(|_| Latencies::new()).collect::<CliResult<Vec<_>>>()?;
+        let syncs_before = self.journal.stats().syncs;
+        let began = OnceLock::new();
+
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for latencies in &mut of_each {
+                threads.push(std::thread::Builder::new().spawn_scoped(scope, || self.write(*began.wait(), latencies)));
+            }
+            began.get_or_init(Instant::now);
+
+            threads.into_iter().try_for_each(|thread| {
+                let thread = thread.map_err(|error| Failure::io("start a writer", &error))?;
+                thread.join().map_err(|_| Failure::internal("the thread of a writer panicked"))?
+            })
+        })?;
+        let seconds = began.wait().elapsed().as_secs_f64();
+        let syncs = self.journal.stats().syncs - syncs_before;
+
+        let mut latencies = Latencies::new()?;
+        for of_one in &of_each {
+            latencies.add(of_one);
+        }
+        let appends = latencies.count() as f64;
+        Ok(GroupCommit {
+            writers,
+            appends_per_second: appends / seconds,
+            appends_per_sync: appends / syncs as f64,
+            latencies,
+        })
+    }
+
+    /// Appends until the time is over, and at least once.
+    fn write(&self, began: Instant, latencies: &mut Latencies) -> CliResult {
+        loop {
+            self.stop.check()?;
+            let called = Instant::now();
+            let number = self.journal.append(ITEM).map_err(failure)?;
+            latencies.record(called.elapsed());
+
+            if number.is_multiple_of(self.items_per_trim) {
+                self.journal.trim_before(number).map_err(failure)?;
+            }
+            if began.elapsed() >= self.time {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl GroupCommit {
+    pub(super) fn json(&self) -> Value {
+        let mut row = json!({
+            "writers": self.writers,
+            "item_bytes": ITEM.len(),
+            "appends_per_second": rounded(self.appends_per_second, 10.0),
+            "appends_per_sync": rounded(self.appends_per_sync, 100.0),
+        });
+        self.latencies.add_to(&mut row);
+        row
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.writers.to_string(),
+            format!("{:.0}", self.appends_per_second),
+            self.latencies.quantile_us(0.5).to_string(),
+            self.latencies.quantile_us(0.99).to_string(),
+            format!("{:.1}", self.appends_per_sync),
+        ]
+    }
+}
+
+pub(super) fn text(rows: &[GroupCommit]) -> String {
+    let table =
+        table(&["WRITERS", "APPENDS/S", "P50", "P99", "APPENDS/SYNC"], 0.., rows.iter().map(GroupCommit::cells));
+    format!(
+        "\ngroup commit: concurrent writers of {} bytes share the syncs of one log (fdatasync)\n{table}",
+        ITEM.len()
+    )
+}
+
+fn failure(error: JournalError) -> Failure {
+    match error {
+        JournalError::DiskFull { .. } => Failure::new(ErrorCode::DiskFull, error.to_string()),
+        _ => Failure::internal(error),
+    }
+}
