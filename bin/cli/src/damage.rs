@@ -15,7 +15,7 @@ use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
 use graven_wal::inspect::{self, EntryInfo, Inspection};
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
-use graven_wal::{Disk, LogBase, OpenError, SegmentId};
+use graven_wal::{Disk, LogBase, OpenError, RealDisk, SegmentId};
 
 /// What [`check`] found in a data directory.
 #[derive(Debug)]
@@ -183,10 +183,18 @@ impl Flaw {
 
 /// The sentence that tells the user how to repair a damaged log in `dir`.
 pub(crate) fn next_step(dir: &Path) -> String {
+    if is_journal(&RealDisk::open(dir)) {
+        return format!("restore the journal from a copy, or see what `graven wal repair {}` can keep", dir.display());
+    }
     format!(
         "`graven start` fetches what is missing from the other nodes; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
         dir.display()
     )
+}
+
+/// Whether the directory holds a program's journal, which has none of a node's other files.
+fn is_journal(disk: &impl Disk) -> bool {
+    inspect::identity(disk).is_ok_and(|identity| identity.is_journal())
 }
 
 /// Reads the whole directory without changing it. `open` opens the directory, once for each pass
@@ -205,6 +213,10 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
         Err(cause) if cause.is_damage() => (None, Some(cause)),
         Err(cause) => return Err(cause.into()),
     };
+    if is_journal(&disk) {
+        return Ok(Checked { log, snapshots: 0, flaws: Vec::from_iter(cause.map(Flaw::Log)) });
+    }
+
     let begins = log.as_ref().map(|log| log.base.index);
     let due = origin.map(|origin| origin.index);
     let cause = cause.or_else(|| lost_beginning(log.as_ref()?, due?));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use graven_wal::{Journal, Options};
 use serde_json::Value;
 
 use crate::common::{Dev, Done, run, wait_for};
@@ -248,4 +249,26 @@ fn a_directory_without_a_log_is_a_usage_error() {
         wal(&[command], temp.path()).expect(2);
         assert_eq!(fs::read_dir(temp.path()).expect("list").count(), 0, "{command} makes nothing");
     }
+}
+
+#[test]
+fn verify_and_repair_work_on_a_trimmed_journal() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
+    let open = || Journal::open(dir, Options { segment_bytes: 16 << 10, ..Options::default() }).expect("opens");
+    let journal = open();
+    journal.append_batch((0..100).map(|fill| [fill; 1000])).expect("appends");
+    journal.trim_before(50).expect("trims");
+    journal.truncate_from(90).expect("truncates");
+    journal.close().expect("closes");
+    wal(&["verify"], dir).expect(0);
+
+    fs::write(dir.join("journal"), "rot").expect("writes");
+    let damaged = wal(&["verify"], dir).expect(6);
+    assert!(damaged.text().contains("file `journal`"), "{}", damaged.text());
+
+    wal(&["repair"], dir).expect(6);
+    wal(&["repair", "--accept-data-loss"], dir).expect(0);
+    wal(&["verify"], dir).expect(0);
+    assert_eq!(open().range().end, 90);
 }
