@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use graven_frame::{Body, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, combine_crc};
 use graven_wal::sim::SimDisk;
-use graven_wal::{Disk, DiskFile, HardState, Identity, LogBase, Options, RealDisk, Wal, inspect};
+use graven_wal::{Disk, DiskFile, HardState, Identity, Journal, LogBase, Options, RealDisk, Wal, inspect};
 
 const IDENTITY: Identity = Identity { cluster: 0x6772_6176_656e, node: 3, incarnation: 0x676f_6c64_656e };
 /// Seed of the simulated disk, which determines the salts.
@@ -214,4 +214,31 @@ fn writing_the_same_again_gives_the_same_bytes() {
         assert_eq!(differs, None, "{name}: first different byte");
         assert_eq!(made.len(), golden.len(), "{name}");
     }
+}
+
+/// The golden journal has a reset, a batch of several entries, a trim, a truncation and metadata.
+/// `GRAVEN_WRITE_GOLDEN_JOURNAL=<directory>` writes one for a new version.
+#[test]
+fn the_golden_journal_opens_and_its_state_file_is_written_alike() {
+    let item = |number: u64| vec![number as u8; 1000];
+    let new = tempfile::tempdir().expect("a directory");
+    let new_dir = std::env::var_os("GRAVEN_WRITE_GOLDEN_JOURNAL").map_or_else(|| new.path().into(), PathBuf::from);
+    let journal = Journal::open(&new_dir, options()).expect("creates");
+    journal.reset(100).expect("resets");
+    journal.append_batch((100..120).map(item)).expect("appends");
+    journal.trim_before(103).expect("trims");
+    journal.truncate_from(118).expect("truncates");
+    journal.set_metadata("vote").expect("stores");
+    journal.close().expect("closes");
+
+    let disk = SimDisk::new(SEED);
+    for file in std::fs::read_dir(golden("journal-v1")).expect("lists").flatten() {
+        disk.edit(&file.file_name().to_string_lossy(), |bytes| *bytes = std::fs::read(file.path()).expect("reads"));
+    }
+    assert!(disk.bytes_of("journal") == std::fs::read(new_dir.join("journal")).ok());
+
+    let journal = Journal::open_on(disk, "golden", options()).expect("opens");
+    assert_eq!(journal.range(), 103..118);
+    assert_eq!(journal.metadata(), "vote");
+    assert!(journal.iter(103).map(|item| item.expect("reads").1).eq((103..118).map(item)));
 }
