@@ -283,6 +283,11 @@ pub trait DiskMap: Send + Sync + 'static {
     /// Whether all bytes borrowed from this memory map have been dropped. The caller must own the
     /// only reference to the map.
     fn is_unborrowed(&mut self) -> bool;
+
+    #[doc(hidden)]
+    fn read_unmapped(&self, _from: u64, _to: u64, _: Sealed) -> Option<io::Result<Bytes>> {
+        None
+    }
 }
 
 /// A weak reference to a memory map. Its strong count drops to zero once no reader can access the

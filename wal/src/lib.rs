@@ -26,6 +26,7 @@ mod log;
 mod map;
 mod open;
 mod pool;
+mod probe;
 mod quota;
 #[doc(hidden)]
 pub mod raw;

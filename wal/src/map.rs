@@ -28,7 +28,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::borrow::BorrowPermit;
+use crate::borrow::{BorrowPermit, Sealed};
 use crate::disk::{DiskMap, Lease, RealLock};
 
 /// Mapped memory, shared by all bytes that borrow from it.
@@ -281,6 +281,12 @@ impl DiskMap for FileMap {
         // above), so no write changes these bytes now; `into` is borrowed mutably and cannot
         // overlap a read-only mapping.
         unsafe { std::ptr::copy_nonoverlapping(self.raw.as_ptr().add(at as usize), into.as_mut_ptr(), into.len()) };
+    }
+
+    fn read_unmapped(&self, from: u64, to: u64, _: Sealed) -> Option<io::Result<Bytes>> {
+        let file = self.file.as_ref()?;
+        let mut bytes = vec![0; (to - from) as usize];
+        Some(file.read_exact_at(&mut bytes, from).map(|()| bytes.into()))
     }
 
     fn populate(&self, from: u64, to: u64) {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use bytes::Bytes;
 
-use crate::borrow::{BorrowPermit, ReadersLock};
+use crate::borrow::{BorrowPermit, ReadersLock, Sealed};
 use crate::disk::{DiskFile, DiskMap, Lease, is_unreadable};
 use crate::error::{Damage, ReadError, SegmentId};
 use crate::scrub::Files;
@@ -263,6 +263,11 @@ impl Source {
     pub(crate) fn slice(&self, from: u64, to: u64) -> io::Result<Bytes> {
         self.ensure(from, to)?;
         Ok(self.map.slice(from, to, self.written))
+    }
+
+    /// The bytes `from..to`, without mapping their pages if possible.
+    pub(crate) fn read(&self, from: u64, to: u64) -> io::Result<Bytes> {
+        self.map.read_unmapped(from, to, Sealed).unwrap_or_else(|| self.slice(from, to))
     }
 
     /// Copies bytes from `at`; cheaper than [`Source::slice`] for the few bytes of a record's

@@ -117,7 +117,7 @@ fn first_entry_in(source: &Source, from: u64, to: u64) -> Option<(u64, Header)> 
     None
 }
 
-fn is_at(prefix: &Prefix, source: &Source, at: u64) -> bool {
+pub(crate) fn is_at(prefix: &Prefix, source: &Source, at: u64) -> bool {
     prefix.salt == source.view.salt && prefix.segment == source.view.id && prefix.position == at
 }
 

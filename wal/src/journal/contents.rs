@@ -159,7 +159,10 @@ impl Contents {
 }
 
 fn copy_of(log: &LogReader, number: u64) -> Result<Bytes, ReadError> {
-    let frame = log.verified_frame(log.index_of_record(number)?)?;
+    let frame = match log.probe(number) {
+        Some(frame) => frame,
+        None => log.verified_frame(log.index_of_record(number)?)?,
+    };
     let found = frame.records().flatten().find(|(offset, _)| *offset == number);
     let (_, record) = found.ok_or(ReadError::NotOneRecord { index: frame.header().index })?;
     Ok(Bytes::copy_from_slice(&record.borrowed_payload()))

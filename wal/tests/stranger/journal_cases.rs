@@ -1,5 +1,7 @@
 //! A journal's threads, limits, housekeeping and damage.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -247,6 +249,24 @@ fn a_lost_state_file_or_first_segment_needs_a_salvage() {
         assert!(salvage(&disk, Consent::AcceptDataLoss).expect("salvages").done);
         assert_eq!(Model::of(&open(&disk)).range().end, 40);
     }
+}
+
+#[test]
+fn random_reads_between_index_points_find_their_item_or_its_damage() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let journal = Journal::open(&dir, Options { segment_bytes: 512 << 10, ..options() }).expect("opens");
+    let item = |number: u64| format!("<{number}>").repeat(100 + number as usize % 50);
+    journal.append_batch((0..700).map(item).chain(vec!["truncated".to_owned(); 300])).expect("appends");
+    journal.truncate_from(700).expect("truncates");
+    journal.append_batch((700..2000).map(item)).expect("appends");
+    for number in 0..2000 {
+        assert_eq!(journal.get(number).expect("reads"), item(number));
+    }
+
+    let path = dir.path().join(FIRST_SEGMENT);
+    let at = std::fs::read(&path).expect("reads").windows(5).position(|bytes| bytes == b"<400>").expect("the item");
+    File::options().write(true).open(path).and_then(|file| file.write_all_at(b"!", at as u64)).expect("writes");
+    assert!(matches!(journal.get(400), Err(JournalError::Damaged { .. })));
 }
 
 #[test]
