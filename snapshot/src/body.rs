@@ -36,9 +36,7 @@ mod partial;
 mod read;
 mod write;
 
-pub use directory::{
-    ASIDE_MAX, Stored, Swept, forget_partials, partials, remove, remove_in_steps, set_aside, stored, sweep,
-};
+pub use directory::{Stored, Swept, forget_partials, partials, remove, remove_in_steps, set_aside, stored, sweep};
 pub use error::{BodyError, BodyFlaw};
 pub use format::{
     BODY_BYTES_MAX, BODY_FORMAT_VERSION, CHUNK_BYTES, CHUNK_HEAD_BYTES, Digest, HEADER_BYTES, Header, INFO_BYTES, Info,
@@ -47,3 +45,5 @@ pub use format::{
 pub use partial::Partial;
 pub use read::{BodyReader, info, verify};
 pub use write::{BodyWriter, Options, Pace, SYNC_BYTES};
+
+pub use crate::aside::ASIDE_MAX;

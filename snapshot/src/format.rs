@@ -4,6 +4,8 @@ use graven_frame::{Chain, Fields};
 use graven_wal::LogBase;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::store::CheckpointError;
+
 /// The format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
 /// Maximum size of the state in a checkpoint. For comparison, a full table of client sessions takes
@@ -88,11 +90,23 @@ fn file_bytes(state: usize) -> usize {
 }
 
 impl Checkpoint {
+    /// Like [`Checkpoint::encode`], for a state whose size the caller has not limited.
+    ///
+    /// # Errors
+    /// [`CheckpointError::TooLarge`].
+    pub fn try_encode(&self) -> Result<Vec<u8>, CheckpointError> {
+        if self.state.len() > STATE_BYTES_MAX {
+            return Err(CheckpointError::TooLarge { size: self.state.len(), limit: STATE_BYTES_MAX });
+        }
+        Ok(self.encode())
+    }
+
     /// Encodes the checkpoint with its checksums. The same bytes are stored on disk and sent to
     /// other nodes.
     ///
     /// # Panics
-    /// If the state is larger than [`STATE_BYTES_MAX`]. The caller must limit its size.
+    /// If the state is larger than [`STATE_BYTES_MAX`]. [`Checkpoint::try_encode`] returns an error
+    /// instead.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.state.len() <= STATE_BYTES_MAX, "a state of {} bytes", self.state.len());

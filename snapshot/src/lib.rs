@@ -2,6 +2,7 @@
 #![doc = "\n\n"]
 #![doc = include_str!("../FORMAT.md")]
 
+mod aside;
 pub mod body;
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -13,7 +14,7 @@ mod store;
 
 pub use format::{Checkpoint, FORMAT_VERSION, Flaw, STATE_BYTES_MAX, file_bytes_max};
 #[doc(no_inline)]
-pub use graven_wal::{LogBase, RealDisk};
+pub use graven_wal::{Bytes, Disk, LogBase, RealDisk, frame::Chain};
 pub use released::{NAME as RELEASED_FILE, Released, note_released, released, renew_released, reserve};
 pub use spare::{keep_spare, spare_bytes};
 pub use store::{

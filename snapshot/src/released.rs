@@ -109,11 +109,21 @@ fn make<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
 }
 
 /// Records durably that the log entries up to `index` are about to be deleted. `base` describes the
-/// entry at `index`, if known. Call this before deleting any log file.
+/// entry at `index`, if known. Call this before deleting any log file. The recorded index never
+/// decreases, and a `base` with term 0 counts as unknown.
 ///
 /// # Errors
-/// [`CheckpointError::Io`]. Then no file may be deleted.
+/// [`CheckpointError::InvalidArgument`] if `base` has another index; [`CheckpointError::Io`]. Then
+/// no file may be deleted.
 pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Result<(), CheckpointError> {
+    if let Some(base) = base.filter(|base| base.index != index) {
+        let reason = format!("cannot note the release of entry {index} with the base of entry {}", base.index);
+        return Err(CheckpointError::InvalidArgument { reason });
+    }
+
+    // Term 0 marks an unknown base. A record with that term and other fields would read as damaged.
+    let base = base.filter(|base| base.term > 0);
+
     // Write even if the file seems up to date. After a failed sync, the page cache may hold bytes
     // that never reached the disk, and only a new write makes the next sync cover them.
     let found = released(disk)?;

@@ -1,19 +1,23 @@
 //! Saves, loads, lists and removes the checkpoint files in a node's data directory.
 
 use std::io;
+use std::path::{Component, Path};
 
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
+use crate::aside::{rename_damaged, rename_numbered};
 use crate::format::{Checkpoint, Flaw, HEADER_BYTES, Head, file_bytes_max};
 use crate::spare::{SPARE, keep_spare, spare_bytes};
 
 const PREFIX: &str = "checkpoint-";
-const DAMAGED: &str = ".damaged";
 /// The temporary file name of a checkpoint that is being written.
 const UNFINISHED: &str = "checkpoint.new";
 /// The temporary name of a checkpoint received from the leader. The file is renamed once the log
 /// has been reset to start after the checkpoint.
 const STAGED: &str = "checkpoint.install";
+/// Bounds the search for an unused name in [`move_above`]. Each copy of a checkpoint needs a
+/// truncation of its own, so no real directory has this many.
+const MOVED_COPIES_MAX: u32 = 10_000;
 
 /// Why a checkpoint was not saved or not loaded.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +43,20 @@ pub enum CheckpointError {
         name: String,
         /// The first check that the file failed.
         flaw: Flaw,
+    },
+    /// The state is too large for a checkpoint. Nothing was changed.
+    #[error("the state has {size} bytes, the limit of a checkpoint is {limit}; write it with `body::BodyWriter`")]
+    TooLarge {
+        /// The size of the state in bytes.
+        size: usize,
+        /// [`crate::STATE_BYTES_MAX`].
+        limit: usize,
+    },
+    /// An argument is invalid. Nothing was changed.
+    #[error("{reason}")]
+    InvalidArgument {
+        /// The argument and the rule that it violates.
+        reason: String,
     },
 }
 
@@ -78,17 +96,18 @@ fn index_of(name: &str) -> Option<u64> {
 
 /// Writes a checkpoint file atomically and durably, replacing any checkpoint of the same log index.
 ///
-/// On a full disk no file remains. After any other error the checkpoint may exist or not; the disk
-/// is unreliable, and the log on that disk should be closed.
+/// On a full disk no file remains. After any other I/O error the checkpoint may exist or not; the
+/// disk is unreliable, and the log on that disk should be closed.
 ///
 /// # Errors
-/// [`CheckpointError::Io`].
+/// [`CheckpointError::TooLarge`], [`CheckpointError::Io`].
 pub fn save<D: Disk>(disk: &D, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
     save_as(disk, checkpoint, &name_of(checkpoint.base.index))
 }
 
 /// Writes a checkpoint received from the leader durably, under a temporary name. To complete the
-/// install, durably reset the log to start after the checkpoint, then call [`settle`].
+/// install, durably reset the log to start after the checkpoint, then call [`settle`]. Replaces a
+/// checkpoint that was staged earlier.
 ///
 /// # Errors
 /// As [`save`].
@@ -132,7 +151,7 @@ pub fn is_staged<D: Disk>(disk: &D, base: u64) -> Result<bool, CheckpointError> 
 }
 
 fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(), CheckpointError> {
-    let bytes = checkpoint.encode();
+    let bytes = checkpoint.try_encode()?;
     let mut written = write_whole(disk, UNFINISHED, name, &bytes);
     if written.as_ref().is_err_and(CheckpointError::is_full) && spare_bytes(disk) > 0 {
         remove_if_there(disk, SPARE)?;
@@ -250,22 +269,29 @@ pub fn forget<D: Disk>(disk: &D, index: u64, max_count: usize) -> Result<bool, C
 
 /// Renames a damaged checkpoint, so that it is not used but can be inspected. Returns the new name.
 ///
+/// Keeps up to [`crate::body::ASIDE_MAX`] copies of one file; any further copy replaces the last.
+///
 /// # Errors
 /// [`CheckpointError::Io`].
 pub fn set_aside<D: Disk>(disk: &D, index: u64) -> Result<String, CheckpointError> {
     let name = name_of(index);
-    let aside = format!("{name}{DAMAGED}");
-    disk.rename(&name, &aside).map_err(failed("rename", &name))?;
+    let aside = rename_damaged(disk, &name).map_err(failed("rename", &name))?;
     disk.sync_dir().map_err(failed("sync the directory of", &name))?;
     Ok(aside)
 }
 
 /// Moves the checkpoints with a log index above `last` into the subdirectory `into`, and returns
-/// how many were moved. Used when the log is being truncated after `last`.
+/// how many were moved. Used when the log is being truncated after `last`. If a file's name is
+/// taken in `into`, it gets the suffix `.2`, `.3` and so on.
 ///
 /// # Errors
-/// [`CheckpointError::Io`].
+/// [`CheckpointError::InvalidArgument`] if `into` is no subdirectory; [`CheckpointError::Io`].
 pub fn move_above<D: Disk>(disk: &D, last: u64, into: &str) -> Result<usize, CheckpointError> {
+    if !is_subdirectory(into) {
+        let reason = format!("cannot move checkpoints into {into:?}; name a subdirectory of the data directory");
+        return Err(CheckpointError::InvalidArgument { reason });
+    }
+
     let above: Vec<u64> = stored(disk)?.into_iter().filter(|index| *index > last).collect();
     if above.is_empty() {
         return Ok(0);
@@ -274,11 +300,16 @@ pub fn move_above<D: Disk>(disk: &D, last: u64, into: &str) -> Result<usize, Che
     disk.create_dir(into).map_err(failed("create the directory", into))?;
     for index in &above {
         let name = name_of(*index);
-        disk.rename(&name, &format!("{into}/{name}")).map_err(failed("move", &name))?;
+        rename_numbered(disk, &name, &format!("{into}/{name}"), MOVED_COPIES_MAX).map_err(failed("move", &name))?;
     }
     disk.sync_subdir(into).map_err(failed("sync the directory", into))?;
     disk.sync_dir().map_err(failed("sync the directory of", into))?;
     Ok(above.len())
+}
+
+fn is_subdirectory(path: &str) -> bool {
+    let path = Path::new(path);
+    path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
 #[cfg(test)]

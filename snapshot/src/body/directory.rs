@@ -5,8 +5,9 @@ use std::io;
 use graven_wal::{Disk, DiskFile, WriteMode};
 
 use super::error::{BodyError, failed};
-use super::format::{DAMAGED, Info, OWN_UNFINISHED, PARTIAL, SNAPSHOT_PREFIX, STATE_PREFIX, UNFINISHED};
+use super::format::{Info, OWN_UNFINISHED, PARTIAL, SNAPSHOT_PREFIX, STATE_PREFIX, UNFINISHED};
 use super::read::{info, info_of};
+use crate::aside::rename_damaged;
 
 /// One snapshot file in the listing that [`stored`] returns.
 #[derive(Debug)]
@@ -35,12 +36,9 @@ pub fn stored<D: Disk>(disk: &D) -> Result<Vec<Stored>, BodyError> {
 /// Removes a snapshot durably. Does nothing if no file has this name.
 ///
 /// # Errors
-/// [`BodyError::Io`].
-///
-/// # Panics
-/// When the name is not that of a snapshot's file.
+/// [`BodyError::InvalidArgument`] if the name is not that of a snapshot's file; [`BodyError::Io`].
 pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
-    assert!(is_body(file_name), "{file_name} is no snapshot's file");
+    check_name(file_name)?;
     remove_if_there(disk, file_name)?;
     disk.sync_dir().map_err(failed("sync the directory of", file_name))
 }
@@ -53,10 +51,9 @@ pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
 ///
 /// # Errors
 /// As [`remove`].
-///
-/// # Panics
-/// As [`remove`].
 pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut()) -> Result<(), BodyError> {
+    check_name(file_name)?;
+
     // The open file is truncated gradually after its removal. If it cannot be opened, the removal
     // frees all its space at once.
     let file = disk.open(file_name, Some(WriteMode::Buffered)).ok();
@@ -80,29 +77,16 @@ const GIVEN_BACK_BYTES: u64 = 16 << 20;
 
 /// Renames a damaged snapshot, so that it is not used but can be inspected. Returns the new name.
 ///
-/// Keeps up to [`ASIDE_MAX`] damaged copies of one file; any further copy replaces the last copy.
+/// Keeps up to [`super::ASIDE_MAX`] damaged copies of one file; any further copy replaces the last.
 ///
 /// # Errors
-/// [`BodyError::Io`].
-///
-/// # Panics
-/// When the name is not that of a snapshot's file.
+/// [`BodyError::InvalidArgument`] if the name is not that of a snapshot's file; [`BodyError::Io`].
 pub fn set_aside<D: Disk>(disk: &D, file_name: &str) -> Result<String, BodyError> {
-    assert!(is_body(file_name), "{file_name} is no snapshot's file");
-    let taken = names(disk)?;
-    let numbered = |number: u32| match number {
-        1 => format!("{file_name}{DAMAGED}"),
-        number => format!("{file_name}{DAMAGED}.{number}"),
-    };
-    let aside = (1..ASIDE_MAX).map(numbered).find(|name| !taken.contains(name)).unwrap_or_else(|| numbered(ASIDE_MAX));
-    disk.rename(file_name, &aside).map_err(failed("rename", file_name))?;
+    check_name(file_name)?;
+    let aside = rename_damaged(disk, file_name).map_err(failed("rename", file_name))?;
     disk.sync_dir().map_err(failed("sync the directory of", file_name))?;
     Ok(aside)
 }
-
-/// How many damaged copies of one snapshot file are kept for inspection. The limit stops a failing
-/// disk from filling up with such copies.
-pub const ASIDE_MAX: u32 = 4;
 
 /// The files that [`sweep`], the clean-up at startup, removed and kept.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -127,7 +111,7 @@ pub fn partials<D: Disk>(disk: &D) -> Result<Vec<Info>, BodyError> {
 }
 
 /// Removes the partly received snapshots for which `is_over` returns true, and returns their
-/// descriptions. The caller must ensure that none of those files is open.
+/// descriptions. A [`super::Partial`] that has one of those files open fails at its next write.
 ///
 /// # Errors
 /// [`BodyError::Io`].
@@ -184,6 +168,13 @@ pub(super) fn remove_if_there<D: Disk>(disk: &D, name: &str) -> Result<(), BodyE
 
 fn names<D: Disk>(disk: &D) -> Result<Vec<String>, BodyError> {
     disk.list().map_err(failed("list the directory of", SNAPSHOT_PREFIX))
+}
+
+fn check_name(name: &str) -> Result<(), BodyError> {
+    if is_body(name) {
+        return Ok(());
+    }
+    Err(BodyError::InvalidArgument { reason: format!("{name:?} is no snapshot's file; use `Header::file_name`") })
 }
 
 /// Whether `name` is the file name of a complete snapshot, without a temporary suffix.

@@ -81,6 +81,12 @@ pub enum BodyError {
         /// The temporary name of the file, which was removed.
         file: String,
     },
+    /// An argument is invalid. Nothing was changed.
+    #[error("{reason}")]
+    InvalidArgument {
+        /// The argument and the rule that it violates.
+        reason: String,
+    },
 }
 
 impl BodyError {
@@ -117,7 +123,7 @@ impl From<BodyError> for io::Error {
             BodyError::Io { cause, .. } => cause.kind(),
             BodyError::Full { .. } => io::ErrorKind::StorageFull,
             BodyError::Flawed { .. } => io::ErrorKind::InvalidData,
-            BodyError::Length { .. } => io::ErrorKind::InvalidInput,
+            BodyError::Length { .. } | BodyError::InvalidArgument { .. } => io::ErrorKind::InvalidInput,
             BodyError::Refused { .. } => io::ErrorKind::InvalidData,
             BodyError::Incomplete { .. } | BodyError::Closed { .. } => io::ErrorKind::Other,
         };

@@ -205,7 +205,8 @@ impl Header {
     }
 }
 
-/// Metadata of a complete snapshot, from its header and footer.
+/// Metadata of a complete snapshot, from its header and footer. Lengths and positions that are
+/// computed from it saturate at `u64::MAX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
     /// The snapshot's id, name and position in the log.
@@ -226,7 +227,7 @@ impl Info {
     /// Length of the whole file: data, header, footer, and each chunk's length and checksum.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
-        self.footer_at() + FOOTER_BYTES as u64
+        self.footer_at().saturating_add(FOOTER_BYTES as u64)
     }
 
     /// Number of data bytes in chunk `number`; 0 if the snapshot has no such chunk.
@@ -240,7 +241,7 @@ impl Info {
     #[must_use]
     pub fn chunk_range(&self, number: u64) -> Range<u64> {
         let from = chunk_at(number);
-        from..from + (CHUNK_HEAD_BYTES + self.chunk_bytes(number)) as u64
+        from..from.saturating_add((CHUNK_HEAD_BYTES + self.chunk_bytes(number)) as u64)
     }
 
     /// Encodes the snapshot's header and footer. A sender uses these bytes to announce the snapshot
@@ -282,7 +283,7 @@ impl Info {
     }
 
     pub(super) fn footer_at(&self) -> u64 {
-        HEADER_BYTES as u64 + self.bytes + self.chunks() * CHUNK_HEAD_BYTES as u64
+        self.bytes.saturating_add(HEADER_BYTES as u64 + self.chunks() * CHUNK_HEAD_BYTES as u64)
     }
 
     /// Encodes the footer, which includes the header's checksum.
@@ -300,7 +301,7 @@ impl Info {
 
 /// The file offset at which chunk `number` begins.
 pub(super) fn chunk_at(number: u64) -> u64 {
-    HEADER_BYTES as u64 + number * (CHUNK_HEAD_BYTES + CHUNK_BYTES) as u64
+    number.saturating_mul((CHUNK_HEAD_BYTES + CHUNK_BYTES) as u64).saturating_add(HEADER_BYTES as u64)
 }
 
 /// Encodes the length and checksum that precede a chunk. The checksum also covers the snapshot id
@@ -382,5 +383,3 @@ pub(super) const UNFINISHED: &str = ".new";
 pub(super) const OWN_UNFINISHED: &str = "state";
 /// Suffix of a file that is being received.
 pub(super) const PARTIAL: &str = ".part";
-/// Suffix of a damaged file that is kept for inspection.
-pub(super) const DAMAGED: &str = ".damaged";

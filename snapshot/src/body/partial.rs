@@ -9,9 +9,9 @@ use graven_wal::{Disk, DiskFile, WriteMode, is_unreadable};
 use super::direct::{Aligned, whole_blocks};
 use super::directory::remove_if_there;
 use super::error::{BodyError, BodyFlaw, failed, flawed};
-use super::format::{BODY_BYTES_MAX, CHUNK_BYTES, CHUNK_HEAD_BYTES, Digest, Info, chunk_at, chunk_holds};
+use super::format::{CHUNK_BYTES, CHUNK_HEAD_BYTES, Digest, Info, chunk_at, chunk_holds};
 use super::read::info_of;
-use super::write::{Options, Paced};
+use super::write::{Options, Paced, check_storable};
 
 /// A partly received snapshot.
 ///
@@ -43,12 +43,11 @@ impl<D: Disk> Partial<D> {
     ///
     /// # Errors
     /// [`BodyError::is_full`] if there is no space for the whole snapshot; then no file remains.
-    /// [`BodyError::Length`] if it is larger than [`BODY_BYTES_MAX`]; [`BodyError::Io`].
+    /// [`BodyError::Length`] if it is larger than [`super::BODY_BYTES_MAX`];
+    /// [`BodyError::InvalidArgument`] if its id is 0; [`BodyError::Io`].
     pub fn open(disk: &D, info: Info, options: Options) -> Result<Partial<D>, BodyError> {
         let name = info.header.partial_name();
-        if info.bytes > BODY_BYTES_MAX {
-            return Err(BodyError::Length { file: name, have: info.bytes, expected: BODY_BYTES_MAX });
-        }
+        check_storable(&info.header, info.bytes, &name)?;
 
         let existing = match disk.open(&name, Some(WriteMode::Buffered)).map_err(failed("open", &name)) {
             Ok(file) => info_of(&file, &name).map(|found| (found == info).then_some(file)),
@@ -125,13 +124,17 @@ impl<D: Disk> Partial<D> {
     /// Verifies and stores chunk `number`, as returned by [`super::BodyReader::encoded_chunk`].
     ///
     /// # Errors
-    /// [`BodyError::Refused`]: the chunk is out of order or damaged; nothing was changed. All other
-    /// errors are disk errors: the file was closed and removed.
+    /// [`BodyError::Refused`]: the chunk is out of order or damaged; nothing was changed. After
+    /// any other error, the file was closed and removed. [`BodyError::is_missing`] means that
+    /// another call has removed, replaced or finished the file.
     pub fn accept(&mut self, number: u64, chunk: &[u8]) -> Result<(), BodyError> {
         self.out.check_open()?;
         if number != self.next || !chunk_holds(&self.info, number, chunk) {
             return Err(BodyError::Refused { file: self.out.name().to_owned(), number });
         }
+
+        // Another receiver may have published the file, and a published file must never change.
+        self.out.check_in_place()?;
         self.store(chunk_at(number), chunk)?;
         self.digest.update(&chunk[CHUNK_HEAD_BYTES..]);
         self.next += 1;

@@ -92,11 +92,15 @@ impl<D: Disk> BodyReader<D> {
     /// end of the file. The caller then falls back to [`BodyReader::load`], which reports any
     /// error.
     fn load_past_cache(&self, number: u64) -> Option<Bytes> {
+        if number >= self.info.chunks() {
+            return None;
+        }
+
         let at = chunk_at(number);
         let len = CHUNK_HEAD_BYTES + self.info.chunk_bytes(number);
         let begin = at - at % DIRECT_BYTES;
         let end = (at + len as u64).next_multiple_of(DIRECT_BYTES);
-        let direct = self.direct.as_ref().filter(|_| number < self.info.chunks() && end <= self.info.file_bytes())?;
+        let direct = self.direct.as_ref().filter(|_| end <= self.info.file_bytes())?;
 
         let mut memory = Aligned::new((end - begin) as usize);
         direct.read_exact_at(begin, &mut memory).ok()?;

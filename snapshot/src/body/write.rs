@@ -89,22 +89,18 @@ pub struct BodyWriter<D: Disk> {
 
 impl<D: Disk> BodyWriter<D> {
     /// Creates a snapshot under a temporary name, replacing any unfinished file of that name. Two
-    /// snapshots must not be written at the same time if they have the same file name, or if both
-    /// are named [`super::Name::OWN`].
+    /// snapshots have the same temporary name if they have the same file name, or if both are named
+    /// [`super::Name::OWN`]. The earlier writer then fails to finish. Two such writers must not be
+    /// used from different threads at the same time.
     ///
     /// # Errors
     /// [`BodyError::Io`]; [`BodyError::Full`] if there is no space for a body of known length;
-    /// [`BodyError::Length`] if it is larger than [`BODY_BYTES_MAX`].
-    ///
-    /// # Panics
-    /// If the id is 0.
+    /// [`BodyError::Length`] if it is larger than [`BODY_BYTES_MAX`];
+    /// [`BodyError::InvalidArgument`] if the id is 0.
     pub fn create(disk: &D, header: Header, options: Options) -> Result<BodyWriter<D>, BodyError> {
-        assert_ne!(header.id, 0, "a snapshot's id is never 0");
         let temporary = header.unfinished_name();
         let expected = options.expected_bytes;
-        if let Some(bytes) = expected.filter(|bytes| *bytes > BODY_BYTES_MAX) {
-            return Err(BodyError::Length { file: temporary, have: bytes, expected: BODY_BYTES_MAX });
-        }
+        check_storable(&header, expected.unwrap_or(0), &temporary)?;
 
         remove_if_there(disk, &temporary)?;
         let space = expected.map(|bytes| Info { header: header.clone(), bytes, digest: 0 }.file_bytes());
@@ -219,6 +215,19 @@ impl<D: Disk> fmt::Debug for BodyWriter<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BodyWriter").field("header", &self.header).field("bytes", &self.bytes).finish_non_exhaustive()
     }
+}
+
+/// Refuses a snapshot that no reader would accept. `file` is its temporary name.
+pub(super) fn check_storable(header: &Header, bytes: u64, file: &str) -> Result<(), BodyError> {
+    if header.id == 0 {
+        return Err(BodyError::InvalidArgument {
+            reason: format!("cannot create {file} with the id 0; use a random id"),
+        });
+    }
+    if bytes > BODY_BYTES_MAX {
+        return Err(BodyError::Length { file: file.to_owned(), have: bytes, expected: BODY_BYTES_MAX });
+    }
+    Ok(())
 }
 
 /// A file written from front to back in large blocks, by direct I/O if the file system supports it.
@@ -339,6 +348,26 @@ impl<D: Disk> Paced<D> {
         }
     }
 
+    /// Fails if the temporary name no longer refers to this file, because another call has removed,
+    /// replaced or published the file.
+    pub(super) fn check_in_place(&mut self) -> Result<(), BodyError> {
+        let found = self.find_in_place();
+        self.done("continue writing", found)
+    }
+
+    fn find_in_place(&self) -> io::Result<()> {
+        if self.disk.is_unlinked(&self.name, &self.file)? {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "it was removed or replaced; start again"));
+        }
+        Ok(())
+    }
+
+    /// Removes the file, but never a successor with the same name. Best effort: the next
+    /// [`super::sweep`] removes a file that stays.
+    fn remove(&self) {
+        let _ = self.find_in_place().and_then(|()| self.disk.remove(&self.name));
+    }
+
     /// Writes through the page cache, with the rate limit and the periodic syncs of [`Options`].
     pub(super) fn write(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> Result<(), BodyError> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
@@ -389,7 +418,7 @@ impl<D: Disk> Paced<D> {
     /// written now: all of them, or a multiple of the block size.
     fn admit(&mut self, bytes: usize) -> Result<usize, BodyError> {
         let admitted = self.options.pace.as_mut().map_or(bytes, |pace| pace.admit(bytes));
-        let admitted = admitted.max(1).next_multiple_of(DIRECT_BYTES as usize).min(bytes);
+        let admitted = admitted.min(bytes).max(1).next_multiple_of(DIRECT_BYTES as usize).min(bytes);
         if self.granted < admitted as u64 {
             self.grant((admitted as u64).max(SYNC_BYTES))?;
         }
@@ -415,6 +444,7 @@ impl<D: Disk> Paced<D> {
     /// Makes the file durable under its final name.
     pub(super) fn publish(&mut self, name: &str) -> Result<(), BodyError> {
         self.sync()?;
+        self.check_in_place()?;
         let renamed = self.disk.rename(&self.name, name);
         self.done("rename", renamed)?;
         // From here on, an error or a drop must not remove the file: it is complete under its final
@@ -427,8 +457,7 @@ impl<D: Disk> Paced<D> {
     /// file's name.
     pub(super) fn give_up(&mut self, error: impl FnOnce(String) -> BodyError) -> BodyError {
         self.state = State::Closed;
-        // If the removal fails, the clean-up at the node's next startup removes the file.
-        let _ = self.disk.remove(&self.name);
+        self.remove();
         error(self.name.clone())
     }
 
@@ -455,7 +484,7 @@ impl<D: Disk> Paced<D> {
 impl<D: Disk> Drop for Paced<D> {
     fn drop(&mut self) {
         if self.state == State::Open && !self.keep {
-            let _ = self.disk.remove(&self.name);
+            self.remove();
         }
     }
 }
