@@ -60,6 +60,46 @@ impl Config {
             may_vote: true,
         }
     }
+
+    /// Checks that a core can work with these settings.
+    ///
+    /// # Errors
+    /// The first setting that is out of range: an id, time or size of 0, an election, append or
+    /// read timeout of more than a year, or a heartbeat interval above half the election timeout.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let check = |setting, value, min, max| {
+            if (min..=max).contains(&value) { Ok(()) } else { Err(ConfigError { setting, value, min, max }) }
+        };
+
+        check("id", self.id.0, 1, u64::MAX)?;
+        check("election_us", self.election_us, 2, TIMEOUT_MAX_US)?;
+        check("heartbeat_us", self.heartbeat_us, 1, self.election_us / 2)?;
+        check("append_timeout_us", self.append_timeout_us, 1, TIMEOUT_MAX_US)?;
+        check("read_timeout_us", self.read_timeout_us, 1, TIMEOUT_MAX_US)?;
+        check("window_bytes", self.window_bytes, 1, u64::MAX)?;
+        check("window_messages", self.window_messages as u64, 1, u64::MAX)?;
+        check("max_append_bytes", self.max_append_bytes.into(), 1, u32::MAX.into())?;
+        check("disk_stall_us", self.disk_stall_us, 1, u64::MAX)?;
+        check("disk_dead_us", self.disk_dead_us, 1, u64::MAX)
+    }
+}
+
+/// One year. The core adds and multiplies timeouts, which must not overflow.
+const TIMEOUT_MAX_US: u64 = 365 * 24 * 3600 * 1_000_000;
+
+/// A setting that [`Config::validate`] refuses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the Raft setting {setting} is {value}; choose a value from {min} to {max}")]
+#[non_exhaustive]
+pub struct ConfigError {
+    /// The name of the field of [`Config`].
+    pub setting: &'static str,
+    /// The refused value.
+    pub value: u64,
+    /// The lowest valid value.
+    pub min: u64,
+    /// The highest valid value, given the other settings.
+    pub max: u64,
 }
 
 /// The Raft state read from disk at startup. All of it must be durable.
@@ -84,4 +124,25 @@ pub struct Restored {
     pub commit: Index,
     /// The index of the last entry that is already applied to the restored state machine.
     pub applied: Index,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn validation_names_the_setting_that_is_out_of_range() {
+        let refused = |change: fn(&mut Config)| {
+            let mut config = Config::new(NodeId(1), 0);
+            change(&mut config);
+            config.validate().err().map(|error| error.setting)
+        };
+
+        assert_eq!(refused(|_| ()), None);
+        assert_eq!(refused(|config| config.heartbeat_us = 75_000), None);
+        assert_eq!(refused(|config| config.heartbeat_us = 75_001), Some("heartbeat_us"));
+        assert_eq!(refused(|config| config.id = NodeId(0)), Some("id"));
+        assert_eq!(refused(|config| config.election_us = u64::MAX), Some("election_us"));
+        assert_eq!(refused(|config| config.window_messages = 0), Some("window_messages"));
+    }
 }

@@ -80,7 +80,8 @@ struct ReportedRole {
 }
 
 impl Core {
-    /// Creates a follower from the state that was read from disk at startup.
+    /// Creates a follower from the state that was read from disk at startup. Does not check
+    /// `config`: call [`Config::validate`] first.
     #[must_use]
     pub fn new(config: Config, restored: Restored, now: Tick) -> Core {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);

@@ -55,6 +55,7 @@
 //! | `log`, `persist` | terms of the log's entries; writes in flight to the disk |
 //! | `quorum`, `membership`, `change` | majorities; rules for the next membership; computing it |
 //! | `read_index`, `transfer`, `free_space` | linearizable reads, leadership transfer, full disks |
+//! | `wal` (feature `wal`) | conversions to and from the types of `graven-wal` |
 //! | [`invariants`] | checks that tests and the simulator run after every step |
 
 mod candidate;
@@ -80,9 +81,11 @@ mod read_index;
 mod replicate;
 mod transfer;
 mod types;
+#[cfg(feature = "wal")]
+pub mod wal;
 
 pub use change::{Change, ChangeError};
-pub use config::{Config, Restored};
+pub use config::{Config, ConfigError, Restored};
 pub use core::Core;
 #[allow(deprecated)]
 pub use deprecated::Room;
