@@ -75,5 +75,9 @@ pub mod transport;
 pub mod wall_clock;
 pub mod wire;
 
+#[doc(no_inline)]
+pub use bytes::Bytes;
+#[doc(no_inline)]
+pub use graven_frame::{self as frame, Frame};
 #[doc(hidden)]
 pub use graven_protocol::incarnation;

@@ -10,6 +10,7 @@
 //! - [`BulkClient`] fetches from one node. It verifies the lengths and checksums of all received
 //!   data, and that the entries have consecutive indexes and an unbroken hash chain. The caller
 //!   checks whether they fit its log.
+//! - [`CheckpointExchange`] combines both for a program that transfers only checkpoints.
 //!
 //! A node serves at most [`CONNECTIONS_MAX`] connections, with [`STREAMS_MAX`] requests each. For
 //! each request it holds [`BATCH_BYTES`], one entry or two snapshot chunks in memory. It drops a
@@ -24,8 +25,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use client::{BulkClient, BulkConfig, BulkError, CheckpointStream, FrameStream, SnapshotStream};
+pub use exchange::CheckpointExchange;
 use graven_frame::Frame;
-use graven_protocol::archive::ArchiveRange;
+pub use graven_protocol::archive::ArchiveRange;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::Roster;
@@ -34,6 +36,7 @@ pub use crate::tls::ALPN_BULK;
 use crate::transport::Congestion;
 
 mod client;
+mod exchange;
 #[cfg(test)]
 mod golden;
 mod serial_transfers;

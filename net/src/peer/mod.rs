@@ -270,6 +270,18 @@ impl PeerPlane {
         }
     }
 
+    pub(crate) fn config(&self) -> &PeerConfig {
+        &self.context.config
+    }
+
+    pub(crate) fn tls(&self) -> &TlsIdentity {
+        &self.context.tls
+    }
+
+    pub(crate) fn watch_roster(&self) -> watch::Receiver<Arc<Roster>> {
+        self.context.roster.subscribe()
+    }
+
     /// Like [`PeerPlane::close`], but tells the peers that this node has stopped permanently, and
     /// why.
     pub async fn close_for_good(self, reason: &str) {

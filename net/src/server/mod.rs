@@ -46,6 +46,7 @@ pub use crate::tls::Role;
 mod answers;
 pub(crate) mod append;
 mod backup;
+mod bulk_only;
 mod call;
 mod caller;
 mod caller_limits;

@@ -26,6 +26,8 @@ mod dialling;
 #[cfg(feature = "peer")]
 mod duplicate_processes;
 #[cfg(feature = "peer")]
+mod exchange;
+#[cfg(feature = "peer")]
 mod hostile;
 #[cfg(feature = "peer")]
 mod hostile_peer;
