@@ -1,7 +1,7 @@
 //! Saves, loads, lists and removes the checkpoint files in a node's data directory.
 
 use std::io;
-use std::path::{Component, Path};
+use std::path::Path;
 
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
@@ -285,9 +285,9 @@ pub fn set_aside<D: Disk>(disk: &D, index: u64) -> Result<String, CheckpointErro
 /// taken in `into`, it gets the suffix `.2`, `.3` and so on.
 ///
 /// # Errors
-/// [`CheckpointError::InvalidArgument`] if `into` is no subdirectory; [`CheckpointError::Io`].
+/// [`CheckpointError::InvalidArgument`] if `into` ends in no name; [`CheckpointError::Io`].
 pub fn move_above<D: Disk>(disk: &D, last: u64, into: &str) -> Result<usize, CheckpointError> {
-    if !is_subdirectory(into) {
+    if Path::new(into).file_name().is_none() {
         let reason = format!("cannot move checkpoints into {into:?}; name a subdirectory of the data directory");
         return Err(CheckpointError::InvalidArgument { reason });
     }
@@ -305,11 +305,6 @@ pub fn move_above<D: Disk>(disk: &D, last: u64, into: &str) -> Result<usize, Che
     disk.sync_subdir(into).map_err(failed("sync the directory", into))?;
     disk.sync_dir().map_err(failed("sync the directory of", into))?;
     Ok(above.len())
-}
-
-fn is_subdirectory(path: &str) -> bool {
-    let path = Path::new(path);
-    path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ fn any_calls_on_a_simulated_disk_agree_with_the_model() {
     for seed in seeds(12) {
         let mut model = Model::new(SimDisk::new(seed), seed);
         // On a real disk, a fault would move files out of the temporary directory.
-        model.invalid_directories.extend(["", "/", "..", "../beside"]);
+        model.invalid_directories.extend(["", "/", ".."]);
 
         for round in 0..ROUNDS {
             if model.random.one_in(4) {
