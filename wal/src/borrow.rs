@@ -19,8 +19,9 @@ use std::sync::Arc;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::disk::{Disk, DiskFile, RealLock, WriteMode};
+use crate::disk::{Disk, DiskFile, LockError, RealLock, WriteMode};
 use crate::format::segment_name;
+use crate::map::{RecordLock, record_lock};
 use crate::repair::{put_in_place, replacement_name};
 use crate::salvage::copy_range;
 
@@ -47,6 +48,29 @@ impl ReadersLock {
             return Ok(ReadersLock::default());
         }
         Ok(ReadersLock { lock: Some(Arc::new(RealLock { file })), has_earlier_readers: is_contended })
+    }
+}
+
+/// Keeps a second writer out even if the lock file was deleted: a record lock on the directory,
+/// which is independent of the readers' `flock`. Only Linux has it.
+#[derive(Debug)]
+pub struct WriterMark {
+    dir: File,
+}
+
+impl WriterMark {
+    /// A directory takes only shared record locks, so this sets one and then looks for others.
+    pub(crate) fn set(dir: &Path) -> Result<WriterMark, LockError> {
+        let mark = WriterMark { dir: File::open(dir)? };
+        record_lock(&mark.dir, RecordLock::Share);
+        if record_lock(&mark.dir, RecordLock::FindOther) { Err(LockError::Held { pid: 0 }) } else { Ok(mark) }
+    }
+}
+
+impl Drop for WriterMark {
+    fn drop(&mut self) {
+        // As for `RealLock`: a child process may share the descriptor.
+        record_lock(&self.dir, RecordLock::Unlock);
     }
 }
 

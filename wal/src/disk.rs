@@ -17,7 +17,7 @@ use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-use crate::borrow::{BorrowPermit, ReadersLock, Sealed};
+use crate::borrow::{BorrowPermit, ReadersLock, Sealed, WriterMark};
 #[cfg(target_os = "linux")]
 use crate::btrfs;
 use crate::map::FileMap;
@@ -144,6 +144,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     #[doc(hidden)]
     fn lock_for_readers(&self, _: Sealed) -> io::Result<ReadersLock> {
         Ok(ReadersLock::default())
+    }
+
+    #[doc(hidden)]
+    fn mark_writer(&self, _: Sealed) -> Result<Option<WriterMark>, LockError> {
+        Ok(None)
     }
 }
 
@@ -531,6 +536,10 @@ impl Disk for RealDisk {
 
     fn lock_for_readers(&self, _: Sealed) -> io::Result<ReadersLock> {
         ReadersLock::take(&self.absolute)
+    }
+
+    fn mark_writer(&self, _: Sealed) -> Result<Option<WriterMark>, LockError> {
+        WriterMark::set(&self.absolute).map(Some)
     }
 }
 

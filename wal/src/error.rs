@@ -173,6 +173,9 @@ pub enum OpenError {
         /// The expected node id: from the options if set there, else from the first segment.
         node: u64,
     },
+    /// A [`crate::Journal`] was opened as a plain log, or another log as a journal.
+    #[error("the directory holds another kind of log; `Journal` and `Wal::open_or_create` each open only their own")]
+    WrongKind,
     /// A change of the log's identity is not complete ([`crate::change_identity`]).
     #[error("`graven recover` was interrupted while it changed the identity of this log; run it again")]
     ChangingIdentity,

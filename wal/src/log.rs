@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use graven_frame::{Frame, HEADER_BYTES, Header};
 
-use crate::borrow::ReadersLock;
+use crate::borrow::{ReadersLock, WriterMark};
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, Lease, WriteMode};
 use crate::error::{AppendError, CreateError, OpenError, SegmentId};
 use crate::format::{
@@ -59,8 +59,9 @@ pub struct Wal<D: Disk> {
     pub(crate) recovery: RecoveryReport,
     /// The id of the last segment that an earlier opening has begun.
     pub(crate) last_inherited: u64,
-    /// Declared before the writer's lock, so that it is dropped before the next opening begins.
+    /// This field and the next precede `_lock`, so that they are dropped before the next opening.
     pub(crate) readers_lock: Arc<ReadersLock>,
+    pub(crate) _writer_mark: Option<WriterMark>,
     pub(crate) _lock: D::Lock,
 }
 
@@ -441,7 +442,7 @@ impl<D: Disk> Wal<D> {
         let kept_ready = (self.pool.target() as u64 + 1) * segment_bytes;
 
         if free < SCARCE_SEGMENTS * segment_bytes {
-            self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))?;
+            self.delete_surplus_spares()?;
         }
         Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
     }

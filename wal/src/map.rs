@@ -1,5 +1,5 @@
 //! Memory maps of segment files, and the in-memory copy of a segment that is written with direct
-//! I/O. Contains the `unsafe` code for both, and for [`start_writing`].
+//! I/O. Contains the `unsafe` code for both, and for [`start_writing`] and [`record_lock`].
 //!
 //! Segments are written by positional writes and read through these maps. A file's mapping is
 //! dereferenced only under a [`BorrowPermit`], which only an open log issues, for its own segments.
@@ -368,6 +368,33 @@ pub(crate) fn start_writing(file: &File, at: u64, len: u64) {
     let Ok(len) = i64::try_from(len) else { return };
     // SAFETY: the call takes no pointer, and the descriptor is open as long as `file` is borrowed.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// An operation on the record lock (`F_OFD_SETLK`) of a whole file.
+#[derive(Clone, Copy)]
+pub(crate) enum RecordLock {
+    Share,
+    FindOther,
+    Unlock,
+}
+
+/// Returns whether a lock was set or found. False if the file system has no such locks.
+#[cfg(target_os = "linux")]
+pub(crate) fn record_lock(file: &File, operation: RecordLock) -> bool {
+    let (command, kind) = match operation {
+        RecordLock::Share => (libc::F_OFD_SETLK, libc::F_RDLCK),
+        RecordLock::FindOther => (libc::F_OFD_GETLK, libc::F_WRLCK),
+        RecordLock::Unlock => (libc::F_OFD_SETLK, libc::F_UNLCK),
+    };
+    let mut lock = libc::flock { l_type: kind as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    // SAFETY: both commands take a pointer to a `flock`, which lives until the call returns.
+    let status = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+    status == 0 && i32::from(lock.l_type) != libc::F_UNLCK
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn record_lock(_: &File, _: RecordLock) -> bool {
+    false
 }
 
 #[cfg(all(test, target_os = "linux"))]

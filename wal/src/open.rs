@@ -75,10 +75,14 @@ pub(crate) fn open<D: Disk>(disk: D, options: Options) -> Result<(Wal<D>, Recove
 }
 
 pub(crate) fn lock<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
-    disk.lock(LOCK_NAME).map_err(|error| match error {
+    disk.lock(LOCK_NAME).map_err(lock_error)
+}
+
+fn lock_error(error: LockError) -> OpenError {
+    match error {
         LockError::Held { pid } => OpenError::Locked { pid },
         LockError::Io(cause) => io_at("lock", 0, 0)(cause),
-    })
+    }
 }
 
 /// Fails if a process has locked the data directory. Does not take the lock.
@@ -90,6 +94,7 @@ pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
 /// Opens a log whose directory the caller has locked. Works even while a change of the log's
 /// cluster or node identity is unfinished. `options` must come from [`settled_options`].
 pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> Result<(Wal<D>, Recovered), OpenError> {
+    let writer_mark = disk.mark_writer(Sealed).map_err(lock_error)?;
     let ids = list_segments_under_change(&disk)?;
     check_direct(&disk, &segment_name(ids[0]), &options)?;
 
@@ -108,7 +113,8 @@ pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> 
         unfinished_to: segment.used_to,
     });
     let prepared: Vec<_> = prepared.collect();
-    settle(disk, options, lock, identity, replay, &ended, &prepared)
+    let (wal, recovered) = settle(disk, options, lock, identity, replay, &ended, &prepared)?;
+    Ok((Wal { _writer_mark: writer_mark, ..wal }, recovered))
 }
 
 /// Selects the segments that were in use, leaving out the preallocated spare files.
@@ -440,6 +446,7 @@ fn settle<D: Disk>(
         recovery: recovered.report.clone(),
         last_inherited: id,
         readers_lock,
+        _writer_mark: None,
         _lock: lock,
     };
     Ok((wal, recovered))

@@ -134,6 +134,11 @@ impl<D: Disk> Wal<D> {
         Ok(true)
     }
 
+    /// Deletes the spare segments beyond [`crate::Options::prepared_segments`].
+    pub(crate) fn delete_surplus_spares(&mut self) -> Result<(), AppendError> {
+        self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))
+    }
+
     fn release_together(&mut self, released: Vec<SegmentIndex>) -> Result<(), AppendError> {
         let first = released[0].view.id;
         let count = released.len() as u64;

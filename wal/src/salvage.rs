@@ -20,17 +20,16 @@ use crate::disk::{Disk, DiskFile, WriteMode, remove_if_there};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, Prefix, PrefixFound, RecordKind, SMALL_PAYLOAD,
-    SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, extent, segment_name,
+    SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, encode_reset, extent, segment_name,
 };
-use crate::inspect;
-use crate::journal::state::{self, FILE_NAME};
+use crate::journal::salvage::{plan_state, replace_state};
 use crate::open::{
     SHORTER, Surveyed, begun, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey,
 };
 use crate::recovery::SegmentVerdict;
 use crate::repair::TolerantDisk;
 use crate::replay::Replay;
-use crate::types::{HardState, LogBase, Options};
+use crate::types::{HardState, Identity, LogBase, Options};
 use crate::view::UNREADABLE;
 
 /// Whether a salvage only reports its plan, or truncates the log.
@@ -47,6 +46,7 @@ pub enum Consent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SalvagePlan {
     /// A description of the damage; `None` if the log is intact and nothing needs to be done.
+    /// For a journal it also says which items remain, because the other fields count entries.
     pub reason: Option<String>,
     /// Indexes of the first and last entry of the salvaged log; `None` if that log is empty.
     pub keeps: Option<(u64, u64)>,
@@ -89,55 +89,27 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
 
     // Read past unreadable blocks: hard states and entries after them matter for the plan.
     let disk = TolerantDisk::new(disk.clone());
-    let (mut plan, work) = plan(&disk)?;
-    if consent == Consent::AcceptDataLoss
-        && let Some(work) = work
-    {
-        work.run(&disk, &plan)?;
-        plan.done = true;
-    }
+    let surveyed = survey(&disk, &list_segments(&disk)?)?;
+    let identity = identify(&surveyed, &Options::default())?;
 
-    if plan.done || plan.reason.is_none() {
-        salvage_journal_state(&disk, consent, &mut plan)?;
-    }
-    Ok(plan)
-}
+    // Read every record: damage in a sealed segment does not keep the log from opening, but readers
+    // would hit that damage later.
+    let mut replay = Replay { deep: true, ..Replay::new(&disk) };
+    let (mut plan, work) = plan(&disk, &surveyed, identity, &mut replay)?;
+    let lowest_later_offset = work.as_ref().map_or(u64::MAX, |work| work.lowest_later_offset);
+    let state = if identity.is_journal() { plan_state(&disk, replay, lowest_later_offset, &mut plan)? } else { None };
 
-/// Lets a journal begin with the first item of its intact log, if its first segment or its state
-/// file is lost. In the second case its metadata becomes empty.
-fn salvage_journal_state<D: Disk>(
-    disk: &TolerantDisk<D>,
-    consent: Consent,
-    plan: &mut SalvagePlan,
-) -> Result<(), OpenError> {
-    if !inspect::identity(disk)?.is_journal() {
-        return Ok(());
-    }
-    let log = inspect::scan(disk.inner())?;
-    let loaded = state::load(disk, log.base, log.tail)?;
-    let Some(damage) = loaded.damage else { return Ok(()) };
-
-    let metadata = if loaded.state.is_some() { "keeps" } else { "loses" };
-    let front = log.base.next_offset;
-    plan.reason
-        .get_or_insert(format!("{damage}; the salvaged journal starts at item {front}, and {metadata} its metadata"));
-    let quarantine = plan.quarantine.get_or_insert(quarantine_name(disk)?);
-    if consent == Consent::DryRun {
-        return Ok(());
-    }
-
-    let replace = || {
-        disk.create_dir(quarantine)?;
-        disk.sync_dir()?;
-        match keep_file_aside(disk, quarantine, FILE_NAME) {
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
-            kept => kept?,
-        }
-        state::create(disk, &state::State { front, ..loaded.state.unwrap_or_default() })
+    let Some(quarantine) = plan.quarantine.as_ref().filter(|_| consent == Consent::AcceptDataLoss) else {
+        return Ok(plan);
     };
-    replace().map_err(io_at("replace the file journal in", 0, 0))?;
-    plan.done = true;
-    Ok(())
+    // The state goes first, because it depends on entries that the next step removes.
+    if let Some(state) = state {
+        replace_state(&disk, &state, quarantine).map_err(io_at("replace the file journal in", 0, 0))?;
+    }
+    if let Some(work) = work {
+        work.run(&disk, &plan)?;
+    }
+    Ok(SalvagePlan { done: true, ..plan })
 }
 
 /// The data needed to write the truncated last segment of a salvaged log.
@@ -152,24 +124,27 @@ struct Work {
     known_commit: u64,
     /// False if the damage is a missing segment file, so that there is nothing to quarantine.
     file_exists: bool,
+    /// The lowest [`Seen::lowest_offset`] of all segments.
+    lowest_later_offset: u64,
+    /// The base of a reset record that must follow the kept bytes.
+    reset: Option<LogBase>,
 }
 
-fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), OpenError> {
-    let surveyed = survey(disk, &list_segments(disk)?)?;
-    let identity = identify(&surveyed, &Options::default())?;
-    let verdicts = judge(&surveyed, &identity);
-
-    // Read every record: damage in a sealed segment does not keep the log from opening, but readers
-    // would hit that damage later.
-    let mut replay = Replay { deep: true, ..Replay::new(disk) };
-    let whole = replay_all(disk, &surveyed, &verdicts, &mut replay).and_then(|()| check_end(disk, &replay));
+fn plan<D: Disk>(
+    disk: &TolerantDisk<D>,
+    surveyed: &[Surveyed],
+    identity: Identity,
+    replay: &mut Replay,
+) -> Result<(SalvagePlan, Option<Work>), OpenError> {
+    let verdicts = judge(surveyed, &identity);
+    let whole = replay_all(disk, surveyed, &verdicts, replay).and_then(|()| check_end(disk, replay));
     let Err(reason) = whole else {
         return Ok((plan_of(None, replay.index.base, replay.tail, replay.hard_state), None));
     };
 
-    let Some((segment, at)) = place_of(disk, &reason, &mut replay, &surveyed)? else { return Err(reason) };
+    let Some((segment, at)) = place_of(disk, &reason, replay, surveyed)? else { return Err(reason) };
     let file = surveyed.iter().find(|found| found.id == segment);
-    let opening = begun(&surveyed, &verdicts)
+    let opening = begun(surveyed, &verdicts)
         .into_iter()
         .find(|(found, verdict)| found.id == segment && *verdict == SegmentVerdict::Use && at >= OPENING_BYTES)
         .and_then(|(found, _)| found.good());
@@ -178,12 +153,21 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
         return Err(reason);
     }
 
+    // An entry without its predecessor shows that a reset after the damage has discarded all
+    // earlier entries. The log would not open without such a record.
+    let reset = replay.unanchored.is_some().then_some(replay.tail);
+    if let Some(base) = reset {
+        replay.index.reset(base);
+    }
+
     let mut plan = plan_of(Some(reason.to_string()), replay.index.base, replay.tail, replay.hard_state);
     let mut highest = 0;
+    let mut lowest_later_offset = if reset.is_some() { 0 } else { u64::MAX };
     for found in surveyed.iter().filter(|found| found.id >= segment) {
         let from = if found.id == segment && opening.is_some() { at } else { OPENING_BYTES };
         let seen = seen_in(disk, found, from)?;
         highest = highest.max(seen.highest_index);
+        lowest_later_offset = lowest_later_offset.min(seen.lowest_offset);
         plan.hard_state = higher(plan.hard_state, seen.hard_state);
     }
     for opening in surveyed.iter().filter_map(Surveyed::good) {
@@ -217,6 +201,8 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
         footer_bytes: extent(footer_len),
         known_commit: replay.known_commit.min(replay.tail.index),
         file_exists: file.is_some(),
+        lowest_later_offset,
+        reset,
     };
     Ok((plan, Some(work)))
 }
@@ -284,13 +270,15 @@ fn place_of<D: Disk>(
 struct Seen {
     hard_state: HardState,
     highest_index: u64,
+    /// The lowest offset at which an entry begins; 0 if there is a reset.
+    lowest_offset: u64,
 }
 
 /// Searches a segment for intact hard states and entry headers, starting at file position `from`.
 /// If the header block is lost, hard states left over in a recycled file count too: keeping an old
 /// vote is harmless, but losing a vote is unsafe.
 fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenError> {
-    let mut seen = Seen::default();
+    let mut seen = Seen { lowest_offset: u64::MAX, ..Seen::default() };
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
     let salt = found.good().filter(|_| found.is_own()).map(|opening| opening.salt);
 
@@ -316,8 +304,10 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenE
                 RecordKind::Frame => {
                     if let Ok(header) = decode_header(payload) {
                         seen.highest_index = seen.highest_index.max(header.index);
+                        seen.lowest_offset = seen.lowest_offset.min(header.base_offset);
                     }
                 }
+                RecordKind::Reset => seen.lowest_offset = 0,
                 _ => {}
             }
         }
@@ -384,7 +374,14 @@ impl Work {
             body_crc: crc32fast::hash(&payload),
             payload_len: payload.len() as u32,
         };
-        let (at, record) = prefix.both_copies(hard_state);
+        let (at, mut record) = prefix.both_copies(hard_state);
+        if let Some(base) = &self.reset {
+            let payload = encode_reset(base);
+            let position = at + record.len() as u64;
+            let body_crc = crc32fast::hash(&payload);
+            record.extend(Prefix { kind: RecordKind::Reset, position, head_crc: 0, body_crc, ..prefix }.encode());
+            record.extend(payload);
+        }
 
         // Make the segment longer if necessary, so that the next records and the footer still fit.
         let room = record.len() as u64 + 4 * TWIN_BLOCK + SMALL_RECORD + self.footer_bytes + TRAILER_BYTES;
@@ -410,7 +407,7 @@ pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Re
     keep_file_aside(disk, quarantine, &segment_name(id))
 }
 
-fn keep_file_aside<D: Disk>(disk: &D, quarantine: &str, name: &str) -> io::Result<()> {
+pub(crate) fn keep_file_aside<D: Disk>(disk: &D, quarantine: &str, name: &str) -> io::Result<()> {
     let source = disk.open(name, None)?;
     let kept_as = format!("{quarantine}/{name}");
     remove_if_there(disk, &kept_as)?;

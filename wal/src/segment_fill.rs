@@ -12,6 +12,8 @@ use crate::index::LogIndex;
 /// Minimum segment size: enough for the header block, both copies of a hard state, a few entries
 /// and the footer.
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 16 << 10;
+/// An append that would need more segments gets larger ones, because all of them are open at once.
+const ROTATIONS_MAX: usize = 128;
 
 /// Tracks how full a segment is, including the space that its footer will need.
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +82,17 @@ impl Fill {
     }
 
     /// Splits `frames` over segments. Returns one rotation for each new segment.
-    pub(crate) fn plan(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<Rotation> {
+    pub(crate) fn plan(self, frames: &[Frame], mut segment_bytes: u64) -> Vec<Rotation> {
+        loop {
+            let rotations = self.split(frames, segment_bytes);
+            if rotations.len() <= ROTATIONS_MAX {
+                return rotations;
+            }
+            segment_bytes *= 2;
+        }
+    }
+
+    fn split(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<Rotation> {
         let mut rotations = Vec::new();
         for (at, frame) in frames.iter().enumerate() {
             let with = self.with(frame.header());

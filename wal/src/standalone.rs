@@ -27,8 +27,8 @@ impl Wal<RealDisk> {
     /// that id, and a log with another id is refused.
     ///
     /// # Errors
-    /// As [`Wal::open`], with [`OpenError::WrongCluster`] for the directory of a graven node or of
-    /// a journal. [`OpenError::Create`] if a new log cannot be created.
+    /// As [`Wal::open`], with [`OpenError::WrongCluster`] or [`OpenError::WrongKind`] for the
+    /// directory of a graven node or of a journal. [`OpenError::Create`] if the creation fails.
     pub fn open_or_create(dir: impl AsRef<Path>, options: Options) -> Result<Wal<RealDisk>, OpenError> {
         let dir = dir.as_ref();
         open_or_create(RealDisk::open(dir), STANDALONE, options, || create_directory(dir))
@@ -54,6 +54,7 @@ pub(crate) fn open_or_create<D: Disk>(
             return Err(OpenError::MissingSegment { segment: SegmentId(1), first_index: 1 });
         }
         Err(OpenError::Missing | OpenError::Empty) => {}
+        Ok((wal, _)) if wal.identity().is_journal() != default.is_journal() => return Err(OpenError::WrongKind),
         opened => return opened.map(|(wal, _)| wal),
     }
 

@@ -11,6 +11,8 @@ use graven_frame::{
 };
 
 use super::JournalError;
+use crate::error::ReadError;
+use crate::reader::LogReader;
 use crate::types::LogBase;
 
 /// The items of one call, as the bodies of entries.
@@ -103,9 +105,17 @@ pub(super) fn no_op(before: LogBase) -> Frame {
     entry(before, None, 0)
 }
 
-/// Whether the entry's batch goes on in the next entry.
-pub(super) fn is_continued(header: &Header) -> bool {
-    header.optional_features & CONTINUED != 0
+/// The entries of an unfinished batch at the end of the log, the last one first.
+pub(super) fn unfinished(log: &LogReader) -> Result<Vec<Header>, ReadError> {
+    let mut headers = Vec::new();
+    for index in (log.first_index()..=log.last_index()).rev() {
+        let header = log.header(index)?;
+        if header.optional_features & CONTINUED == 0 {
+            break;
+        }
+        headers.push(header);
+    }
+    Ok(headers)
 }
 
 fn entry(before: LogBase, items: Option<&Group>, optional_features: u32) -> Frame {

@@ -22,7 +22,7 @@ pub enum JournalError {
         cause: Arc<OpenError>,
     },
     /// Bytes that were synced have changed or are missing. See [`crate::salvage`].
-    #[error("journal {path} is damaged: {damage}; restore it from a copy, or salvage it")]
+    #[error("journal {path} is damaged: {damage}; restore it from a copy, or plan a salvage")]
     Damaged {
         /// The journal's directory.
         path: PathBuf,
@@ -95,6 +95,14 @@ pub enum JournalError {
         path: PathBuf,
         /// The first error, with the kind that the operating system reported.
         cause: Arc<io::Error>,
+    },
+    /// The call would wait for the journal's thread for ever, or write beside another process.
+    #[error("journal {path} cannot be used {place}")]
+    WrongThread {
+        /// The journal's directory.
+        path: PathBuf,
+        /// Where the call came from, such as "in a forked process".
+        place: &'static str,
     },
     /// The journal was closed, or its last clone was dropped.
     #[error("journal {path} is closed")]

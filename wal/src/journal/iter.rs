@@ -24,7 +24,7 @@ pub struct Items {
     remaining: Arc<Remaining>,
     next: u64,
     end: u64,
-    /// The verified items from `next` on, borrowed from their segments.
+    /// The verified items from `next` on.
     ahead: VecDeque<Bytes>,
     read_ahead_bytes: usize,
     copies: bool,
@@ -90,7 +90,9 @@ impl Items {
     fn take_items(&mut self, frame: &Frame) {
         for (number, record) in frame.records().flatten() {
             if number == self.next + self.ahead.len() as u64 {
-                self.ahead.push_back(record.payload());
+                let item =
+                    if self.copies { Bytes::copy_from_slice(&record.borrowed_payload()) } else { record.payload() };
+                self.ahead.push_back(item);
             }
         }
     }
@@ -115,7 +117,7 @@ impl Iterator for Items {
 
         let item = self.ahead.pop_front()?;
         self.next += 1;
-        Some(Ok((self.next - 1, if self.copies { Bytes::copy_from_slice(&item) } else { item })))
+        Some(Ok((self.next - 1, item)))
     }
 }
 

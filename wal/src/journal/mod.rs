@@ -10,6 +10,7 @@
 //! | `writer` | carries out a call on the log |
 //! | `state` | the file with the front, the metadata and an unfinished truncation |
 //! | `contents`, `iter` | what readers see |
+//! | `salvage` | the state file after damage |
 
 mod batch;
 mod contents;
@@ -17,6 +18,7 @@ mod error;
 mod iter;
 mod pending;
 mod queue;
+pub(crate) mod salvage;
 pub(crate) mod state;
 mod writer;
 
@@ -39,6 +41,7 @@ use self::state::METADATA_BYTES_MAX;
 use self::writer::{Operation, Writer};
 use crate::disk::{Disk, RealDisk};
 use crate::error::OpenError;
+use crate::inspect;
 use crate::open::io_at;
 use crate::standalone::{create_directory, open_or_create};
 use crate::types::{Counters, Identity, Options, RecoveryReport, SyncMethod, WalStats};
@@ -60,6 +63,7 @@ struct Inner<D: Disk> {
     contents: Arc<Contents>,
     thread: Mutex<Option<JoinHandle<Result<(), JournalError>>>>,
     thread_id: ThreadId,
+    process_id: u32,
     recovery: RecoveryReport,
     counters: Arc<Counters>,
 }
@@ -99,23 +103,28 @@ impl<D: Disk> Journal<D> {
             return Err(refused(OpenError::Config { setting: "sync", why: "a journal needs a method that syncs" }));
         }
 
-        let wal = open_or_create(disk, IDENTITY, options, create_directory).map_err(refused)?;
-        if !wal.identity().is_journal() {
-            return Err(refused(OpenError::Config { setting: "expect_cluster", why: "that log is not a journal" }));
-        }
+        let is_other_log = || inspect::identity(&disk).is_ok_and(|identity| !identity.is_journal());
+        let opened = match open_or_create(disk.clone(), IDENTITY, options, create_directory) {
+            Err(OpenError::WrongCluster { .. }) if is_other_log() => Err(OpenError::WrongKind),
+            opened => opened,
+        };
+        let wal = opened.map_err(refused)?;
+
+        let segment_bytes = wal.segment_bytes();
         let counters = wal.counters();
         let mut recovery = wal.recovery().clone();
         let contents = Arc::new(Contents::new(path, wal.reader()));
         let writer = Writer::recover(wal, Arc::clone(&contents), &mut recovery)?;
 
-        let queue = Arc::new(Queue::new(path, writer));
+        let queue = Arc::new(Queue::new(path, writer, segment_bytes));
         let served = Arc::clone(&queue);
         let spawned = thread::Builder::new().name("graven-journal".to_owned()).spawn(move || served.serve());
         let thread = spawned.map_err(io_at("start a thread for", 0, 0)).map_err(refused)?;
 
+        let process_id = std::process::id();
         let thread_id = thread.thread().id();
         let thread = Mutex::new(Some(thread));
-        Ok(Journal { inner: Arc::new(Inner { queue, contents, thread, thread_id, recovery, counters }) })
+        Ok(Journal { inner: Arc::new(Inner { queue, contents, thread, thread_id, process_id, recovery, counters }) })
     }
 
     /// Appends an item of 0 to 16 MiB, and returns its number once it is durable.
@@ -134,7 +143,7 @@ impl<D: Disk> Journal<D> {
     /// [`JournalError::TooLarge`] or [`JournalError::DiskFull`], and nothing was appended.
     pub fn append_batch(&self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Range<u64>, JournalError> {
         let batch = Batch::encode(items, self.path())?;
-        self.inner.queue.call(Operation::Append(vec![batch]))
+        self.call(Operation::Append(vec![batch]))
     }
 
     /// Queues a batch like [`Journal::append_batch`], without waiting for the disk. The batch is
@@ -143,7 +152,8 @@ impl<D: Disk> Journal<D> {
     /// While 64 MiB are queued, the result is [`JournalError::QueueFull`] at once. A refused batch
     /// takes no numbers, and does not stop later batches.
     pub fn submit(&self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Pending {
-        Batch::encode(items, self.path()).map_or_else(Pending::refused, |batch| self.inner.queue.submit(batch))
+        let batch = self.inner.check_process().and_then(|()| Batch::encode(items, self.path()));
+        batch.map_or_else(Pending::refused, |batch| self.inner.queue.submit(batch))
     }
 
     /// The numbers of the items that are durable and not trimmed.
@@ -172,6 +182,7 @@ impl<D: Disk> Journal<D> {
     /// # Errors
     /// If the journal is closed, or fails before the item arrives.
     pub fn wait_for(&self, number: u64, timeout: Duration) -> Result<bool, JournalError> {
+        self.inner.check_may_block()?;
         self.inner.contents.wait_for(number, timeout)
     }
 
@@ -181,7 +192,7 @@ impl<D: Disk> Journal<D> {
     /// # Errors
     /// [`JournalError::BeyondEnd`], and nothing has changed.
     pub fn trim_before(&self, number: u64) -> Result<(), JournalError> {
-        self.inner.queue.call(Operation::Trim(number)).map(drop)
+        self.call(Operation::Trim(number)).map(drop)
     }
 
     /// Removes item `number` and all later items, so that the next item gets `number`. Works on a
@@ -191,7 +202,7 @@ impl<D: Disk> Journal<D> {
     /// [`JournalError::Trimmed`], [`JournalError::BeyondEnd`] or [`JournalError::Damaged`], and
     /// nothing has changed.
     pub fn truncate_from(&self, number: u64) -> Result<(), JournalError> {
-        self.inner.queue.call(Operation::Truncate(number)).map(drop)
+        self.call(Operation::Truncate(number)).map(drop)
     }
 
     /// Removes all items, and keeps the metadata. The next item gets `number`, which may be lower
@@ -200,7 +211,7 @@ impl<D: Disk> Journal<D> {
     /// # Errors
     /// [`JournalError::TooLarge`] for a number of 2^63 or more, and nothing has changed.
     pub fn reset(&self, number: u64) -> Result<(), JournalError> {
-        self.inner.queue.call(Operation::Reset(number)).map(drop)
+        self.call(Operation::Reset(number)).map(drop)
     }
 
     /// Replaces the program's own bytes beside the items, such as a vote. Works on a full disk.
@@ -212,7 +223,7 @@ impl<D: Disk> Journal<D> {
         if metadata.len() > METADATA_BYTES_MAX {
             return Err(JournalError::too_large(self.path(), "the bytes of the metadata", METADATA_BYTES_MAX as u64));
         }
-        self.inner.queue.call(Operation::SetMetadata(Bytes::copy_from_slice(metadata))).map(drop)
+        self.call(Operation::SetMetadata(Bytes::copy_from_slice(metadata))).map(drop)
     }
 
     /// The durable metadata; empty if it was never set.
@@ -243,18 +254,40 @@ impl<D: Disk> Journal<D> {
         self.inner.close()
     }
 
+    fn call(&self, operation: Operation) -> Result<Range<u64>, JournalError> {
+        self.inner.check_may_block()?;
+        self.inner.queue.call(operation)
+    }
+
     fn path(&self) -> &Path {
         &self.inner.contents.path
     }
 }
 
 impl<D: Disk> Inner<D> {
-    fn close(&self) -> Result<(), JournalError> {
-        self.queue.close();
-        // A waker can drop a task, and the last clone with it, on the journal's own thread.
-        if thread::current().id() == self.thread_id {
-            return Ok(());
+    /// A forked process has the journal's files, but not its thread.
+    fn check_process(&self) -> Result<(), JournalError> {
+        if std::process::id() != self.process_id {
+            return Err(JournalError::WrongThread { path: self.contents.path.clone(), place: "in a forked process" });
         }
+        Ok(())
+    }
+
+    /// Wakers run on the journal's thread, and can poll or drop a task there.
+    fn check_may_block(&self) -> Result<(), JournalError> {
+        if thread::current().id() == self.thread_id {
+            return Err(JournalError::WrongThread {
+                path: self.contents.path.clone(),
+                place: "in a waker, except to submit",
+            });
+        }
+        self.check_process()
+    }
+
+    fn close(&self) -> Result<(), JournalError> {
+        self.check_process()?;
+        self.queue.close();
+        self.check_may_block()?;
 
         // The guard makes concurrent calls wait until the directory is unlocked.
         let mut thread = lock(&self.thread);

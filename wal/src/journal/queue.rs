@@ -25,6 +25,9 @@ pub(super) struct Queue<D: Disk> {
 struct State<D: Disk> {
     requests: VecDeque<Request>,
     queued_bytes: usize,
+    /// At most a segment. A full disk refuses a group as a whole, and a larger batch must not take
+    /// small ones with it.
+    group_bytes_max: usize,
     /// `None` while a thread writes.
     writer: Option<Box<Writer<D>>>,
     housekeeping_due: Instant,
@@ -45,10 +48,11 @@ struct Request {
 }
 
 impl<D: Disk> Queue<D> {
-    pub(super) fn new(path: &Path, writer: Writer<D>) -> Queue<D> {
+    pub(super) fn new(path: &Path, writer: Writer<D>, segment_bytes: u64) -> Queue<D> {
         let state = State {
             requests: VecDeque::new(),
             queued_bytes: 0,
+            group_bytes_max: segment_bytes.min(SYNC_BYTES_MAX) as usize,
             housekeeping_due: writer.housekeeping_due,
             writer: Some(Box::new(writer)),
             is_contended: false,
@@ -169,7 +173,7 @@ impl<D: Disk> State<D> {
         if let Some(last) = self.requests.back_mut()
             && let Operation::Append(queued) = &mut last.operation
             && let Operation::Append(batches) = &mut operation
-            && last.bytes + bytes <= SYNC_BYTES_MAX
+            && last.bytes + bytes <= self.group_bytes_max
         {
             queued.append(batches);
             last.bytes += bytes;
@@ -193,4 +197,4 @@ impl<D: Disk> State<D> {
 /// Bounds the memory of submitted batches. Several of the largest batches fit.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Bounds how long the first batch of a group waits for the write of the others.
-const SYNC_BYTES_MAX: usize = 8 << 20;
+const SYNC_BYTES_MAX: u64 = 8 << 20;

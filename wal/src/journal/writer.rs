@@ -90,19 +90,12 @@ impl<D: Disk> Writer<D> {
     }
 
     fn recover_end(&mut self, report: &mut RecoveryReport) -> Result<(), StepError> {
-        let reader = self.wal.reader();
+        let unfinished = batch::unfinished(&self.wal.reader())?;
+        report.torn_bytes += unfinished.iter().map(|header| extent(header.frame_len())).sum::<u64>();
         let log_end = self.wal.tail().next_offset;
-        let mut end = log_end;
-        for index in (reader.first_index()..=reader.last_index()).rev() {
-            let header = reader.header(index)?;
-            if !batch::is_continued(&header) {
-                break;
-            }
-            end = header.base_offset;
-            report.torn_bytes += extent(header.frame_len());
-        }
+        let end = unfinished.last().map_or(log_end, |first| first.base_offset);
 
-        // A salvage can leave a log that ends before the front, or before an intended end.
+        // The log ends before the front if a reset is pending, or if its last write has rotted.
         let mut state = self.state.clone();
         if end < log_end || end < state.front || state.intended_end.is_some() {
             state.intended_end = Some(end.min(self.end()).max(state.front));
@@ -217,13 +210,14 @@ impl<D: Disk> Writer<D> {
     /// Calls `write` and syncs. On a full disk, first deletes all trimmed segments.
     fn write_with(&mut self, write: impl Fn(&mut Wal<D>) -> Result<(), AppendError>) -> Result<(), AppendError> {
         let written_before = self.wal.stats().bytes_written;
-        match write(&mut self.wal) {
-            Err(AppendError::DiskFull { .. }) => {
-                self.delete_trimmed()?;
-                write(&mut self.wal)?;
-            }
-            written => written?,
+        let mut written = write(&mut self.wal);
+        if matches!(written, Err(AppendError::DiskFull { .. })) {
+            self.delete_trimmed()?;
+            written = write(&mut self.wal);
+            // A refused write may have taken all free space for spare segments.
+            self.wal.delete_surplus_spares()?;
         }
+        written?;
         self.wal.sync()?;
 
         self.housekeeping.note_write(&self.wal, self.wal.stats().bytes_written - written_before, Instant::now());
@@ -234,6 +228,17 @@ impl<D: Disk> Writer<D> {
         state::store(&self.state_file, &state)?;
         self.state = state;
         self.check_state_file()
+    }
+
+    /// Fails if a file is gone, because the journal would not open again.
+    fn check_files(&mut self) -> Result<(), StepError> {
+        self.wal.check_in_place()?;
+        // If the directory cannot be listed now, the next check tries again.
+        if let Some(missing) = self.wal.reader().missing_segments().unwrap_or_default().first() {
+            let message = format!("segment {} was deleted", missing.segment);
+            return Err(JournalError::failed(&self.contents.path, io::ErrorKind::NotFound, message).into());
+        }
+        Ok(self.check_state_file()?)
     }
 
     fn check_state_file(&self) -> io::Result<()> {
@@ -255,8 +260,7 @@ impl<D: Disk> Writer<D> {
     fn keep_house(&mut self, now: Instant) -> Result<(), StepError> {
         if now >= self.checked_at + CHECK_EVERY {
             self.checked_at = now;
-            self.wal.check_in_place()?;
-            self.check_state_file()?;
+            self.check_files()?;
         }
 
         if self.housekeeping.is_behind() {
@@ -289,7 +293,7 @@ impl<D: Disk> Writer<D> {
 
     pub(super) fn close(mut self) -> Result<(), JournalError> {
         let closed = self.guarded(|writer| {
-            writer.check_state_file()?;
+            writer.check_files()?;
             writer.wal.sync()?;
             writer.wal.write_sync_point()?;
             Ok(writer.delete_trimmed()?)

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use graven_frame::MAX_INDEX;
+use graven_wal::salvage::{Consent, salvage};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Bytes, Disk, Items, Journal, JournalError, Options, RealDisk, inspect};
 
@@ -57,6 +58,31 @@ fn a_full_disk_refuses_only_appends_and_a_trim_makes_room() {
                 journal.append([7; 5000]).expect("room after a trim");
             }
         }
+    });
+}
+
+#[test]
+fn a_salvage_keeps_the_items_that_it_names_and_brings_none_back() {
+    for_seeds(100, |seed| {
+        let mut random = Random(seed);
+        let disk = SimDisk::new(seed);
+        let journal = open(&disk);
+        for _ in 0..15 {
+            let _ = Call::draw(&mut random, &Model::of(&journal)).make(&journal);
+        }
+        let before = Model::of(&journal);
+        drop(journal);
+
+        let entries: Vec<_> =
+            inspect::entries(&disk).expect("lists").flatten().filter(|entry| entry.header.count > 0).collect();
+        let Some(damaged) = entries.get(random.below(entries.len() as u64 + 1) as usize) else { return };
+        disk.rot(&format!("{}.seg", damaged.segment), damaged.at + 170, |byte| *byte ^= 1);
+        let announced = salvage(&disk, Consent::DryRun).expect("plans").reason.expect("damage");
+        salvage(&disk, Consent::AcceptDataLoss).expect("salvages");
+
+        let after = Model::of(&open(&disk));
+        assert!(announced.contains(&format!("({:?})", after.range())), "{announced}, but {after:?}");
+        assert_eq!(before.after(&Call::Truncate(after.range().end)), Some(after));
     });
 }
 

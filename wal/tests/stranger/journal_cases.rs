@@ -206,6 +206,67 @@ fn nothing_is_acknowledged_in_a_deleted_directory() {
 }
 
 #[test]
+fn a_deleted_sealed_segment_stops_the_journal() {
+    let disk = stored();
+    let journal = open(&disk);
+
+    disk.lose(FIRST_SEGMENT);
+
+    assert!(matches!(journal.wait_for(40, PATIENCE), Err(JournalError::Failed { .. })));
+}
+
+#[test]
+fn a_batch_of_many_segments_takes_few_files_and_keeps_no_space_if_refused() {
+    let disk = stored();
+    let journal = open(&disk);
+    let large = vec![[1; 1000]; 3000];
+    let used = disk.used_bytes();
+
+    disk.full(Some(used + (1 << 20)));
+    let refused = journal.submit(&large);
+    journal.submit(["small"]).wait().expect("fits");
+    assert!(matches!(refused.wait(), Err(JournalError::DiskFull { .. })));
+    assert!(disk.used_bytes() <= used + 4 * options().segment_bytes);
+
+    disk.full(None);
+    journal.append_batch(&large).expect("appends");
+    assert!(journal.stats().rotations <= 128);
+}
+
+#[test]
+fn a_paused_iterator_of_copies_does_not_depend_on_the_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let journal = Journal::open(&dir, options()).expect("opens");
+    journal.append_batch(["first", "second"]).expect("appends");
+    let mut items = journal.iter(0).flatten();
+    items.next();
+
+    let file = File::options().write(true).open(dir.path().join(FIRST_SEGMENT)).expect("opens");
+    file.write_all_at(&[0; 8192], 0).expect("writes");
+
+    assert_eq!(items.next(), Some((1, "second".into())));
+}
+
+#[test]
+fn a_blocking_call_from_a_waker_is_refused() {
+    struct Inline(Journal<Hooked<SimDisk>>, mpsc::Sender<Result<(), JournalError>>);
+    impl Wake for Inline {
+        fn wake(self: Arc<Self>) {
+            self.1.send(self.0.trim_before(1)).expect("the test waits");
+        }
+    }
+    let (journal, pause) = with_pausable_syncs();
+    let (sender, results) = mpsc::channel();
+    let waker = Waker::from(Arc::new(Inline(journal.clone(), sender)));
+
+    let paused = pause.lock();
+    assert!(pin!(journal.submit(["a"])).poll(&mut Context::from_waker(&waker)).is_pending());
+    drop(paused);
+
+    assert!(matches!(results.recv_timeout(PATIENCE), Ok(Err(JournalError::WrongThread { .. }))));
+}
+
+#[test]
 fn a_plain_log_and_a_method_without_syncs_are_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let unsynced = Journal::open(&dir, Options { sync: SyncMethod::UnsafeNone, ..options() });

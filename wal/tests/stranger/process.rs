@@ -59,6 +59,17 @@ fn a_log_that_lost_all_segments_is_not_created_anew() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_deleted_lock_file_admits_no_second_writer() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let _writer = Wal::open_or_create(&dir, options()).expect("opens");
+
+    std::fs::remove_file(dir.path().join("LOCK")).expect("exists");
+
+    assert!(matches!(Wal::open_or_create(&dir, options()), Err(OpenError::Locked { .. })));
+}
+
+#[test]
 fn the_root_of_a_new_file_system_counts_as_empty() {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(dir.path().join("lost+found")).expect("creates");
