@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ import growth  # noqa: E402
 import idle_readers  # noqa: E402
 import languages  # noqa: E402
 import regions  # noqa: E402
+import wal  # noqa: E402
 import zones  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
@@ -52,11 +54,14 @@ BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"
     " --bin graven --bin beside-nats --bin embedded --bin pipeline --bin links"
 )
+# The section `wal` needs only this package, which is outside the workspace.
+WAL_BUILD = "cargo build --release --locked --manifest-path benches/wal-peers/Cargo.toml"
 
 # Each section's measurement, and the peers that it needs.
 SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable[[Peers], object]]]] = {
     "archive": (archive.measure, [Peers.client, Peers.jars]),
     "disk": (disk.measure, []),
+    "wal": (wal.measure, []),
     "leader": (alone.measure_leader, []),
     "features": (alone.measure_features, []),
     "limits": (alone.measure_limits, []),
@@ -85,7 +90,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("sections", nargs="*", help=f"of {', '.join(SECTIONS)}; by default all but {' and '.join(OPTIONAL)}")
-    add("--programs", type=path, metavar="DIR", help=f"the output of `{BUILD}`, instead of building")
+    add("--programs", type=path, metavar="DIR", help=f"the output of `{BUILD}` or `{WAL_BUILD}`, instead of building")
     add("--work", type=path, metavar="DIR", default=TARGET / "measure", help="for peers and data; its disk is measured")
     add("--nats", type=path, metavar="PROGRAM", help="an installed nats-server")
     add("--kafka-jars", type=path, metavar="DIR", help="the jars of an installed Kafka")
@@ -97,6 +102,23 @@ def parse_options() -> argparse.Namespace:
     if unknown := set(options.sections) - set(SECTIONS):
         parser.error(f"no such section: {', '.join(unknown)}")
     return options
+
+
+def program_of(section: str, prebuilt: Path | None) -> Path:
+    """The program that a section measures. It is built here unless `prebuilt` contains it."""
+    if section != "wal":
+        return (prebuilt or build_release(BUILD, TARGET)) / "graven"
+    if prebuilt and (prebuilt / wal.PROGRAM).exists():
+        return prebuilt / wal.PROGRAM
+    return build_release(WAL_BUILD, TARGET / "outside") / wal.PROGRAM
+
+
+@cache
+def build_release(command: str, target: Path) -> Path:
+    """Runs a build once, and returns the directory of its programs."""
+    if subprocess.run([*command.split(), "--target-dir", target], cwd=ROOT, check=False).returncode != 0:
+        sys.exit("the build has failed")
+    return target / "release"
 
 
 def machine(work: Path) -> str:
@@ -129,11 +151,14 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         return [row.cells(figures_of(results, section)) for row in rows]
 
     optional = [row for section, rows in OPTIONAL.items() if section in results for row in cells(section, rows)]
-    machines = sorted({section["machine"] for section in results.values()}) or ["not measured"]
-    builds = len({section["build"] for section in results.values()})
+    # The section `wal` has its own program, and names its machine itself.
+    of_graven = [section for name, section in results.items() if name != "wal"]
+    machines = sorted({section["machine"] for section in of_graven}) or ["not measured"]
+    builds = len({section["build"] for section in of_graven})
     return {
         "machine": "; ".join(machines) + (f"; {builds} different builds" if builds > 1 else ""),
         "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
+        "wal": wal.render(figures_of(results, "wal"), results.get("wal", {}).get("machine")),
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
         "batching": batching.render(figures_of(results, "batching")),
         "growth": growth.render(figures_of(results, "growth"), figures_of(results, "readers")),
@@ -203,10 +228,7 @@ def main() -> None:
     if options.render:
         return
     names = options.sections or [name for name in SECTIONS if name not in OPTIONAL]
-    if not options.programs and subprocess.run(BUILD.split(), cwd=ROOT, check=False).returncode != 0:
-        sys.exit("the build has failed")
-    programs = options.programs or TARGET / "release"
-    build = hashlib.sha256((programs / "graven").read_bytes()).hexdigest()[:12]
+    measured = {name: program_of(name, options.programs) for name in names}
     options.work.mkdir(parents=True, exist_ok=True)
     peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)
     # Before all measurements. The section reports a failure.
@@ -215,6 +237,8 @@ def main() -> None:
             install(peers)
     for name in names:
         print(name, file=sys.stderr)
+        programs = measured[name].parent
+        build = hashlib.sha256(measured[name].read_bytes()).hexdigest()[:12]
         warn_if_busy()
         begun, figures = time.monotonic(), Figures()
         with tempfile.TemporaryDirectory(dir=options.work) as scratch:
