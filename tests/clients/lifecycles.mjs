@@ -1,6 +1,7 @@
 // JavaScript's ways to stop and fail: lifecycles.mjs INDEX_JS URL TOPIC SECURE_URL CA. An unhandled
 // error ends the process, and a forgotten timer or connection keeps it from ending.
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { pathToFileURL } from "node:url";
@@ -45,7 +46,35 @@ async function abortAtEachAnswer(call) {
   }
 }
 
+function block(ms) {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
 const checks = {
+  async aReaderThatNeverYieldsStoresItsCursor(name) {
+    await client.stream(name).append(Array(20).fill("a"));
+    for await (const { offset } of client.stream(name).read({ cursor: "c" })) {
+      const answer = execFileSync("curl", ["-fsS", "-XPOST", `${url}/v1/cursors/c?stream=${name}`]);
+      const [stored] = JSON.parse(answer).offsets;
+      if (stored) return assert.ok(stored <= offset);
+
+      assert.ok(offset < 4, "the cursor has not moved");
+      block(1000);
+    }
+  },
+
+  async aReaderThatNeverYieldsLetsTimersRun(name) {
+    await client.stream(name).append(Array(20).fill("a"));
+    let hasFired = false;
+    for await (const { offset } of client.stream(name).read()) {
+      if (hasFired) break;
+
+      assert.ok(offset < 4, "no timer has run");
+      setTimeout(() => (hasFired = true), 10);
+      block(100);
+    }
+  },
+
   async mergedAppendsKeepTheirOffsetsAndTheirErrors(name) {
     for (const target of [client.topic(topicName), client.topic(topicName, 1), client.stream(name)]) {
       await target.append("first");

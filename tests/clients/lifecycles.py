@@ -4,12 +4,15 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import json
 import multiprocessing
 import signal
 import socket
 import subprocess
 import sys
+import time
 import traceback
+import urllib.request
 import warnings
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -315,6 +318,33 @@ async def errors_are_those_of_the_client(name: str) -> None:
         closed.get(name)
     with raises("usage"):
         closed.get(name)
+
+
+@check
+async def a_reader_that_never_awaits_stores_its_cursor(name: str) -> None:
+    client.stream(name).append(["a"] * 20)
+    async for record in async_client.stream(name).read(cursor="c"):
+        with urllib.request.urlopen(f"{URL}/v1/cursors/c?stream={name}", b"", PATIENCE_S) as response:
+            [stored] = json.load(response)["offsets"]
+        if stored:
+            assert stored <= record.offset
+            break
+
+        assert record.offset < 4, "the cursor has not moved"
+        time.sleep(1)
+
+
+@check
+async def a_reader_that_never_awaits_lets_timers_run(name: str) -> None:
+    client.stream(name).append(["a"] * 20)
+    fired = asyncio.Event()
+    async for record in async_client.stream(name).read():
+        if fired.is_set():
+            break
+
+        assert record.offset < 4, "no timer has run"
+        asyncio.get_running_loop().call_later(0.01, fired.set)
+        time.sleep(0.1)
 
 
 @check

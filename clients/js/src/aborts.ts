@@ -50,3 +50,25 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
     clearTimeout(timer);
   }
 }
+
+/** The result of `work`; nothing if it takes longer than `ms`. */
+export async function within<T>(ms: number, work: Promise<T>): Promise<T | void> {
+  const timer = new AbortController();
+  try {
+    return await Promise.race([work, sleep(ms, timer.signal)]);
+  } finally {
+    timer.abort();
+  }
+}
+
+/** Lets the event loop run timers and I/O. Prefers a message, because hidden tabs delay timers. */
+export async function yieldToEventLoop(): Promise<void> {
+  if (typeof MessageChannel === "undefined") return sleep(0);
+
+  const { port1, port2 } = new MessageChannel();
+  await new Promise((resume) => {
+    port1.onmessage = resume;
+    port2.postMessage(null);
+  });
+  port1.close();
+}

@@ -1,6 +1,6 @@
 /** A read that resumes at a cursor, and advances it. Each record is delivered at least once. */
 
-import { CLEANUP_MS } from "./aborts.js";
+import { abortable, CLEANUP_MS, within } from "./aborts.js";
 import { GravenError } from "./errors.js";
 import { feed, type FeedOptions, type Trimmed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
@@ -21,6 +21,8 @@ export class CursorReader {
   readonly #stored = new Map<number, number>();
   #committing = Promise.resolve();
   #timer?: ReturnType<typeof setTimeout>;
+  /** When the timer should fire; infinite once its commit is requested. */
+  #due = Infinity;
   #error?: GravenError;
   #hasEnded = false;
 
@@ -48,6 +50,9 @@ export class CursorReader {
         if (this.#error) throw this.#error;
         yield new StoredRecord(line);
         this.#onHandled(line.partition, line.offset + 1);
+
+        // If the caller blocks the event loop, a commit in the background would take many records.
+        if (performance.now() >= this.#due) await abortable(within(CLEANUP_MS, this.#commitScheduled()), signal);
       }
       await this.#commit({ signal });
     } finally {
@@ -69,8 +74,16 @@ export class CursorReader {
   }
 
   #scheduleCommit(): void {
-    const commit = () => void this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => this.#maybeRetry());
-    this.#timer ??= setTimeout(commit, COMMIT_MS);
+    if (this.#timer) return;
+
+    this.#due = performance.now() + COMMIT_MS;
+    this.#timer = setTimeout(() => void this.#commitScheduled(), COMMIT_MS);
+  }
+
+  async #commitScheduled(): Promise<void> {
+    clearTimeout(this.#timer);
+    this.#due = Infinity;
+    await this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => this.#maybeRetry());
   }
 
   #maybeRetry(): void {

@@ -1,5 +1,6 @@
 /** Long responses with records or changes of keys, which resume at any node. */
 
+import { yieldToEventLoop } from "./aborts.js";
 import { GravenError, hasCode, malformed, parseError } from "./errors.js";
 import type { ResponseHeaders } from "./exchanges.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
@@ -16,6 +17,11 @@ const SILENCE_MAX_MS = 72_000;
 const HEALTHY_MS = 2000;
 /** How often a confirmed end may move because compaction has passed it. */
 const MOVES_MAX = 3;
+/**
+ * A loop over buffered items yields to the event loop after this time. Its body may never do so,
+ * which would starve the renewal of leases, and aborts.
+ */
+const BUSY_MAX_MS = 50;
 
 export interface FeedOptions {
   signal?: AbortSignal;
@@ -43,6 +49,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
   let source: string | undefined;
   let isConfirmingEnd = false;
   let moves = 0;
+  let busySince = performance.now();
 
   for (;;) {
     const connection = attempts.next();
@@ -75,6 +82,11 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           tombstones.onRecord();
           signal?.throwIfAborted();
           yield onItem(query, item, id) as T;
+
+          if (performance.now() - busySince > BUSY_MAX_MS) {
+            await yieldToEventLoop();
+            busySince = performance.now();
+          }
         }
       }
 

@@ -1,6 +1,6 @@
 /** Locks. The session is opened first, so that a claim can be repeated and keeps its place. */
 
-import { abortable, CLEANUP_MS, sleep } from "./aborts.js";
+import { abortable, CLEANUP_MS, within } from "./aborts.js";
 import { GravenError, hasCode } from "./errors.js";
 import { Lease, WAIT_MS, waits } from "./leases.js";
 import { checkOptions, duration, type Nodes, type Query, type Request, segment } from "./requests.js";
@@ -172,15 +172,5 @@ class Claim {
   #stillHeld(): GravenError {
     const holder = this.#hasOrphan ? "another caller, or by an attempt whose answer was lost" : "another caller";
     return new GravenError("conflict", `the lock "${this.name}" is held by ${holder}`);
-  }
-}
-
-/** The result of `work`; nothing if it takes longer than `ms`. */
-async function within<T>(ms: number, work: Promise<T>): Promise<T | void> {
-  const timer = new AbortController();
-  try {
-    return await Promise.race([work, sleep(ms, timer.signal)]);
-  } finally {
-    timer.abort();
   }
 }

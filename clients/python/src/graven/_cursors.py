@@ -40,6 +40,9 @@ class CursorReader(Reader[Record]):
         if self._delivered:
             self._on_handled(self._delivered)
             self._delivered = None
+            # If the caller blocks the event loop, a commit in the background would take many records to finish.
+            if self._cleanup and self._cleanup.is_overdue:
+                await self._cleanup.finish()
         self._maybe_pass_skipped()
 
         self._delivered = await super().next()

@@ -1,6 +1,7 @@
 """Iteration over records or changes of keys. An interrupted wait loses neither an item nor the connection."""
 
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Generic
@@ -13,6 +14,10 @@ from ._requests import T, error_of
 from ._results import Error
 from ._runtime import Action, Job
 from ._transport import Transport, is_transport_error, malformed
+
+# A loop over buffered items lets background jobs run after this time. Its body may never await, which would starve the
+# renewal of leases, and cancellations.
+BUSY_MAX_S = 0.05
 
 
 class Source(ABC, Generic[T]):
@@ -59,8 +64,13 @@ class Reader(Source[T]):
         self._mutex = threading.Lock()
         self._error: Error | None = None
         self._is_closed = False
+        self._busy_since = 0.0
 
     async def next(self) -> T | None:
+        if self._items and self._transport and time.monotonic() - self._busy_since > BUSY_MAX_S:
+            await self._transport.runtime.let_jobs_run()
+            self._busy_since = time.monotonic()
+
         while not self._is_closed:
             # A job adds its items before it sets these two, perhaps in another thread.
             error = self._error
@@ -102,6 +112,7 @@ class Reader(Source[T]):
             job = self._shared_job(transport)
 
         await job.promise.wait()
+        self._busy_since = time.monotonic()
         with self._mutex:
             if self._job is job:
                 self._job = None

@@ -23,6 +23,8 @@ from ._sockets import BlockingSocket, LoopSocket
 Action = Callable[[], Coroutine[Any, Any, T]]
 # A thread waits this long for another job. Starting one costs as much processor time as a request.
 THREAD_IDLE_S = 0.5
+# The pause that lets an event loop run its jobs. A pause of 0 is one iteration, and a request takes many.
+TURN_S = 0.001
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -95,6 +97,10 @@ class Runtime(ABC):
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
 
+    @abstractmethod
+    async def let_jobs_run(self) -> None:
+        """Gives background jobs a turn, if they share the caller's thread."""
+
     async def close(self) -> None:
         self.pool.close()
         # An event loop closes the sockets in its next turn.
@@ -162,6 +168,9 @@ class Threads(Runtime):
         cancelled = self._current.cancelled
         if cancelled.wait(seconds) if seconds else cancelled.is_set():
             raise asyncio.CancelledError
+
+    async def let_jobs_run(self) -> None:
+        """Each job has its own thread."""
 
     def _hand_over(self, run: Callable[[], None]) -> None:
         try:
@@ -243,3 +252,6 @@ class EventLoop(Runtime):
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    async def let_jobs_run(self) -> None:
+        await asyncio.sleep(TURN_S)

@@ -1,6 +1,7 @@
 """Sends requests from one process or event loop, and finishes their clean-up when callers stop."""
 
 import contextlib
+import math
 import threading
 import time
 import warnings
@@ -100,10 +101,16 @@ class Cleanup:
         self._transport = transport
         self._action = action
         self._timer: Job[None] | None = None
+        self._due = math.inf
         self._job: Job[None] | None = None
         # Taken by the first of `start` and `withdraw`.
         self._decision = threading.Lock()
         transport.cleanups.add(self)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the delay of `start_after` is over, but its timer has had no chance to run."""
+        return time.monotonic() >= self._due and not self._decision.locked()
 
     def start(self) -> Job[None]:
         self._decision.acquire(blocking=False)
@@ -118,6 +125,7 @@ class Cleanup:
             if self._decision.acquire(blocking=False):
                 self.start()
 
+        self._due = time.monotonic() + delay_s
         self._timer = self._transport.runtime.spawn(timer, is_timer=True)
 
     def withdraw(self) -> bool:
