@@ -1,23 +1,30 @@
-"""The Python client's connections, against scripted servers and proxies on loopback: connections.py SECURE_URL CA"""
+"""The Python client's connections, against scripted servers and proxies on loopback: connections.py SECURE_URL CA
+
+Writes certificates into the current directory.
+"""
 
 import asyncio
 import contextlib
 import os
+import select
 import socket
 import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from unittest import mock
 from urllib.parse import urlsplit
 
 import graven
 
+from authorities import Authority
 from nodes import HOST, PATIENCE_S, wait_for
 
 SECURE_URL, CA = sys.argv[1:]
+OUTSIDE = Authority(Path.cwd())
 # No name server resolves this name (RFC 6761), so only a proxy can answer for it.
 HIDDEN = "node.invalid"
 HEAD = b"HTTP/1.1 200 OK\r\ngraven-revision: 1\r\n"
@@ -29,14 +36,16 @@ check = CHECKS.append
 class Server:
     """Answers each request with the same bytes, and opens tunnels to the secure node."""
 
-    def __init__(self, answer: bytes, *, closes: bool = False) -> None:
+    def __init__(self, answer: bytes, *, closes: bool = False, tls: ssl.SSLContext | None = None) -> None:
         self.answer = answer
         self.closes = closes
         self.heads: list[str] = []
         self.connections: list[socket.socket] = []
         self.listener = socket.create_server((HOST, 0))
+        if tls:
+            self.listener = tls.wrap_socket(self.listener, server_side=True, do_handshake_on_connect=False)
         self.address = f"{HOST}:{self.listener.getsockname()[1]}"
-        self.url = f"http://{self.address}"
+        self.url = f"{'https' if tls else 'http'}://{self.address}"
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
@@ -53,14 +62,17 @@ class Server:
                     return
                 if head.startswith(b"CONNECT"):
                     with socket.create_connection((HOST, urlsplit(SECURE_URL).port)) as node:
-                        threading.Thread(target=pump, args=(node, caller), daemon=True).start()
-                        pump(caller, node)
+                        relay(caller, node)
+                    return
 
 
-def pump(source: socket.socket, sink: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        while chunk := source.recv(1 << 16):
-            sink.sendall(chunk)
+def relay(caller: socket.socket, node: socket.socket) -> None:
+    """Serves both directions in one thread, because threads cannot share an `SSLSocket`."""
+    while True:
+        for source in select.select([caller, node], [], [])[0]:
+            if not (chunk := source.recv(1 << 16)):
+                return
+            (node if source is caller else caller).sendall(chunk)
 
 
 class Caller:
@@ -196,6 +208,46 @@ def tls_passes_through_a_tunnel(caller: Caller) -> None:
         proxy.answer = b"HTTP/1.1 407 Login\r\ncontent-length: 0\r\n\r\n"
         caller.connect(f"https://{HIDDEN}", ca=CA, timeout=1)
         with raises(f"through the proxy {proxy.address}", "unavailable", "timeout"):
+            caller.get()
+
+
+@check
+def a_proxy_with_https_forwards_requests_if_it_is_trusted(caller: Caller) -> None:
+    proxy = Server(VALUE, tls=OUTSIDE.server_context())
+    with mock.patch.dict(os.environ, HTTP_PROXY=f"https://me:secret@{proxy.address}"):
+        caller.connect(f"http://{HIDDEN}")
+        with raises("certificate", "unauthenticated"):
+            caller.get()
+
+        with mock.patch.dict(os.environ, SSL_CERT_FILE=str(OUTSIDE.root)):
+            caller.connect(f"http://{HIDDEN}")
+        assert caller.get() == "value"
+
+    [head] = proxy.heads
+    assert head.startswith(f"GET http://{HIDDEN}/v1/keys/key HTTP/1.1\r\n")
+    assert "\r\nproxy-authorization: Basic bWU6c2VjcmV0\r\n" in head
+
+
+@check
+def tls_passes_through_a_proxy_with_https(caller: Caller) -> None:
+    proxy = Server(b"HTTP/1.1 200 Connection established\r\n\r\n", tls=OUTSIDE.server_context())
+    admin = ssl.create_default_context(cafile=CA)
+    admin.check_hostname = False
+    admin.load_cert_chain(Path(CA).with_name("client.crt"), Path(CA).with_name("client.key"))
+    # Several records of TLS in each direction.
+    value = os.urandom(30_000).hex()
+
+    with mock.patch.dict(os.environ, HTTPS_PROXY=proxy.url, SSL_CERT_FILE=str(OUTSIDE.root)):
+        caller.connect(f"https://{HIDDEN}", ca=admin)
+        caller.finish(caller.client.put("key", value))
+        assert [caller.get() for _ in range(10)] == [value] * 10
+        assert len(proxy.connections) < 10, "tunnels are reused"
+
+        socket.socket.shutdown(proxy.connections[-1], socket.SHUT_RDWR)
+        assert caller.get() == value
+
+        caller.connect(f"https://{HIDDEN}", ca=CA)
+        with raises("check `ca`", "unauthenticated"):
             caller.get()
 
 

@@ -63,7 +63,8 @@ class Suite:
             samples.run(*command, cluster.urls[0], topic, *secured.secure_address(), cwd=self.home, env=self.env)
 
         def connections() -> None:
-            samples.run(sys.executable, HERE / "connections.py", *secured.secure_address(), cwd=self.home, env=self.env)
+            home = self.directory()
+            samples.run(sys.executable, HERE / "connections.py", *secured.secure_address(), cwd=home, env=self.env)
 
         return {
             "python-connections": connections,

@@ -39,7 +39,7 @@ class Address:
         except ValueError:
             raise Error("usage", f"{text!r} is not the address of a node, such as http://localhost:5472") from None
 
-        self.tls = (tls or _public_authorities()) if url.scheme == "https" else None
+        self.tls = (tls or _public_authorities(*_authority_paths())) if url.scheme == "https" else None
         host = str(self.node).removesuffix(f":{_PORTS[url.scheme]}")
         self._origin = f"{url.scheme}://{host}"
         self._prefix = quote(url.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
@@ -49,6 +49,8 @@ class Address:
 
         # The node, or a proxy.
         self.first_hop = self.node
+        # Set for a proxy with https.
+        self.proxy_tls: ssl.SSLContext | None = None
         # The request that makes a proxy open a tunnel to the node.
         self.tunnel_request: bytes | None = None
         if proxy := _proxy_for(url.scheme, self.node):
@@ -78,13 +80,14 @@ class Address:
     def _use_proxy(self, text: str) -> None:
         try:
             url = urlsplit(text if "://" in text else f"http://{text}")
-            if url.scheme != "http":
-                raise ValueError(url.scheme)
             self.first_hop = _endpoint(url)
         except ValueError:
             # The proxy's URL may have a password, so the message does not repeat it.
-            problem = f"the environment's proxy for {self._origin} is not of the form http://HOST:PORT"
+            problem = f"the environment's proxy for {self._origin} is not of the form http[s]://HOST:PORT"
             raise Error("usage", f"{problem}; change it, or add {self.node.host} to NO_PROXY") from None
+
+        if url.scheme == "https":
+            self.proxy_tls = _proxy_authorities(*_authority_paths())
 
         credentials = _basic_credentials(url)
         login = f"proxy-authorization: {credentials}\r\n" if credentials else ""
@@ -131,12 +134,26 @@ def _is_loopback(host: str) -> bool:
         return f".{host}".endswith(".localhost")
 
 
-def _public_authorities() -> ssl.SSLContext:
-    return _load_authorities(os.environ.get("SSL_CERT_FILE") or None, os.environ.get("SSL_CERT_DIR") or None)
+def _authority_paths() -> tuple[str | None, str | None]:
+    return os.environ.get("SSL_CERT_FILE") or None, os.environ.get("SSL_CERT_DIR") or None
 
 
 # Loading takes tens of milliseconds, so all addresses share the result.
 @functools.lru_cache(maxsize=1)
+def _public_authorities(file: str | None, directory: str | None) -> ssl.SSLContext:
+    return _load_authorities(file, directory)
+
+
+@functools.lru_cache(maxsize=1)
+def _proxy_authorities(file: str | None, directory: str | None) -> ssl.SSLContext:
+    """A proxy is no part of the cluster: `ca` does not apply, and it is shown no client certificate."""
+    context = _load_authorities(file, directory)
+    context.load_default_certs()
+    if file or directory:
+        context.load_verify_locations(certifi.where())
+    return context
+
+
 def _load_authorities(file: str | None, directory: str | None) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=file or (None if directory else certifi.where()), capath=directory)

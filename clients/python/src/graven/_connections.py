@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from ._addresses import Address
 from ._responses import Parser, ProtocolError, Response
 from ._signals import is_from_handler
-from ._sockets import PIECE_BYTES, Socket
+from ._sockets import PIECE_BYTES, NestedTlsSocket, Socket
 
 # The idle connections to one node. Busy ones have no limit, or waiting workers would block the renewal of leases.
 IDLE_MAX = 64
@@ -53,6 +53,8 @@ class Connection:
         address = self.address
         try:
             await self.socket.connect(address.first_hop, timeout_s)
+            if address.proxy_tls:
+                await self.socket.start_tls(address.proxy_tls, address.first_hop.host, timeout_s)
             if address.tunnel_request:
                 await self._open_tunnel(address.tunnel_request, timeout_s)
             if address.tls:
@@ -96,7 +98,10 @@ class Connection:
         response = await self.send(request, timeout_s)
         if not response.is_success:
             raise ProtocolError(f"the proxy has refused a tunnel with HTTP {response.status}")
+
         self._parser = Parser(self.address)
+        if self.address.proxy_tls:
+            self.socket = NestedTlsSocket(self.socket)
 
 
 class Pool:

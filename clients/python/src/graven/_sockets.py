@@ -199,6 +199,66 @@ class LoopSocket(Socket, asyncio.BufferedProtocol):
             self._waiter.set_result(is_event)
 
 
+class NestedTlsSocket(Socket):
+    """TLS with a node inside the TLS with a proxy. An `SSLSocket` cannot be wrapped a second time."""
+
+    _tls: ssl.SSLObject
+
+    def __init__(self, outer: Socket) -> None:
+        self._outer = outer
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+
+    async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
+        await self._outer.connect(endpoint, timeout_s)
+
+    async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None:
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            try:
+                self._tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                await self._receive(timeout_s)
+        await self._flush(timeout_s)
+
+    async def write(self, data: bytes, timeout_s: float) -> None:
+        unwritten = memoryview(data)
+        while unwritten:
+            unwritten = unwritten[self._tls.write(unwritten) :]
+        await self._flush(timeout_s)
+
+    async def read(self, timeout_s: float) -> bytes:
+        while True:
+            try:
+                return self._tls.read(PIECE_BYTES)
+            except ssl.SSLWantReadError:
+                await self._receive(timeout_s)
+            except ssl.SSLEOFError:
+                # The parser decides whether the response is complete.
+                return b""
+
+    def is_quiet(self) -> bool:
+        return not self._incoming.pending and not self._tls.pending() and self._outer.is_quiet()
+
+    def interrupt(self) -> None:
+        self._outer.interrupt()
+
+    def close(self) -> None:
+        self._outer.close()
+
+    async def _flush(self, timeout_s: float) -> None:
+        if self._outgoing.pending:
+            await self._outer.write(self._outgoing.read(), timeout_s)
+
+    async def _receive(self, timeout_s: float) -> None:
+        await self._flush(timeout_s)
+        if data := await self._outer.read(timeout_s):
+            self._incoming.write(data)
+        else:
+            self._incoming.write_eof()
+
+
 def _is_readable(descriptor: int) -> bool:
     # Windows lacks `poll`. Elsewhere `select` fails for high descriptors.
     if not hasattr(select, "poll"):
