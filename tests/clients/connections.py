@@ -205,7 +205,12 @@ def tls_passes_through_a_tunnel(caller: Caller) -> None:
         with raises("check `ca`", "unauthenticated"):
             caller.get()
 
-        proxy.answer = b"HTTP/1.1 407 Login\r\ncontent-length: 0\r\n\r\n"
+        for status, code in ((407, "unauthenticated"), (403, "forbidden")):
+            proxy.answer = b"HTTP/1.1 %d No\r\ncontent-length: 0\r\n\r\n" % status
+            with raises(f"HTTP {status}", code):
+                caller.get()
+
+        proxy.answer = b"HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\n\r\n"
         caller.connect(f"https://{HIDDEN}", ca=CA, timeout=1)
         with raises(f"through the proxy {proxy.address}", "unavailable", "timeout"):
             caller.get()
@@ -216,7 +221,7 @@ def a_proxy_with_https_forwards_requests_if_it_is_trusted(caller: Caller) -> Non
     proxy = Server(VALUE, tls=OUTSIDE.server_context())
     with mock.patch.dict(os.environ, HTTP_PROXY=f"https://me:secret@{proxy.address}"):
         caller.connect(f"http://{HIDDEN}")
-        with raises("certificate", "unauthenticated"):
+        with raises("check SSL_CERT_FILE", "unauthenticated"):
             caller.get()
 
         with mock.patch.dict(os.environ, SSL_CERT_FILE=str(OUTSIDE.root)):
@@ -249,6 +254,30 @@ def tls_passes_through_a_proxy_with_https(caller: Caller) -> None:
         caller.connect(f"https://{HIDDEN}", ca=CA)
         with raises("check `ca`", "unauthenticated"):
             caller.get()
+
+
+@check
+def a_refused_client_certificate_is_not_retried(caller: Caller) -> None:
+    foreign = ssl.create_default_context(cafile=CA)
+    foreign.load_cert_chain(OUTSIDE.chain, OUTSIDE.key)
+    caller.connect(SECURE_URL, ca=foreign)
+
+    with raises("refuses the client's certificate", "unauthenticated"):
+        caller.get()
+    with raises("refuses the client's certificate", "unauthenticated"):
+        caller.finish(caller.client.stream("name").append("a"))
+
+
+@check
+def a_context_that_cannot_trust_its_intermediate_gets_advice(caller: Caller) -> None:
+    context = ssl.create_default_context(cafile=OUTSIDE.intermediate)
+    context.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN
+    caller.connect(Server(VALUE, tls=OUTSIDE.server_context()).url, ca=context)
+    with raises("VERIFY_X509_PARTIAL_CHAIN", "unauthenticated"):
+        caller.get()
+
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    assert caller.get() == "value"
 
 
 def an_interrupt_within_the_parser_ends_the_call() -> None:

@@ -17,11 +17,13 @@ from pathlib import Path
 
 import applications
 import compaction
+import credentials
 import faults
 import openapi
 import outages
 import samples
 import sessions
+from authorities import Authority
 from nodes import IS_LONG, SEED, Cluster
 from remote import Driver
 from scenarios import SCENARIOS, Case
@@ -72,6 +74,21 @@ class Suite:
             "js-lifecycles": lambda: check("js", "node", HERE / "lifecycles.mjs", self.js / "dist/index.js"),
         }
 
+    def credentials(self, plain: Cluster, secured: Cluster) -> Checks:
+        checks = self.for_each_client(
+            secured,
+            credentials.a_password_in_the_address_is_sent_and_never_shown,
+            credentials.a_node_that_is_down_does_not_hide_a_wrong_scheme,
+        )
+        for case in self.cases("a_wrong_scheme_is_not_retried", secured):
+            checks[case.name] = functools.partial(credentials.a_wrong_scheme_is_not_retried, case, plain)
+
+        authority = Authority(self.directory())
+        chain = [f"http.certificate={authority.chain}", f"http.key={authority.key}"]
+        for case in self.cases("an_intermediate_may_be_the_authority", self.cluster(1, "http.plain=false", *chain)):
+            checks[case.name] = functools.partial(credentials.an_intermediate_may_be_the_authority, case, authority)
+        return checks
+
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
 
@@ -98,6 +115,7 @@ class Suite:
         # The proxy makes the faults of these scenarios, so one node will do.
         proxied = cluster if IS_LONG else self.cluster(1)
         checks |= self.lifecycles(proxied, secured)
+        checks |= self.credentials(proxied, secured)
         checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))

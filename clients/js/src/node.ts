@@ -41,6 +41,7 @@ interface Modules {
   fs: { readFileSync(path: string): Uint8Array };
   http: Http;
   https: Http;
+  tls: { createSecureContext(options: object): object };
 }
 type LoadModule = <Name extends keyof Modules>(name: Name) => Modules[Name];
 
@@ -55,7 +56,10 @@ export function sendWithNode(ca: string | Uint8Array | undefined): Send | undefi
   // Without `ca`, the global agents apply, and with them the program's settings for proxies.
   let trusting: object | undefined;
   if (ca !== undefined) {
-    trusting = new (load("https").Agent)({ ca: certificateOf(ca, load), keepAlive: true, timeout: IDLE_MS });
+    // The authority may be an intermediate. All connections share the context, which is costly.
+    const trust = { ca: certificateOf(ca, load), allowPartialTrustChain: true };
+    const secureContext = load("tls").createSecureContext(trust);
+    trusting = new (load("https").Agent)({ secureContext, keepAlive: true, timeout: IDLE_MS });
   }
 
   return (text, { method, headers, body }) => {

@@ -1,9 +1,11 @@
 /** Requests, and the choice of the node for each attempt. */
 
 import { onAbort, sleep } from "./aborts.js";
+import { type Address, parseAddress } from "./addresses.js";
 import { GravenError, malformed, parseError } from "./errors.js";
 import type { Exchange, Head, ResponseHeaders, Send } from "./exchanges.js";
 import { toText } from "./records.js";
+import { diagnose, SetupError, type SystemError } from "./setup.js";
 
 /** A node gets this long to answer before the next one is tried. It doubles after each round. */
 export const ATTEMPT_MS = 3000;
@@ -16,7 +18,6 @@ export const PAUSE_MAX_MS = 1000;
 const WARNINGS_MAX = 100;
 /** Errors of Node.js that come before a request is sent. Browsers report no cause. */
 const UNSENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
-const UNTRUSTED = /CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE/;
 
 export type Query = Record<string, string | number | boolean | null | undefined>;
 export type Line = Record<string, unknown>;
@@ -80,22 +81,19 @@ export function checkLastLine({ headers, bytes }: Answer): void {
 
 /** The addresses of a cluster, and the settings for its connections. */
 export class Nodes {
-  readonly urls: string[];
+  readonly addresses: Address[];
   /** The index of the node that gets the next request. It changes only after a failure. */
   current = 0;
   readonly #warnings = new Set<string>();
 
   constructor(
     urls: readonly string[],
-    readonly headers: Record<string, string>,
+    headers: Record<string, string>,
     readonly timeoutMs: number,
     readonly exchange: Send,
   ) {
-    const wrong = urls.length ? urls.find((url) => !/^https?:\/\/[^/]/.test(url) || !URL.canParse(url)) : "";
-    if (wrong !== undefined) {
-      throw new GravenError("usage", `"${wrong}" is not the address of a node, such as http://localhost:5472`);
-    }
-    this.urls = urls.map((url) => url.replace(/\/+$/, ""));
+    if (!urls.length) throw new GravenError("usage", "name at least one node, such as http://localhost:5472");
+    this.addresses = urls.map((url) => parseAddress(url, headers));
   }
 
   warn(warning: string | null): void {
@@ -129,7 +127,8 @@ export class Attempts {
   #failures = 0;
   #last?: GravenError;
   mayHaveHappened = false;
-  readonly #untrusted = new Set<number>();
+  /** By node. One node may be set up differently, so the request ends only when all are here. */
+  readonly #setupErrors = new Map<number, SetupError>();
 
   constructor(
     private readonly nodes: Nodes,
@@ -145,6 +144,7 @@ export class Attempts {
     this.#waitEnd = performance.now() + waitMs;
     this.#deadline = this.#waitEnd + Math.min(this.nodes.timeoutMs, timeoutMs);
     this.#failures = 0;
+    this.#setupErrors.clear();
   }
 
   /** Prepares the next attempt. Throws the last error if the time is over. */
@@ -156,12 +156,11 @@ export class Attempts {
     if (this.#last && left < Math.min(attemptMs, PAUSE_MAX_MS / 4)) throw this.#last;
     if (this.#last && this.request.isWanted?.() === false) throw this.#last;
 
-    const rounds = Math.min(Math.floor(this.#failures / this.nodes.urls.length), 4);
+    const rounds = Math.min(Math.floor(this.#failures / this.nodes.addresses.length), 4);
     const waitMs = Math.max(this.#waitEnd - performance.now(), 0);
     const patience = attemptMs * 2 ** rounds + body.length / UPLOAD_BYTES_PER_MS + waitMs;
     const search = searchOf(waitMs ? { ...query, wait: duration(waitMs) } : query);
-    const url = `${this.nodes.urls[this.#node]}${path}${search}`;
-    return new Connection(this.nodes, url, this.request, Math.min(patience, left));
+    return new Connection(this.nodes, this.#address, path + search, this.request, Math.min(patience, left));
   }
 
   /** Pauses before the next attempt. Throws if another attempt cannot help. */
@@ -171,26 +170,39 @@ export class Attempts {
     const error = cause instanceof GravenError ? cause : this.#onTransportError(cause);
     this.mayHaveHappened ||= error.outcome === "unknown";
     const isUnknown = writes && this.mayHaveHappened && !this.#rulesOutAllAttempts(error);
-    this.#last = new GravenError(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
+    const Kind = error instanceof SetupError ? SetupError : GravenError;
+    this.#last = new Kind(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
     if (!error.isTemporary) throw this.#last;
-    const following = (this.#node + 1) % this.nodes.urls.length;
+    const following = (this.#node + 1) % this.nodes.addresses.length;
     if (this.nodes.current === this.#node) this.nodes.current = following;
     this.#node = following;
     const pause = Math.min(PAUSE_MS * 2 ** this.#failures++, PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
     await sleep(Math.max(Math.min(pause, this.#deadline - performance.now()), 0), signal);
   }
 
+  get #address(): Address {
+    return this.nodes.addresses[this.#node] as Address;
+  }
+
   #onTransportError(failure: unknown): GravenError {
     const { cause = failure } = Object(failure) as { cause?: unknown };
-    const { code = "", message: why, syscall } = Object(cause) as { code?: string; message: string; syscall?: string };
-    const message = `${this.nodes.urls[this.#node]}: ${why || code}`;
+    const reported = Object(cause) as SystemError;
+    const { code = "", syscall } = reported;
+    let message = `${this.#address.url}: ${reported.message || code}`;
     if (code === "ERR_INVALID_CHAR") return new GravenError("usage", message);
 
-    const isUntrusted = UNTRUSTED.test(code);
-    if (isUntrusted && this.#untrusted.add(this.#node).size === this.nodes.urls.length) {
-      return new GravenError("unauthenticated", `${message}; check \`ca\` and the node's address`);
+    const error = diagnose(this.#address.url, reported);
+    if (error) {
+      this.#setupErrors.set(this.#node, error);
+      const isEverywhere = this.#setupErrors.size === this.nodes.addresses.length;
+      return isEverywhere ? error : new GravenError("unavailable", error.message, error.outcome);
     }
-    const isUnsent = isUntrusted || syscall === "connect" || UNSENT.test(code);
+
+    // A node that is down must not hide why the others cannot be used.
+    const [earlier] = this.#setupErrors.values();
+    if (earlier) message += `; before that, ${earlier.message}`;
+
+    const isUnsent = syscall === "connect" || UNSENT.test(code);
     return new GravenError("unavailable", message, isUnsent ? "refused" : "unknown");
   }
 
@@ -217,7 +229,8 @@ export class Connection {
 
   constructor(
     private readonly nodes: Nodes,
-    private readonly url: string,
+    private readonly address: Address,
+    private readonly target: string,
     private readonly request: Request,
     private readonly patienceMs: number,
   ) {
@@ -227,8 +240,8 @@ export class Connection {
   /** Sends the request. Throws unless the status is a success. */
   async open(): Promise<Head> {
     const { method, body } = this.request;
-    const headers = { ...this.nodes.headers, ...this.request.headers };
-    this.#exchange = this.nodes.exchange(this.url, { method, headers, body });
+    const headers = { ...this.address.headers, ...this.request.headers };
+    this.#exchange = this.nodes.exchange(this.address.url + this.target, { method, headers, body });
     const response = await this.#within(this.patienceMs, this.#exchange.head);
     this.nodes.warn(response.headers.get("graven-warning"));
     if (response.status >= 200 && response.status < 300) return response;
@@ -240,7 +253,7 @@ export class Connection {
     } catch {
       // A proxy has answered, or a node that could not parse the request.
       const code = [429, 502, 503, 504].includes(response.status) ? "unavailable" : "internal";
-      const message = `${new URL(this.url).host}: HTTP ${response.status} ${text.slice(0, 200)}`;
+      const message = `${new URL(this.address.url).host}: HTTP ${response.status} ${text.slice(0, 200)}`;
       error = new GravenError(code, message, "unknown");
     }
     throw error;
@@ -278,7 +291,7 @@ export class Connection {
   async #within<T>(ms: number, waiting: Promise<T>): Promise<T> {
     const { signal } = this.request;
     const timer = setTimeout(() => {
-      this.#abort(new GravenError("timeout", `${new URL(this.url).origin}: no answer in time`, "unknown"));
+      this.#abort(new GravenError("timeout", `${this.address.url}: no answer in time`, "unknown"));
     }, ms);
 
     try {

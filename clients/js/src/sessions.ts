@@ -7,6 +7,7 @@
 
 import { GravenError, hasCode } from "./errors.js";
 import { type Answer, Attempts, type Nodes, randomId, type Request } from "./requests.js";
+import { failsEveryRequest } from "./setup.js";
 
 /** A larger body may not fit into the one log entry that a session's request is. */
 export const SESSION_BYTES_MAX = 1 << 20;
@@ -73,7 +74,7 @@ export class Sessions {
       const request = { method: "POST", path: "/v1/append-sessions", timeoutMs: timeLeft(deadline), isWanted };
       return { session: (await this.nodes.send(request)).json<Session>(["session"]).session, sequence: 1 };
     } catch (error) {
-      if (!(error instanceof GravenError) || error.isTemporary) throw error;
+      if (!(error instanceof GravenError) || error.isTemporary || failsEveryRequest(error)) throw error;
       this.#fallbackEnd = performance.now() + FALLBACK_MS;
     }
   }

@@ -4,6 +4,7 @@ import { type Abortable, abortable } from "./aborts.js";
 import { GravenError } from "./errors.js";
 import type { Answer, Line, Nodes, Query, Request } from "./requests.js";
 import { SESSION_BYTES_MAX, Sessions, tooLate } from "./sessions.js";
+import { failsEveryRequest } from "./setup.js";
 import type { Committed, Offsets } from "./transactions.js";
 
 /** The requests in flight, and so the sessions, of one client. */
@@ -140,7 +141,8 @@ export class Writer {
     try {
       (await this.#send(batch)).forEach((answer, at) => batch[at]?.resolve(answer));
     } catch (error) {
-      if (batch.length > 1 && error instanceof GravenError && error.outcome === "refused" && !error.isTemporary) {
+      const isRefusal = error instanceof GravenError && error.outcome === "refused" && !error.isTemporary;
+      if (batch.length > 1 && isRefusal && !failsEveryRequest(error)) {
         // One caller's bad record must not fail the others.
         await this.#store(batch.slice(0, batch.length >> 1));
         await this.#store(batch.slice(batch.length >> 1));

@@ -37,7 +37,8 @@ class Address:
             url = urlsplit(text)
             self.node = _endpoint(url)
         except ValueError:
-            raise Error("usage", f"{text!r} is not the address of a node, such as http://localhost:5472") from None
+            shown = re.sub(r"^(\w+://)?.*@", r"\1", text)
+            raise Error("usage", f"{shown!r} is not the address of a node, such as http://localhost:5472") from None
 
         self.tls = (tls or _public_authorities(*_authority_paths())) if url.scheme == "https" else None
         host = str(self.node).removesuffix(f":{_PORTS[url.scheme]}")
@@ -98,6 +99,13 @@ class Address:
             self._headers += login
 
 
+def trusting(file: str | os.PathLike[str] | None, directory: str | None = None) -> ssl.SSLContext:
+    """A context that trusts these authorities. They may be intermediates, as Python allows by itself from 3.13 on."""
+    context = ssl.create_default_context(cafile=file, capath=directory)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
 def _endpoint(url: SplitResult) -> Endpoint:
     host = (url.hostname or "").encode("idna").decode()
     if url.scheme not in _PORTS or not re.fullmatch(r"[!-~]+", host) or url.query or url.fragment:
@@ -156,7 +164,7 @@ def _proxy_authorities(file: str | None, directory: str | None) -> ssl.SSLContex
 
 def _load_authorities(file: str | None, directory: str | None) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=file or (None if directory else certifi.where()), capath=directory)
+        return trusting(file or (None if directory else certifi.where()), directory)
     except OSError as cause:
         raise Error("usage", f"cannot load the authorities in {file or directory or 'certifi'}: {cause}") from cause
 

@@ -37,6 +37,16 @@ class ConnectError(OSError):
     """A failure before the request was sent. It has the reason as its cause."""
 
 
+class ProxyError(ConnectError):
+    """A failure to connect to the proxy, or to get a tunnel from it."""
+
+
+class TunnelRefusedError(ProtocolError):
+    def __init__(self, status: int) -> None:
+        super().__init__(f"the proxy has refused a tunnel with HTTP {status}")
+        self.status = status
+
+
 class Connection:
     def __init__(self, address: Address, socket: Socket) -> None:
         self.address = address
@@ -51,18 +61,21 @@ class Connection:
 
     async def connect(self, timeout_s: float) -> None:
         address = self.address
+        failure = ConnectError if address.first_hop is address.node else ProxyError
         try:
             await self.socket.connect(address.first_hop, timeout_s)
             if address.proxy_tls:
                 await self.socket.start_tls(address.proxy_tls, address.first_hop.host, timeout_s)
             if address.tunnel_request:
                 await self._open_tunnel(address.tunnel_request, timeout_s)
+
+            failure = ConnectError
             if address.tls:
                 await self.socket.start_tls(address.tls, address.node.host, timeout_s)
         except OSError as cause:
             if is_from_handler(cause):
                 raise
-            raise ConnectError(str(cause) or type(cause).__name__) from cause
+            raise failure(str(cause) or type(cause).__name__) from cause
 
     async def send(self, data: bytes, timeout_s: float) -> Response:
         """Sends a request, and returns the head of its response."""
@@ -97,7 +110,7 @@ class Connection:
     async def _open_tunnel(self, request: bytes, timeout_s: float) -> None:
         response = await self.send(request, timeout_s)
         if not response.is_success:
-            raise ProtocolError(f"the proxy has refused a tunnel with HTTP {response.status}")
+            raise TunnelRefusedError(response.status)
 
         self._parser = Parser(self.address)
         if self.address.proxy_tls:

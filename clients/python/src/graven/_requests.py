@@ -13,10 +13,11 @@ from os import PathLike
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
 
-from ._addresses import Address
+from ._addresses import Address, trusting
 from ._connections import Attempt, ConnectError
 from ._responses import Response
 from ._results import Error, Json
+from ._setup import SetupError, diagnose
 
 T = TypeVar("T")
 # Seconds, unless it is a timedelta.
@@ -68,7 +69,7 @@ class Nodes:
         if token is not None and not re.fullmatch(r"\s*[!-~]+\s*", token):
             raise Error("usage", "the token is not one that `graven certs token` has printed")
         try:
-            tls = ca if ca is None or isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+            tls = ca if ca is None or isinstance(ca, ssl.SSLContext) else trusting(ca)
         except OSError as cause:
             raise Error("usage", f"cannot load the authority {ca}: {cause}") from cause
 
@@ -88,13 +89,15 @@ class Attempts:
         self._wait_end, self._deadline, self._failures = 0.0, 0.0, 0
         self._last: Error | None = None
         self.may_have_happened = False
-        self._untrusted: set[int] = set()
+        # By node. One node may be set up differently, so the request ends only when all nodes are here.
+        self._setup_errors: dict[int, SetupError] = {}
 
     def restart(self) -> None:
         """Begins a new timeout."""
         self._wait_end = time.monotonic() + self._request.wait_s
         self._deadline = self._wait_end + min(self._nodes.timeout_s, self._request.timeout_s)
         self._failures = 0
+        self._setup_errors.clear()
 
     def next(self) -> Attempt:
         """Builds the next attempt. Raises the last error if the time is over."""
@@ -127,7 +130,7 @@ class Attempts:
             error = cause if isinstance(cause, Error) else self._on_transport_error(cause)
         self.may_have_happened |= error.outcome == "unknown"
         is_unknown = self._request.writes and self.may_have_happened and not self._rules_out_all_attempts(error)
-        self._last = Error(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
+        self._last = type(error)(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
         if not error.is_temporary:
             raise self._last from None
         self._failures += 1
@@ -140,12 +143,17 @@ class Attempts:
 
     def _on_transport_error(self, cause: Exception) -> Error:
         message = f"{self._nodes.addresses[self._node]}: {str(cause) or type(cause).__name__}"
+        if error := diagnose(cause, message):
+            self._setup_errors[self._node] = error
+            is_everywhere = len(self._setup_errors) == len(self._nodes.addresses)
+            return error if is_everywhere else Error("unavailable", error.message)
+
+        # A node that is down must not hide why the others cannot be used.
+        if earlier := next(iter(self._setup_errors.values()), None):
+            message += f"; before that, {earlier.message}"
+
         is_unsent = isinstance(cause, ConnectError)
         reason = cause.__cause__ if is_unsent else cause
-        if is_unsent and isinstance(reason, ssl.SSLCertVerificationError):
-            self._untrusted.add(self._node)
-            if len(self._untrusted) == len(self._nodes.addresses):
-                return Error("unauthenticated", f"{message}; check `ca` and the node's address")
         code = "timeout" if isinstance(reason, TimeoutError) else "unavailable"
         return Error(code, message, "refused" if is_unsent else "unknown")
 

@@ -10,10 +10,16 @@ from ._addresses import Address
 
 # A longer head is not a node's, and httptools has no limit of its own.
 HEAD_BYTES_MAX = 128 << 10
+# The first bytes of an alert of TLS: its content type and major version (RFC 8446, 5.1).
+TLS_ALERT = b"\x15\x03"
 
 
 class ProtocolError(OSError):
     """The other side has sent something else than a whole response."""
+
+
+class TlsExpectedError(ProtocolError):
+    """The other side has answered plain HTTP with an alert of TLS."""
 
 
 @dataclass(slots=True)
@@ -56,6 +62,8 @@ class Parser:
         if not data:
             self._on_end()
             return
+        if not self.response and not self._head_bytes and data.startswith(TLS_ALERT):
+            raise TlsExpectedError("the port expects TLS")
 
         try:
             self._parser.feed_data(data)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from ._requests import Attempts, Request
 from ._results import Error, Json
+from ._setup import fails_every_request
 from ._transport import Transport
 
 # A larger body may not fit into the one log entry that a session's request is.
@@ -88,7 +89,7 @@ class Sessions:
                 replace(request, timeout_s=time_left(deadline), is_wanted=write.is_wanted)
             )
         except Error as error:
-            if error.is_temporary:
+            if error.is_temporary or fails_every_request(error):
                 raise
             self._fallback_end = time.monotonic() + FALLBACK_S
             return None

@@ -18,6 +18,7 @@ from ._responses import Response
 from ._results import Ack, Committed, Error, Json, Offsets
 from ._runtime import Promise
 from ._sessions import SESSION_BYTES_MAX, Sessions, Stored, too_late
+from ._setup import fails_every_request
 from ._transport import Transport
 
 # The requests in flight, and so the sessions, of one client.
@@ -151,7 +152,7 @@ class Writer:
         try:
             results = await self._send(batch)
         except Error as error:
-            if len(batch) == 1 or error.outcome == "unknown" or error.is_temporary:
+            if len(batch) == 1 or error.outcome == "unknown" or error.is_temporary or fails_every_request(error):
                 _fail(batch, error)
                 return
             # One caller's bad record must not fail the others.
