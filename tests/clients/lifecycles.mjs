@@ -247,6 +247,15 @@ const checks = {
     assert.equal(count, 40);
   },
 
+  async abortedCallsLeaveTheQueue(name) {
+    const stop = new AbortController();
+    const calls = Array.from({ length: 200 }, () => client.get(name, { signal: stop.signal }));
+    stop.abort();
+
+    await Promise.all(calls.map((call) => assert.rejects(call, { name: "AbortError" })));
+    assert.equal(await client.get(name), null);
+  },
+
   async errorsAreThoseOfTheClient(name) {
     // The node refuses these requests while their bodies are being sent.
     const large = new Uint8Array(14 << 20);

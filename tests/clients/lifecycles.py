@@ -348,6 +348,17 @@ async def a_reader_that_never_awaits_lets_timers_run(name: str) -> None:
 
 
 @check
+async def cancelled_calls_leave_the_queue(name: str) -> None:
+    calls = [asyncio.create_task(async_client.get(name)) for _ in range(200)]
+    await asyncio.sleep(0)
+    for call in calls:
+        call.cancel()
+
+    await asyncio.wait(calls)
+    assert await async_client.get(name) is None
+
+
+@check
 def a_topic_that_is_named_as_a_stream_gives_a_warning(name: str) -> None:
     with warnings.catch_warnings(record=True) as caught:
         list(client.stream(TOPIC).work("w", start="end", wait=0))

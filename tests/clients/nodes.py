@@ -120,7 +120,7 @@ class Proxy:
     """Forwards connections to one node, with the faults that its fields ask for."""
 
     def __init__(self, port: int) -> None:
-        self.port, self.listener = port, socket.create_server((HOST, 0))
+        self.port, self.listener = port, socket.create_server((HOST, 0), backlog=1024)
         self.url = f"http://{HOST}:{self.listener.getsockname()[1]}"
         # Called instead of forwarding the next successful answer, whose connection is then closed. The opening of a
         # session is spared.
@@ -135,11 +135,13 @@ class Proxy:
         # The chunks that begin a request.
         self.requests: list[bytes] = []
         self.faults = 0
+        self.connections = 0
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
         while True:
             caller = self.listener.accept()[0]
+            self.connections += 1
             node = socket.create_connection((HOST, self.port))
             for ends in ((caller, node, False), (node, caller, True)):
                 ends[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -33,6 +33,9 @@ class Driver:
         threading.Thread(target=self.receive, daemon=True).start()
 
     def call(self, on: "Remote", name: str, args: Any, options: dict[str, Any]) -> Any:
+        return self.submit(on, name, args, options).result(2 * PATIENCE_S)
+
+    def submit(self, on: "Remote", name: str, args: Any, options: dict[str, Any]) -> Future[Any]:
         answer: Future[Any] = Future()
         with self.writing:
             self.waiting[number := next(self.ids)] = answer
@@ -40,7 +43,7 @@ class Driver:
             assert self.process.stdin
             self.process.stdin.write(json.dumps(call, default=encode).encode() + b"\n")
             self.process.stdin.flush()
-        return answer.result(2 * PATIENCE_S)
+        return answer
 
     def receive(self) -> None:
         for line in self.process.stdout or ():
@@ -79,6 +82,10 @@ class Remote:
         if (item := self._driver.call(self, "$next", [], {})) is None:
             raise StopIteration
         return item
+
+    def submit(self, name: str, *args: object) -> Future[Any]:
+        """Calls a method without waiting for its result."""
+        return self._driver.submit(self, name, args, {})
 
     def lines(self) -> Iterator[str]:
         """The remaining records of a read. Each takes one call, instead of one for each of its fields."""

@@ -4,6 +4,7 @@
 import argparse
 import functools
 import os
+import resource
 import shutil
 import signal
 import sys
@@ -16,6 +17,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import applications
+import bursts
 import compaction
 import credentials
 import faults
@@ -31,6 +33,8 @@ from scenarios import SCENARIOS, Case
 HERE = Path(__file__).resolve().parent
 # Most scenarios wait, so many run at once.
 AT_ONCE = 12
+# The proxies take two descriptors for each connection of a burst.
+OPEN_FILES = 4096
 Checks = dict[str, Callable[[], None]]
 
 
@@ -89,6 +93,19 @@ class Suite:
             checks[case.name] = functools.partial(credentials.an_intermediate_may_be_the_authority, case, authority)
         return checks
 
+    def bursts(self, plain: Cluster, secured: Cluster) -> None:
+        """Runs one at a time, because a burst would delay the other scenarios of its driver."""
+        checks = self.for_each_client(
+            secured,
+            bursts.a_burst_over_tls_shares_connections,
+            bursts.a_burst_of_appends_with_a_wrong_scheme_fails_together,
+        )
+        checks |= self.for_each_client(
+            plain, bursts.a_burst_of_followers_and_idle_workers_blocks_no_call, bursts.a_burst_delays_no_renewal
+        )
+        for name, check in checks.items():
+            self.check(name, check)
+
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
 
@@ -119,6 +136,7 @@ class Suite:
         checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
+        self.bursts(proxied, secured)
         if IS_LONG:
             programs = applications.Applications(cluster, self.directory(), self.env, self.js)
             self.check("frameworks", programs.frameworks)
@@ -146,6 +164,11 @@ def main() -> int:
     for name in ("GRAVEN_CLIENT", "GRAVEN_STDERR_FILE", "NOTIFY_SOCKET", "JOURNAL_STREAM"):
         os.environ.pop(name, None)
     os.environ.update(no_proxy=f"127.0.0.1,{os.environ.get('no_proxy', '')}", PYTHONDONTWRITEBYTECODE="1")
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < OPEN_FILES else OPEN_FILES, hard))
+
     began, home = time.monotonic(), Path(tempfile.mkdtemp(prefix="graven-clients-"))
     with ExitStack() as stack:
         suite = Suite(options, home, stack)

@@ -6,6 +6,8 @@ export interface Message {
   method: string;
   headers: Record<string, string>;
   body?: string;
+  /** Called when the request has a connection; at once if the platform does not report that. */
+  onConnected: (isNew: boolean) => void;
 }
 
 /** The headers of a response. Names are in lower case. */
@@ -28,7 +30,7 @@ export interface Exchange {
 export type Send = (url: string, message: Message) => Exchange;
 
 export function sendWithFetch(fetch: Fetch): Send {
-  return (url, message) => {
+  return (url, { onConnected, ...message }) => {
     const stop = new AbortController();
     let body: ReadableStreamDefaultReader<Uint8Array> | undefined;
 
@@ -37,6 +39,7 @@ export function sendWithFetch(fetch: Fetch): Send {
       body = response.body?.getReader();
       return response;
     };
+    onConnected(false);
     return { head: open(), read: async () => (await body?.read())?.value, abort: () => stop.abort() };
   };
 }

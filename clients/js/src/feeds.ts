@@ -52,12 +52,14 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
   let busySince = performance.now();
 
   for (;;) {
-    const connection = attempts.next();
+    const connection = await attempts.next();
     let opened = Infinity;
     let hasItems = false;
     let failure: unknown = new GravenError("unavailable", "the node has ended the response");
     try {
       const { status, headers } = await connection.open();
+      // The body may last for any time.
+      connection.ticket.release();
       if (status === 204) return;
       source = checkedSource(source, headers);
       tombstones.onResponse(headers);

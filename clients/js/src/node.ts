@@ -13,6 +13,8 @@ const IDLE_MS = 5000;
 
 // The parts of Node.js that are used here. Imports would keep the package out of browsers.
 interface Socket {
+  connecting: boolean;
+  once(event: "connect" | "secureConnect", listener: () => void): this;
   on(event: "error", listener: () => void): this;
   off(event: "error", listener: () => void): this;
 }
@@ -30,6 +32,7 @@ interface Outgoing {
   on(event: "response", listener: (response: Incoming) => void): this;
   on(event: "socket", listener: (socket: Socket) => void): this;
   on(event: "error", listener: (error: Error) => void): this;
+  on(event: "finish", listener: () => void): this;
   end(body?: string): void;
   destroy(): void;
 }
@@ -62,12 +65,20 @@ export function sendWithNode(ca: string | Uint8Array | undefined): Send | undefi
     trusting = new (load("https").Agent)({ secureContext, keepAlive: true, timeout: IDLE_MS });
   }
 
-  return (text, { method, headers, body }) => {
+  return (text, { method, headers, body, onConnected }) => {
     const { protocol, hostname, port, pathname, search } = new URL(text);
     const isSecure = protocol === "https:";
     const host = hostname.replace(/^\[|\]$/g, "");
     const options = { host, port, path: pathname + search, method, headers, agent: isSecure ? trusting : undefined };
-    return new NodeExchange(load(isSecure ? "https" : "http").request(options), body);
+
+    const outgoing = load(isSecure ? "https" : "http").request(options);
+    outgoing.on("socket", (socket) => {
+      if (socket.connecting) socket.once(isSecure ? "secureConnect" : "connect", () => onConnected(true));
+      else onConnected(false);
+    });
+    // The socket of a proxy's agent may emit neither event.
+    outgoing.on("finish", () => onConnected(false));
+    return new NodeExchange(outgoing, body);
   };
 }
 

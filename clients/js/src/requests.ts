@@ -2,6 +2,7 @@
 
 import { onAbort, sleep } from "./aborts.js";
 import { type Address, parseAddress } from "./addresses.js";
+import { AdmissionQueue, type Ticket } from "./admission.js";
 import { GravenError, malformed, parseError } from "./errors.js";
 import type { Exchange, Head, ResponseHeaders, Send } from "./exchanges.js";
 import { toText } from "./records.js";
@@ -41,6 +42,8 @@ export interface Request {
   signal?: AbortSignal;
   /** Whether a caller still waits for the result. Otherwise the request is not retried. */
   isWanted?: () => boolean;
+  /** Renewals have their own queue, so that a burst of other calls costs no lease. */
+  isRenewal?: boolean;
   /** Throws if a successful response is not a node's answer to this request. */
   check?: (answer: Answer) => void;
 }
@@ -84,6 +87,8 @@ export class Nodes {
   readonly addresses: Address[];
   /** The index of the node that gets the next request. It changes only after a failure. */
   current = 0;
+  readonly calls = new AdmissionQueue();
+  readonly renewals = new AdmissionQueue();
   readonly #warnings = new Set<string>();
 
   constructor(
@@ -104,13 +109,14 @@ export class Nodes {
 
   async send(request: Request, attempts = new Attempts(this, request)): Promise<Answer> {
     for (;;) {
-      const connection = attempts.next();
+      const connection = await attempts.next();
       try {
         const { headers } = await connection.open();
         const answer = new Answer(headers, await connection.readAll(), request.writes);
         request.check?.(answer);
         return answer;
       } catch (error) {
+        connection.ticket.release();
         await attempts.onFailure(error);
       } finally {
         connection.close();
@@ -147,8 +153,28 @@ export class Attempts {
     this.#setupErrors.clear();
   }
 
-  /** Prepares the next attempt. Throws the last error if the time is over. */
-  next(): Connection {
+  /** Waits until the next attempt may begin. Throws the last error if the time is over. */
+  async next(): Promise<Connection> {
+    const { isRenewal, signal } = this.request;
+    const queue = isRenewal ? this.nodes.renewals : this.nodes.calls;
+    const ticket = queue.newTicket();
+    try {
+      if (!queue.tryAdmit(ticket)) {
+        const isAdmitted = await queue.wait(ticket, Math.max(this.#deadline - performance.now(), 0), signal);
+        if (!isAdmitted || performance.now() >= this.#deadline) {
+          throw this.#last ?? new GravenError("timeout", "the time was over while the request waited for earlier ones");
+        }
+        // The earlier requests may have found a node silent meanwhile.
+        this.#node = this.nodes.current;
+      }
+      return this.#prepare(ticket);
+    } catch (error) {
+      ticket.release();
+      throw error;
+    }
+  }
+
+  #prepare(ticket: Ticket): Connection {
     const { path, query = {}, body = "", attemptMs = ATTEMPT_MS, signal } = this.request;
     signal?.throwIfAborted();
     const left = this.#deadline - performance.now();
@@ -160,7 +186,8 @@ export class Attempts {
     const waitMs = Math.max(this.#waitEnd - performance.now(), 0);
     const patience = attemptMs * 2 ** rounds + body.length / UPLOAD_BYTES_PER_MS + waitMs;
     const search = searchOf(waitMs ? { ...query, wait: duration(waitMs) } : query);
-    return new Connection(this.nodes, this.#address, path + search, this.request, Math.min(patience, left));
+    const limitMs = Math.min(patience, left);
+    return new Connection(this.nodes, this.#address, path + search, this.request, limitMs, ticket);
   }
 
   /** Pauses before the next attempt. Throws if another attempt cannot help. */
@@ -233,15 +260,23 @@ export class Connection {
     private readonly target: string,
     private readonly request: Request,
     private readonly patienceMs: number,
+    /** Released by `close` at the latest. */
+    readonly ticket: Ticket,
   ) {
     this.#unsubscribe = onAbort(request.signal, () => this.#abort(request.signal?.reason));
   }
 
   /** Sends the request. Throws unless the status is a success. */
   async open(): Promise<Head> {
-    const { method, body } = this.request;
+    const { method, body, waitMs } = this.request;
     const headers = { ...this.address.headers, ...this.request.headers };
-    this.#exchange = this.nodes.exchange(this.address.url + this.target, { method, headers, body });
+    const onConnected = (isNew: boolean) => {
+      this.ticket.onConnected(isNew);
+      // Idle workers must not keep other requests waiting.
+      if (waitMs) this.ticket.release();
+    };
+
+    this.#exchange = this.nodes.exchange(this.address.url + this.target, { method, headers, body, onConnected });
     const response = await this.#within(this.patienceMs, this.#exchange.head);
     this.nodes.warn(response.headers.get("graven-warning"));
     if (response.status >= 200 && response.status < 300) return response;
@@ -280,6 +315,7 @@ export class Connection {
 
   close(): void {
     this.#unsubscribe();
+    this.ticket.release();
     if (!this.#hasEnded) this.#exchange?.abort();
   }
 

@@ -31,6 +31,8 @@ class Attempt:
     # The time limits of connecting, and of each later wait for the node.
     connect_s: float
     timeout_s: float
+    # Whether the node may hold back its answer until a task or a lock is free.
+    is_long_poll: bool
 
 
 class ConnectError(OSError):

@@ -21,7 +21,8 @@ class Lease:
     def __init__(self, duration: Duration, renewal: Request[None]) -> None:
         self._duration_s = seconds(duration)
         # A node that hangs must leave enough of the lease for the other nodes.
-        self._renewal = replace(renewal, attempt_s=min(ATTEMPT_S, self._duration_s / 4), timeout_s=self._duration_s)
+        attempt_s = min(ATTEMPT_S, self._duration_s / 4)
+        self._renewal = replace(renewal, attempt_s=attempt_s, timeout_s=self._duration_s, is_renewal=True)
         self._renewed = time.monotonic()
         self._due = self._renewed + self._duration_s / 3
         self.has_ended = False

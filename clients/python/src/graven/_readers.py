@@ -156,10 +156,11 @@ class Reader(Source[T]):
         feed = self._feed
         body = self._body
         self._body = None
-        attempt = None if body else feed.attempts.next()
+        admitted = None if body else await transport.admit(feed.attempts)
         try:
-            if attempt:
-                body, response = await transport.open(attempt)
+            if admitted:
+                attempt, ticket = admitted
+                body, response = await transport.open(attempt, ticket)
                 if not response.is_success:
                     response.content = await body.read_body(attempt.timeout_s)
                     raise error_of(response)

@@ -57,6 +57,8 @@ class Request(Generic[T]):
     timeout_s: float = math.inf
     # Whether a caller still waits for the result. Otherwise the request is not retried.
     is_wanted: Callable[[], bool] = lambda: True
+    # Renewals have their own queue, so that a burst of other calls costs no lease.
+    is_renewal: bool = False
 
 
 class Nodes:
@@ -91,6 +93,15 @@ class Attempts:
         self.may_have_happened = False
         # By node. One node may be set up differently, so the request ends only when all nodes are here.
         self._setup_errors: dict[int, SetupError] = {}
+        self.restart()
+
+    @property
+    def is_renewal(self) -> bool:
+        return self._request.is_renewal
+
+    @property
+    def left_s(self) -> float:
+        return max(self._deadline - time.monotonic(), 0)
 
     def restart(self) -> None:
         """Begins a new timeout."""
@@ -99,10 +110,15 @@ class Attempts:
         self._failures = 0
         self._setup_errors.clear()
 
+    def on_dequeued(self) -> None:
+        """Handles the end of a wait for admission. Raises if the time is over."""
+        if not self.left_s:
+            raise self._last or Error("timeout", "the time was over while the request waited for earlier ones")
+        # The earlier requests may have found a node silent meanwhile.
+        self._node = self._nodes.current
+
     def next(self) -> Attempt:
         """Builds the next attempt. Raises the last error if the time is over."""
-        if not self._last:
-            self.restart()
         request, left = self._request, self._deadline - time.monotonic()
         # A shorter attempt would time out, which turns a refusal into an unknown outcome.
         if self._last and (left < min(request.attempt_s, PAUSE_MAX_S / 4) or not request.is_wanted()):
@@ -117,7 +133,7 @@ class Attempts:
 
         address = self._nodes.addresses[self._node]
         head = address.head(request.method, request.path, query, request.headers, len(request.body))
-        return Attempt(address, head + request.body, min(patience, left), min(patience + wait_s, left))
+        return Attempt(address, head + request.body, min(patience, left), min(patience + wait_s, left), wait_s > 0)
 
     def is_result(self, response: Response) -> bool:
         return response.is_success or error_of(response).code == self._request.tolerates

@@ -7,6 +7,7 @@ import time
 import warnings
 from collections.abc import Iterable
 
+from ._admission import Admission, Ticket
 from ._connections import Attempt, Connection
 from ._requests import Attempts, Nodes, Request, T
 from ._responses import Response
@@ -23,13 +24,15 @@ class Transport:
         self.nodes = nodes
         self.runtime = runtime
         self.cleanups: set[Cleanup] = set()
+        self._calls = Admission(runtime)
+        self._renewals = Admission(runtime)
 
     async def send(self, request: Request[T], attempts: Attempts | None = None) -> T:
         attempts = attempts or Attempts(self.nodes, request)
         while True:
-            attempt = attempts.next()
+            attempt, ticket = await self.admit(attempts)
             try:
-                response = await self.exchange(attempt)
+                response = await self.exchange(attempt, ticket)
             except Exception as error:
                 if not is_transport_error(error):
                     raise
@@ -45,27 +48,45 @@ class Transport:
             attempts.may_have_happened = True
             raise malformed(writes=request.writes) from cause
 
-    async def exchange(self, attempt: Attempt) -> Response:
+    async def admit(self, attempts: Attempts) -> tuple[Attempt, Ticket]:
+        """Waits until the next attempt may begin. `open` releases its ticket."""
+        ticket = Ticket(self._renewals if attempts.is_renewal else self._calls)
+        try:
+            await ticket.wait(attempts)
+            return attempts.next(), ticket
+        except BaseException:
+            ticket.release()
+            raise
+
+    async def exchange(self, attempt: Attempt, ticket: Ticket) -> Response:
         """Makes one attempt, and reads its whole response."""
-        connection, response = await self.open(attempt)
+        connection, response = await self.open(attempt, ticket)
         try:
             response.content = await connection.read_body(attempt.timeout_s)
         finally:
             self.runtime.pool.release(connection)
         return response
 
-    async def open(self, attempt: Attempt) -> tuple[Connection, Response]:
+    async def open(self, attempt: Attempt, ticket: Ticket) -> tuple[Connection, Response]:
         """Makes one attempt, up to the head of its response. The caller must release the connection."""
         pool = self.runtime.pool
-        if pool.is_closed:
-            raise closed()
-
-        connection = await pool.acquire(attempt)
+        connection = None
         try:
+            if pool.is_closed:
+                raise closed()
+
+            connection = await pool.acquire(attempt)
+            ticket.on_connected(is_new=not connection.idle_since)
+            # Idle workers must not keep other requests waiting.
+            if attempt.is_long_poll:
+                ticket.release()
             response = await connection.send(attempt.data, attempt.timeout_s)
         except BaseException:
-            pool.release(connection)
+            if connection:
+                pool.release(connection)
             raise
+        finally:
+            ticket.release()
 
         if warning := response.headers.get("graven-warning"):
             # Even if warnings are errors, a request that has succeeded must not fail.

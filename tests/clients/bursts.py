@@ -1,0 +1,86 @@
+"""Scenarios with many calls of one client at once."""
+
+import threading
+from concurrent.futures import Future
+from typing import Any
+
+from nodes import PATIENCE_S, Proxy, wait_for
+from scenarios import PATIENCE, SECOND, Case, raises
+
+# The requests that a client has in flight.
+ADMITTED_MAX = 64
+
+
+def results(calls: list[Future[Any]]) -> list[Any]:
+    return [call.result(2 * PATIENCE_S) for call in calls]
+
+
+def a_burst_over_tls_shares_connections(case: Case) -> None:
+    proxy = Proxy(case.cluster.ports["n1"])
+    _, ca = case.cluster.secure_address()
+    token = case.cluster.run("certs", "token", case.name[:20], "--role=append")
+    client = case.graven.Client(proxy.url.replace("http:", "https:"), token=token, ca=ca, timeout=PATIENCE)
+    client.put(case.name, "value")
+    stream = client.stream(case.name)
+
+    gets = [client.submit("get", case.name) for _ in range(1000)]
+    appends = [stream.submit("append", "a") for _ in range(100)]
+
+    assert all(results(gets))
+    assert sorted(ack.first for ack in results(appends)) == list(range(100))
+    # On a busy machine some attempts time out, and their connections are replaced.
+    assert proxy.connections <= 5 * ADMITTED_MAX, proxy.connections
+
+
+def a_burst_of_appends_with_a_wrong_scheme_fails_together(case: Case) -> None:
+    proxy, client = case.proxied()
+    is_open = threading.Event()
+    proxy.rewrite = lambda request: request if is_open.wait(PATIENCE_S) else b""
+    stream = client.stream(case.name)
+
+    appends = [stream.submit("append", "a") for _ in range(100)]
+    # The driver begins calls in order, so this one follows the appends.
+    client.log()
+    is_open.set()
+
+    for append in appends:
+        with raises("usage"):
+            results([append])
+    assert proxy.connections < len(appends), proxy.connections
+
+
+def a_burst_of_followers_and_idle_workers_blocks_no_call(case: Case) -> None:
+    count = ADMITTED_MAX + 16
+    proxy, client = case.proxied()
+    stream = client.stream(case.name)
+    stream.create()
+
+    workers = [stream.work("w", lease=3600 * SECOND) for _ in range(count)]
+    tasks = [worker.submit("$next") for worker in workers]
+    wait_for("a connection for each worker", lambda: proxy.connections >= count)
+    stream.append(["a"] * count)
+    assert all(results(tasks))
+
+    followers = [stream.read(start=-1, follow=True) for _ in range(count)]
+    assert all(results([follower.submit("$next") for follower in followers]))
+    assert client.get(case.name) is None
+    results([loop.submit("$close") for loop in workers + followers])
+
+
+def a_burst_delays_no_renewal(case: Case) -> None:
+    proxy, client = case.proxied()
+    stream = client.stream(case.name)
+    stream.append("a")
+    is_open = threading.Event()
+    proxy.rewrite = lambda request: request if b"/keys/" not in request or is_open.wait(PATIENCE_S) else b""
+    worker = stream.work("w", lease=6 * SECOND)
+    next(worker)
+
+    gets = [client.submit("get", f"{case.name}-{number}") for number in range(8 * ADMITTED_MAX)]
+    wait_for("a renewal", lambda: any(b"/extend?" in request for request in proxy.requests))
+    begun = {request for request in proxy.requests if b"/keys/" in request}
+    is_open.set()
+
+    assert len(begun) < len(gets), "the renewal has overtaken no call"
+    assert not any(results(gets))
+    worker.leave_loop()
