@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use crate::borrow::{BorrowPermit, ReadersLock, Sealed, WriterMark};
 #[cfg(target_os = "linux")]
 use crate::btrfs;
+use crate::inode::names_file;
 use crate::map::FileMap;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
@@ -511,12 +512,10 @@ impl Disk for RealDisk {
     }
 
     fn is_unlinked(&self, name: &str, file: &RealFile) -> io::Result<bool> {
-        let named = match std::fs::metadata(self.absolute.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-            found => found?,
-        };
-        let open = file.file.metadata()?;
-        Ok((named.dev(), named.ino()) != (open.dev(), open.ino()))
+        match names_file(&self.absolute.join(name), &file.file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+            is_named => Ok(!is_named?),
+        }
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

@@ -18,6 +18,7 @@ pub mod fuzzing;
 #[doc(hidden)]
 pub mod housekeeping;
 mod index;
+mod inode;
 pub mod inspect;
 mod joint_release;
 mod journal;
