@@ -18,6 +18,7 @@ class Rule(enum.Enum):
     RIGHTS = "a caller stays within its rights"
     SHARE = "a restricted caller stays within its share of the disk"
     ONCE = "an idempotent producer can continue, and each of its batches is stored once"
+    SEQUENCE = "a used sequence number gives a retry its first answer, refuses another write, and changes nothing"
     RESUMES = "a reader that has missed nothing can resume"
     NO_SKIP = "a position never skips records silently, also after a drop or a restore"
     TABLE = "a replay of a compacted topic that is told of no loss ends in a table that existed during it"

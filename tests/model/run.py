@@ -30,6 +30,7 @@ import log_retention
 import readers
 import replays
 import s3
+import sequences
 from cluster import NODES, RETENTION_BYTES, Cluster
 from languages import Installation
 from rules import Violation
@@ -48,6 +49,7 @@ EPISODES: dict[str, Part] = {
     "tables": full_tables.play,
     "retention": log_retention.play,
     "advice": advice.play,
+    "sequences": sequences.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
