@@ -16,6 +16,7 @@ use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
+pub use graven_replica::append::retries::sequence_used;
 use graven_replica::membership::Members;
 use graven_replica::topics::producers::KafkaProducer;
 use graven_replica::{LogOffset, StreamOffset, View};
@@ -43,7 +44,6 @@ pub use super::service::streams::types::{check_json, is_json_type, json_element}
 use super::service::subscriptions::Expired;
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
-pub use super::service::transactions::sequence_used;
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{

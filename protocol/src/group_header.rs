@@ -12,6 +12,10 @@ use crate::streams::STREAM_BIT;
 /// session id.
 pub const KEY_BIT: u64 = 1 << 63;
 
+/// The largest expected offset that an append can encode. No log reaches it, so an append with this
+/// offset only asks for the result of an earlier attempt.
+pub const UNREACHABLE_OFFSET: u64 = u64::MAX - 1;
+
 /// The content of an append's `fence` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fence {

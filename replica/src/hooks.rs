@@ -98,6 +98,9 @@ pub(crate) trait AppendRules {
     /// If the append is a Kafka producer's retry, returns the stream offset at which the earlier
     /// attempt was stored.
     fn stored_at(&self, route: &Self::Route<'_>) -> Result<Option<StreamOffset>, Rejection>;
+    /// Whether the target of the append with `header` may have had the offsets of `stored`, the
+    /// result of an earlier write. Fails if the client must look its stream up again.
+    fn may_have_stored(&self, header: &GroupHeader, stored: &Placed) -> Result<bool, Rejection>;
     /// Checks the conditions that a new append must meet but a retry need not, such as disk space.
     /// `frame_len` is the size in bytes that the log entry would have with this append.
     fn validate(

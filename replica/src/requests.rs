@@ -10,6 +10,7 @@ use graven_protocol::record_meta::check_large_meta;
 use graven_raft::{Index, NodeId};
 
 use crate::append::idempotency_keys::has_key;
+use crate::append::placed::Placed;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{Verdict, encode_fence};
 use crate::commands::queue::Command;
@@ -36,7 +37,7 @@ impl Replica {
         let header = group.header();
         if let Some(rejection) = self.ctx.refusal() {
             let answer = match rejection {
-                Rejection::DiskFull if has_key(header) => self.answer_without_room(header),
+                Rejection::DiskFull if has_key(header) => self.result_without_room(header).map(Answer::Appended),
                 _ => Err(rejection),
             };
             return self.ctx.answer(request, answer);
@@ -60,15 +61,15 @@ impl Replica {
         self.proposals.push(client, Proposal::Append(request, group));
     }
 
-    /// Answers an append with an idempotency key while the disk is full. If an earlier attempt is
-    /// in the log, the client gets the result of that attempt instead of a refusal.
-    pub(crate) fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
+    /// Looks up an earlier attempt of a write while the disk is full. If one is in the log, the
+    /// client gets its result instead of a refusal.
+    pub(crate) fn result_without_room(&self, header: &GroupHeader) -> Result<Placed, Rejection> {
         // Use the log's last timestamp as the current time. It stands still while the disk is full,
         // so no idempotency key expires meanwhile.
         let now_ms = self.ctx.log.last().timestamp_ms;
         match self.sessions.validate_at(header, u64::MAX, now_ms) {
             Verdict::Duplicate(placed) if placed.index > self.ctx.log.readable().index => Err(Rejection::KeyUndecided),
-            Verdict::Duplicate(placed) => Ok(Answer::Appended(placed)),
+            Verdict::Duplicate(placed) => Ok(placed),
             Verdict::KeyReused => Err(Rejection::KeyReused),
             _ => Err(Rejection::DiskFull),
         }

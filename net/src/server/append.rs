@@ -11,6 +11,7 @@ use bytes::Bytes;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::Action;
 use graven_protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
+use graven_protocol::group_header::UNREACHABLE_OFFSET;
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use tokio::sync::{Semaphore, watch};
@@ -280,14 +281,17 @@ pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) 
 }
 
 /// Builds a placeholder append that tests whether `group` is already stored. The placeholder has
-/// the session and sequence number of `group`, so the leader acknowledges it as a duplicate if
-/// `group` is stored. Otherwise the leader answers `conflict` and stores nothing, because the
-/// placeholder's expected offset is unreachable.
+/// the session, sequence number and record count of `group`, so the leader acknowledges it as a
+/// duplicate if `group` is stored. Otherwise the leader answers `conflict` and stores nothing,
+/// because the placeholder's expected offset is unreachable.
 #[must_use]
 pub fn unstorable(group: &Group) -> Group {
     let mut builder = GroupBuilder::new();
-    // Cannot fail: an empty record always fits into an empty builder.
-    let _ = builder.push(&[], &[]);
+    for _ in 0..group.header().count.max(1) {
+        // Cannot fail: empty records take no more room than those of `group`.
+        let _ = builder.push(&[], &[]);
+    }
+
     let spec = GroupHeaderSpec {
         session: group.header().session,
         sequence: group.header().sequence,
@@ -296,9 +300,6 @@ pub fn unstorable(group: &Group) -> Group {
     };
     builder.finish(spec)
 }
-
-/// The largest expected offset that an append can encode. No log reaches it.
-const UNREACHABLE_OFFSET: u64 = u64::MAX - 1;
 
 /// Reads the `len` bytes of one append; `None` if the stream ends first.
 ///

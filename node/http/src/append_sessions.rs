@@ -1,6 +1,6 @@
 //! Append sessions: `POST /v1/append-sessions`, and the parameters `session` and `sequence`.
 //!
-//! The leader recognises a retry by its sequence number alone. So a caller may reuse a number for
+//! The leader does not compare the records of two attempts. So a caller may reuse a number for
 //! different records only if no earlier attempt with that number can still arrive. The node never
 //! repeats an attempt whose outcome is unknown, so the caller knows of every attempt that can still
 //! arrive.

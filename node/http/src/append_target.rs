@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure};
 use graven_net::tls::Access;
-use graven_node::handle::{Admitted, check_json, client_error, is_json_type, sequence_used};
+use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
 use graven_protocol::first_append::{CreateForAppend, FirstAppend, Form, Identity};
 use graven_protocol::group_header::Fence;
 use graven_protocol::operation::check_fits;
@@ -13,7 +13,7 @@ use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::{partition_name, split_partition};
-use graven_protocol::transactions::{Committed, Line, PackedRecords, Transact};
+use graven_protocol::transactions::{Line, PackedRecords, Transact};
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
@@ -48,6 +48,13 @@ struct Streams {
     /// All partitions of a topic, or the single stream of any other target.
     partitions: Vec<Partition>,
     is_json: bool,
+}
+
+impl Streams {
+    /// The stand-in for a target that does not exist. No stream has the id 0.
+    fn missing() -> Streams {
+        Streams { partitions: vec![Partition { number: 0, stream_id: 0 }], is_json: false }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -120,7 +127,19 @@ impl Target {
 
         let mut streams = match self.find(by).await? {
             Some(streams) => streams,
-            None => self.create(by, request, body).await?,
+            None => match self.create(by, request, body).await {
+                // The leader creates no stream for a used sequence number. The request may still be
+                // a retry whose stream was dropped since, and then gets its first answer.
+                Err(refusal) if refusal.is_conflict() && request.sequenced.is_some() => {
+                    return match self.append_to(by, &Streams::missing(), request, body).await {
+                        Err(error) if error.is_refused() && (error.is_conflict() || error.is_not_found()) => {
+                            Err(refusal)
+                        }
+                        answered => answered,
+                    };
+                }
+                created => created?,
+            },
         };
         match self.append_to(by, &streams, request, body).await {
             Err(error) if error.is_conflict() && streams.partitions.len() > 1 => {
@@ -168,8 +187,7 @@ impl Target {
     /// Describes the first append to a new stream, so that the leader can check the append before
     /// it creates the stream. Fails if this node would refuse the records.
     fn first_append(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<FirstAppend, HttpError> {
-        let streams = Streams { partitions: vec![Partition { number: 0, stream_id: 0 }], is_json: false };
-        let group = self.parts(by, &streams, request, body)?.remove(0).group;
+        let group = self.parts(by, &Streams::missing(), request, body)?.remove(0).group;
 
         let identity = match request.sequenced {
             Some(Sequenced { session, sequence }) => Identity::Session { session, sequence },
@@ -274,7 +292,6 @@ impl Target {
         // that a retry reports the same partition.
         let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
         let divided = request.records(body, streams.is_json, count, keyless)?;
-        let records = divided.builders.iter().map(|builder| u64::from(builder.count())).sum();
 
         let mut lines = Vec::from_iter(request.lock.map(Line::Lock));
         for (partition, mut builder) in (0..).zip(divided.builders).filter(|(_, builder)| builder.count() > 0) {
@@ -286,9 +303,6 @@ impl Target {
         if committed.repeated {
             return Ok(json_response(&json!({"repeated": true})));
         }
-        if !self.could_have_caused(&committed, records) {
-            return Err(sequence_used(sequenced.sequence).into());
-        }
 
         let number = |name: &str| if name == self.name { 0 } else { split_partition(name).1 };
         let mut stored = Vec::from_iter(committed.streams);
@@ -298,14 +312,6 @@ impl Target {
         answer["partition_count"] = count.into();
         answer["placements"] = divided.placements.into();
         Ok(json_response(&answer))
-    }
-
-    /// Whether `committed` can be the result of appending this many `records` to this topic. A
-    /// repeated sequence number gets the result of its first use, which may be any transaction.
-    fn could_have_caused(&self, committed: &Committed, records: u64) -> bool {
-        let is_partition = |name: &String| *name == self.name || split_partition(name).0 == self.name;
-        let stored: u64 = committed.streams.values().map(|range| range.last - range.first + 1).sum();
-        committed.revision == 0 && stored == records && committed.streams.keys().all(is_partition)
     }
 
     /// Divides the request's records among `streams`. Returns at least one part.

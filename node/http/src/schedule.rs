@@ -3,7 +3,7 @@
 use graven_frame::GroupHeaderSpec;
 use graven_net::server::Failure;
 use graven_node::config::parse_duration;
-use graven_node::handle::{Admitted, sequence_used};
+use graven_node::handle::Admitted;
 use graven_node::range::parse_due_time;
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
@@ -66,15 +66,7 @@ impl When {
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
         let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
         let transaction = Transact { retry, lines };
-        let committed = by.transact(transaction).await.map_err(Failure::without_line).map_err(not_stored)?;
-
-        // Scheduled records get neither offsets nor a revision. A result that has either belongs to
-        // an earlier write with the same sequence number.
-        if let Some(sequenced) = request.sequenced
-            && (committed.revision != 0 || !committed.streams.is_empty())
-        {
-            return Err(sequence_used(sequenced.sequence).into());
-        }
+        by.transact(transaction).await.map_err(Failure::without_line).map_err(not_stored)?;
 
         let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
         *response.status_mut() = StatusCode::ACCEPTED;

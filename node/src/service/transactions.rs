@@ -20,7 +20,7 @@ use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
 use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
-use graven_replica::transactions::entry::{Attempt, Stamp, effects_of};
+use graven_replica::transactions::entry::{Attempt, repeated_effects};
 use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
@@ -68,7 +68,7 @@ impl Execute for Transact {
                 Err(failure) => vec![(0, Step::Refuse(failure))],
             };
 
-            match submit(context, caller, Transaction::new(steps, attempt)).await {
+            match submit(context, caller, Transaction::new(steps, attempt).made_from(&lines)).await {
                 Err(Refused::Rejected(Rejection::Line(_, cause)))
                     if *cause == Rejection::StreamGone && lookup == Lookup::Cached =>
                 {
@@ -335,19 +335,11 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 }
 
 /// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
-/// entry is trimmed or unreadable. Fails if the entry shows that a plain append has used the
-/// attempt's sequence number.
-///
-/// The session table cannot tell this, because results from before version 0.1.5 do not say whether
-/// they belong to a transaction.
+/// entry is trimmed or unreadable.
 async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Result<Option<Effects>, Failure> {
     let Some(attempt) = attempt else { return Ok(None) };
     let Some(frame) = read_entry(context, index).await else { return Ok(None) };
-
-    if Stamp::of(&frame).is_none() {
-        return Err(sequence_used(attempt.sequence));
-    }
-    Ok(effects_of(&frame, attempt))
+    repeated_effects(&frame, attempt).map(Some)
 }
 
 /// The log entry `index`; `None` if it is trimmed or unreadable.
@@ -360,16 +352,6 @@ async fn read_entry(context: &NodeContext, index: Index) -> Option<Frame> {
         frame.verify(None).is_ok().then_some(frame)
     };
     with_permit(&context.storage.disk_reads.recent, read).await.ok()?
-}
-
-/// The error for a write whose sequence number its session has used for a different write.
-#[must_use]
-pub fn sequence_used(sequence: u64) -> Failure {
-    let message = format!(
-        "the session has used the sequence number {sequence} for another write, so this one was not stored; use the \
-         next number"
-    );
-    Failure::refused(ErrorCode::Conflict, message)
 }
 
 fn committed(effects: Option<Effects>) -> Committed {

@@ -6,12 +6,12 @@
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
 };
-use graven_protocol::ErrorCode;
 use graven_raft::Index;
 
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
 use super::pending_replies::Ready;
+use super::retries::{Write, check_retry};
 use super::sessions::{Opening, Placed, Sessions, Verdict};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -148,8 +148,7 @@ impl EntryDraft {
 
         match tables.sessions.validate_at(header, target.offset, timestamp_ms) {
             Verdict::Accept => Ok(None),
-            Verdict::Duplicate(placed) if placed.is_of_transaction() => Err(used_by_transaction(placed.sequence)),
-            Verdict::Duplicate(placed) => Ok(Some(placed)),
+            Verdict::Duplicate(placed) => tables.check_duplicate(header, target.is_misnamed, placed).map(Some),
             Verdict::Expired => Err(Rejection::SessionExpired),
             Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
             Verdict::Conflict { .. } if target.is_misnamed => Err(Rejection::Malformed),
@@ -194,6 +193,19 @@ pub(crate) struct AppendTables<'a> {
     pub(crate) rules: AppendChecks<'a>,
 }
 
+impl AppendTables<'_> {
+    /// Returns `stored`, unless the append with `header` cannot have had that result.
+    #[cold]
+    #[inline(never)]
+    fn check_duplicate(&self, header: &GroupHeader, is_misnamed: bool, stored: Placed) -> Result<Placed, Rejection> {
+        // An idempotency key belongs to one stream. A misnamed append must not learn where the
+        // stream with its id ends.
+        let fits_target = has_key(header) || is_misnamed || self.rules.may_have_stored(header, &stored)?;
+        check_retry(header, Write::Append { fits_target }, &stored)?;
+        Ok(stored)
+    }
+}
+
 type AppendTarget<'a> = Target<<AppendChecks<'a> as AppendRules>::Route<'a>>;
 
 /// The result of [`EntryDraft::add`].
@@ -201,13 +213,4 @@ pub(super) enum Added {
     New(Placed),
     /// An earlier attempt of the append is in the log or in this entry.
     Duplicate(Placed),
-}
-
-/// The error for an append whose sequence number was already used by a transaction of its session.
-pub(crate) fn used_by_transaction(sequence: u64) -> Rejection {
-    let message = format!(
-        "the session has used the sequence number {sequence} for a transaction or an append to a topic, so these \
-         records were not stored; use the next number"
-    );
-    Rejection::refused(ErrorCode::Conflict, message)
 }

@@ -9,5 +9,6 @@ pub(crate) mod pending_replies;
 pub(crate) mod pipeline;
 pub(crate) mod placed;
 pub(crate) mod proposals;
+pub mod retries;
 pub mod sessions;
 pub(crate) mod stage_times;

@@ -25,6 +25,15 @@ impl Placed {
     /// The value of `term` that marks a `Placed` as the result of a transaction instead of an
     /// append. The mark is unambiguous, because no entry has this term.
     pub(crate) const TRANSACTION_TERM: u64 = 0;
+    /// The bit that marks `count` as the digest of a transaction. No entry has that many records or
+    /// steps.
+    pub(crate) const DIGEST_BIT: u32 = 1 << 31;
+
+    /// The digest of the transaction that has this result; `None` for an append, and for a
+    /// transaction that was logged without a digest.
+    pub(crate) fn digest(&self) -> Option<u32> {
+        (self.count & Placed::DIGEST_BIT != 0).then_some(self.count)
+    }
 
     /// Whether this is the result of a transaction, whose `first` and `count` do not locate
     /// records.

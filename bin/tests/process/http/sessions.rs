@@ -45,7 +45,12 @@ fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
         ("/v1/log?stream=s&", "never", 3..=5),
         ("/v1/log?topic=t&", "never", 1..=5),
         ("/v1/log?stream=later&in=1h&", "never", 1..=4),
-        ("/v1/transactions?", r#"{"stream":"s","text":"never"}"#, 1..=2),
+        ("/v1/transactions?", r#"{"stream":"s","text":"never"}"#, 1..=3),
+        ("/v1/transactions?", r#"{"key":"k","value":"never"}"#, 1..=5),
+        ("/v1/log?stream=s&format=json&", "{\"text\":\"never\"}\n{\"text\":\"never\"}", 1..=5),
+        ("/v1/log?stream=s&in=1h&", "never", 1..=5),
+        ("/v1/log?topic=absent&", "never", 1..=5),
+        ("/v1/log?stream=absent&", "never", 1..=5),
     ];
     for (path, body, sequences) in reuses {
         for sequence in sequences {
@@ -63,6 +68,55 @@ fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
         let metrics = curl(&[&dev.url(1, "/metrics")]).body;
         metrics.contains("graven_table_used{table=\"idempotency_keys\"} 0").then_some(())
     });
+}
+
+#[test]
+fn a_retry_is_told_from_another_write_after_a_trim_and_a_drop() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "t", "--partitions", "4"]).expect(0);
+    let session = open_session(&dev);
+    let send = |target: &str, sequence: u64| {
+        post(&dev, 1, &format!("/v1/log?{target}&key=a&session={session}&sequence={sequence}"), "x")
+    };
+    let targets = ["stream=s", "topic=t", "topic=chat/1", "topic=chat/2"];
+    for (sequence, target) in (1..).zip(targets) {
+        send(target, sequence).expect(200);
+    }
+
+    dev.run(&["trim", "--before", "4"]).expect(0);
+    dev.run(&["stream", "set", "t", "--partitions", "7"]).expect(0);
+    curl(&["-X", "DELETE", &dev.url(1, "/v1/stream/s")]).expect(204);
+
+    for (own, target) in (1..).zip(targets) {
+        for sequence in 1..=4 {
+            assert_eq!(send(target, sequence).status, if sequence == own { 200 } else { 409 }, "{target} {sequence}");
+        }
+    }
+    curl(&[&dev.url(1, "/v1/streams/s")]).expect(404);
+}
+
+#[test]
+fn a_retry_gets_its_answer_from_a_node_that_refuses_new_appends() {
+    if !has_curl() {
+        return;
+    }
+    let mut dev = Dev::start(1, &["limits.direct_appends=true"]);
+    let path = format!("/v1/log?format=json&session={}&sequence=1", open_session(&dev));
+    let line = "{\"text\":\"x\"}\n";
+    let first = post(&dev, 1, &path, &line.repeat(3)).expect(200).json();
+
+    dev.stop();
+    let config = std::fs::read_to_string(dev.config("n1")).expect("a configuration");
+    let config = config.replace("direct_appends = true", "direct_appends = false");
+    std::fs::write(dev.config("n1"), config).expect("writable");
+    dev.resume(&[]).expect("started");
+    post(&dev, 1, "/v1/log", "new").expect(403);
+
+    assert_eq!(post(&dev, 1, &path, &line.repeat(3)).expect(200).json(), first);
+    post(&dev, 1, &path, line).expect(409);
 }
 
 #[test]

@@ -58,6 +58,12 @@ impl Opening {
         session_id(self.nonce.unwrap_or(index.0), self.tag)
     }
 
+    /// Whether the session `id`, which has written in the entry `used_at`, certainly has a random
+    /// id. Any other id has the index of an earlier entry.
+    pub(crate) fn is_random(id: u64, used_at: Index) -> bool {
+        id & NONCE_MAX >= used_at.0
+    }
+
     pub(crate) fn encode(self) -> Vec<u8> {
         let version = match (self.nonce, self.rule) {
             (Some(_), _) => RANDOM_VERSION,

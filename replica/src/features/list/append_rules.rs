@@ -6,6 +6,7 @@ use graven_protocol::work::is_dead_letter_stream;
 use graven_raft::Index;
 
 use super::Tables;
+use crate::append::placed::Placed;
 use crate::context::Context;
 use crate::effect::Rejection;
 use crate::features::locks::table::Locks;
@@ -66,6 +67,17 @@ impl AppendRules for AppendChecks<'_> {
     fn stored_at(&self, route: &Route<'_>) -> Result<Option<StreamOffset>, Rejection> {
         let Some(batch) = &route.batch else { return Ok(None) };
         Ok(self.producers.validate(batch)?)
+    }
+
+    fn may_have_stored(&self, header: &GroupHeader, stored: &Placed) -> Result<bool, Rejection> {
+        let Some(id) = stream_of(header.fence) else { return Ok(true) };
+        // The first attempt may have gone to an earlier stream of the same name.
+        if self.streams.may_have_dropped_since(stored.index) {
+            return Ok(true);
+        }
+
+        let stream = self.streams.latest(id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        Ok(stored.first.saturating_add(stored.count.into()) <= stream.info.next_offset)
     }
 
     #[inline]

@@ -41,6 +41,7 @@ impl ReplicaHooks for Replica {
 
     fn on_elected(&mut self) {
         self.features.idle_time.begins(self.ctx.log.last().timestamp_ms);
+        self.tables.streams.bound_drops(self.ctx.log.last().index);
     }
 
     fn on_deposed(&mut self, lost: &Rejection) {

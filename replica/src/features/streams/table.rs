@@ -233,6 +233,9 @@ pub struct Streams {
     /// if any stream may have changed.
     changed: Option<HashSet<u64>>,
     dropped: Dropped,
+    /// An index after which no entry has dropped a stream; `None` if unknown, since a checkpoint
+    /// does not store it.
+    drops_until: Option<Index>,
     version: u64,
 }
 
@@ -271,6 +274,7 @@ impl Default for Streams {
             noted: Index::ZERO,
             changed: Some(HashSet::new()),
             dropped: Dropped::default(),
+            drops_until: Some(Index::ZERO),
             version: 0,
         }
     }
@@ -496,6 +500,16 @@ impl Streams {
         std::mem::take(&mut self.dropped)
     }
 
+    /// Whether the entry `index` or a later one may have dropped a stream.
+    pub(crate) fn may_have_dropped_since(&self, index: Index) -> bool {
+        self.drops_until.is_none_or(|until| until >= index)
+    }
+
+    /// Takes `last`, the log's last entry, for that of the latest drop, unless that is known.
+    pub(crate) fn bound_drops(&mut self, last: Index) {
+        self.drops_until.get_or_insert(last);
+    }
+
     fn note_dropped(&mut self, id: u64, row: Option<&Stream>) {
         if row.is_some_and(|row| !row.info.is_dropped) {
             return;
@@ -589,6 +603,8 @@ impl Streams {
     /// Removes a stream, or marks it as dropped while it has forks. Removing the last fork also
     /// removes sources that were already dropped.
     fn remove(&mut self, index: Index, id: u64) {
+        self.drops_until = Some(index);
+
         let mut next = self.latest(id).cloned().filter(|row| !row.info.is_dropped);
         while let Some(row) = next.take() {
             if row.forks > 0 {
@@ -757,6 +773,7 @@ impl LogTable for Streams {
         }
         self.latest = rows.clone();
         self.visible = rows;
+        self.drops_until = None;
         Some(())
     }
 }

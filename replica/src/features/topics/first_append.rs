@@ -7,9 +7,8 @@ use graven_frame::HEADER_BYTES;
 use graven_protocol::first_append::{FirstAppend, Form, Identity};
 
 use super::stream_commands::check_room;
-use crate::append::draft::used_by_transaction;
 use crate::append::idempotency_keys::KEY_BIT;
-use crate::append::sessions::Verdict;
+use crate::append::retries::sequence_used;
 use crate::clock::timestamp;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::features::scheduled::leader as scheduled;
@@ -78,12 +77,10 @@ impl Replica {
             Identity::Session { session, sequence } => Attempt { session, sequence },
         };
 
-        if append.form == Form::Append
-            && let Verdict::Duplicate(placed) = self.sessions.validate(&attempt.as_group(), 0)
-            && placed.is_of_transaction()
-        {
-            return Err(used_by_transaction(placed.sequence));
+        // A write with a used number stores nothing, even if it is a retry. So it needs no stream.
+        match self.earlier_result(client, attempt, now_ms)? {
+            Some(_) => Err(sequence_used(attempt.sequence).into()),
+            None => Ok(()),
         }
-        self.earlier_answer(client, attempt, now_ms).map(drop)
     }
 }

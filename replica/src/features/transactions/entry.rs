@@ -6,12 +6,14 @@
 //! first command is a [`Stamp`], which belongs to no table. The byte layout is in `wal/FORMAT.md`.
 
 use graven_frame::{Frame, FrameError, GroupHeader, Header};
+use graven_protocol::Failure;
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::Index;
 
 use super::Effects;
 use crate::append::idempotency_keys::has_key;
 use crate::append::placed::Placed;
+use crate::append::retries::sequence_used;
 use crate::codec::Fields;
 use crate::offsets::StreamOffset;
 
@@ -49,7 +51,8 @@ pub struct Stamp {
     /// The revision of the transaction's last key change; see [`Effects::revision`].
     pub revision: u64,
     /// The number of steps in the transaction. It is 0 for an empty transaction, whose only effect
-    /// is to use up a sequence number of its session.
+    /// is to use up a sequence number of its session. With the highest bit set, it is instead a
+    /// digest of the transaction's changes.
     pub steps: u32,
 }
 
@@ -75,8 +78,7 @@ impl Stamp {
     }
 
     /// The result that the session table stores for this transaction, to answer retries. It has the
-    /// form of an append's result, but `count` is the number of the transaction's changes and
-    /// conditions (its steps), not of records.
+    /// form of an append's result, but `count` is [`Stamp::steps`].
     pub(crate) fn placed(self, entry: &Header) -> Placed {
         let Header { timestamp_ms, base_offset, .. } = *entry;
         let index = Index(entry.index);
@@ -99,6 +101,15 @@ pub fn table_commands(frame: &Frame) -> Result<Vec<Frame>, FrameError> {
         commands.remove(0);
     }
     Ok(commands)
+}
+
+/// The effects of a [repeated](super::Transacted::Repeated) transaction, whose entry is `frame`.
+///
+/// # Errors
+/// An append has used the sequence number. In a session that was opened below feature level 14,
+/// only the entry shows that.
+pub fn repeated_effects(frame: &Frame, attempt: Attempt) -> Result<Effects, Failure> {
+    effects_of(frame, attempt).ok_or_else(|| sequence_used(attempt.sequence))
 }
 
 /// The offsets and the key revision that the transaction in `frame` was assigned. Returns `None` if

@@ -7,12 +7,13 @@
 //!
 //! # Where the code is
 //!
-//! - **Transactions**: `validate.rs` (conditions, the entry), `entry.rs` (retries),
+//! - **Transactions**: `validate.rs` (conditions, the entry), `entry.rs`, `outline.rs` (retries),
 //!   `work/transaction.rs` (cursors). Elsewhere: `node/src/service/transactions.rs` (rights, names,
 //!   limits); JSON in `node/src/render/transactions.rs`; sessions in
 //!   `net/src/client/transactions.rs`; `bin/cli/src/work/output.rs` for `--to`.
 
 pub mod entry;
+mod outline;
 #[cfg(test)]
 mod tests;
 pub(crate) mod validate;
@@ -22,9 +23,12 @@ use std::ops::Range;
 
 use graven_frame::Group;
 use graven_protocol::Failure;
+use graven_protocol::transactions::Line;
 use graven_raft::Index;
 
 use self::entry::Attempt;
+use self::outline::Outline;
+use crate::append::idempotency_keys::has_key;
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::features::keys::commands::KeyRequest;
@@ -46,6 +50,7 @@ pub struct Transaction {
     /// preconditions already prevent it from being applied twice.
     pub attempt: Option<Attempt>,
     pub(crate) extension: Option<Box<dyn Extension>>,
+    pub(crate) outline: Option<Outline>,
 }
 
 /// One change or condition of a transaction. Conditions refer to the state before the transaction.
@@ -121,7 +126,16 @@ impl Transaction {
     /// retries.
     #[must_use]
     pub fn new(steps: Vec<(u32, Step)>, attempt: Option<Attempt>) -> Transaction {
-        Transaction { steps, attempt, extension: None }
+        Transaction { steps, attempt, extension: None, outline: None }
+    }
+
+    /// Notes the client's `lines`, from which the steps were made. In a session, the leader then
+    /// refuses the transaction if its sequence number was used for other changes.
+    #[must_use]
+    pub fn made_from(mut self, lines: &[(u32, Line)]) -> Transaction {
+        let has_session = self.attempt.is_some_and(|attempt| !has_key(&attempt.as_group()));
+        self.outline = (has_session && !lines.is_empty()).then(|| Outline::of(lines));
+        self
     }
 
     /// What the transaction needs disk space for.

@@ -13,9 +13,12 @@ use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Index;
 
 use super::entry::{Attempt, Stamp};
+use super::outline::Outline;
 use super::{Effects, Step, Transacted, Transaction};
 use crate::append::idempotency_keys::has_key;
+use crate::append::placed::Placed;
 use crate::append::proposals::Proposal;
+use crate::append::retries::{Write, check_retry};
 use crate::append::sessions::Verdict;
 use crate::clock::timestamp;
 use crate::commands::queue::Leader;
@@ -58,7 +61,9 @@ impl Replica {
                 self.proposals.push(client, Proposal::Alone(request, OwnEntry::Transaction(queued)));
             }
             (Err(Rejection::DiskFull), Some(attempt)) => {
-                let answer = self.answer_without_room(&attempt.as_group()).map(repeated);
+                let answer = self
+                    .result_without_room(&attempt.as_group())
+                    .and_then(|stored| repeated(&transaction, attempt, &stored));
                 self.ctx.answer(request, answer);
             }
             (Err(rejection), _) => self.ctx.answer(request, Err(rejection)),
@@ -128,13 +133,16 @@ impl Replica {
         QueuedTransaction { client, by, transaction }: QueuedTransaction,
     ) -> Result<(Option<Frame>, Answer), Rejection> {
         let attempt = transaction.attempt;
-        let steps = transaction.steps.len() as u32;
         if let Some(attempt) = attempt
-            && let Some(answer) = self.earlier_answer(client, attempt, spec.timestamp_ms)?
+            && let Some(stored) = self.earlier_result(client, attempt, spec.timestamp_ms)?
         {
-            return Ok((None, answer));
+            return Ok((None, repeated(&transaction, attempt, &stored)?));
         }
 
+        let steps = match &transaction.outline {
+            Some(outline) => outline.digest(&self.tables.streams),
+            None => transaction.steps.len() as u32,
+        };
         let demand = transaction.demand(&self.tables.streams);
         let Replica { ctx, tables, features, .. } = self;
         let counts_idle_time = features.idle_time.is_counted(tables);
@@ -190,14 +198,14 @@ impl Replica {
         Ok(Frame::seal_requiring(features, spec, self.ctx.log.last().chain, Body::from_chunks(chunks), crc))
     }
 
-    /// If the transaction is a retry, returns the answer to it. Returns `None` if no earlier
-    /// attempt is in the log.
-    pub(crate) fn earlier_answer(
+    /// The result that is stored for the sequence number or idempotency key of `attempt`; `None` if
+    /// a new write may use it.
+    pub(crate) fn earlier_result(
         &mut self,
         client: u64,
         attempt: Attempt,
         now_ms: u64,
-    ) -> Result<Option<Answer>, Rejection> {
+    ) -> Result<Option<Placed>, Rejection> {
         let group = attempt.as_group();
         match self.sessions.validate_at(&group, 0, now_ms) {
             Verdict::Accept if has_key(&group) => {
@@ -205,7 +213,7 @@ impl Replica {
                 Ok(None)
             }
             Verdict::Accept => Ok(None),
-            Verdict::Duplicate(placed) => Ok(Some(repeated(Answer::Appended(placed)))),
+            Verdict::Duplicate(placed) => Ok(Some(placed)),
             Verdict::Expired => Err(Rejection::SessionExpired),
             Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
             Verdict::KeyReused => Err(Rejection::KeyReused),
@@ -215,13 +223,11 @@ impl Replica {
     }
 }
 
-/// Converts the session table's stored result of an earlier attempt into the answer for a retried
-/// transaction.
-fn repeated(answer: Answer) -> Answer {
-    match answer {
-        Answer::Appended(placed) if placed.count > 0 => Answer::of(Transacted::Repeated(placed.index)),
-        _ => Answer::of(Transacted::Cancelled),
-    }
+/// Answers a transaction for whose `attempt` the session table has the result `stored`.
+fn repeated(transaction: &Transaction, attempt: Attempt, stored: &Placed) -> Result<Answer, Rejection> {
+    let digests = transaction.outline.as_ref().map(Outline::digests).unwrap_or_default();
+    check_retry(&attempt.as_group(), Write::Transaction { digests }, stored)?;
+    Ok(Answer::of(if stored.count > 0 { Transacted::Repeated(stored.index) } else { Transacted::Cancelled }))
 }
 
 /// Validates the transaction's steps as far as possible without reading the replicated tables.
