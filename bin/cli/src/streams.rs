@@ -8,6 +8,7 @@ use graven_node::config::parse_duration;
 use graven_node::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
+use graven_protocol::Outcome;
 use graven_protocol::archive::IsCompacted;
 use graven_protocol::topic_work::CountPartitions;
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
@@ -41,7 +42,7 @@ enum Action {
     },
     /// Create a stream with a type, retention or time to live; a first append also creates a stream
     #[command(
-        after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4."
+        after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4. If an answer is lost, a new stream with the same settings counts as created."
     )]
     Create {
         /// The stream's name; slashes separate its parts
@@ -221,27 +222,10 @@ impl Action {
                 let usual = if *compact { Keep::Forever } else { Keep::AsLog };
                 let keep = retention.keep()?.unwrap_or(usual);
                 let keep_bytes = retention.keep_bytes.and_then(|KeepBytes(bytes)| bytes);
-                let stream = client.stream(name);
                 let retention = StreamRetention { keep, keep_bytes };
 
-                let was_missing = match stream.info().await {
-                    // Ignore a forbidden lookup. If the creation is forbidden too, its error names
-                    // the permission that the user really needs.
-                    Err(error) if error.code() == ErrorCode::Forbidden => false,
-                    found => found?.is_none(),
-                };
-                let repeated_before = client.repeated_requests();
-                let is_new = match partitions {
-                    _ if *compact => stream.create_compacted(attributes, retention, *partitions).await?,
-                    1 => stream.create_with(attributes, retention).await?,
-                    _ => stream.create_partitioned(attributes, retention, *partitions).await?,
-                };
-                // If the response was lost and the request was retried, the retry finds the stream
-                // that the first attempt created. That counts as success.
-                let is_own = was_missing && client.repeated_requests() != repeated_before;
-                if !is_new && !is_own {
-                    return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));
-                }
+                let settings = Settings { attributes, retention, partitions: *partitions, is_compacted: *compact };
+                create(client, name, settings, global).await?;
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
             Action::Set { name, retention, ttl, compact, no_compact, partitions } => {
@@ -288,6 +272,60 @@ impl Action {
             }
         }
     }
+}
+
+/// The settings that `graven stream create` gives a stream.
+#[derive(Clone, PartialEq, Eq)]
+struct Settings {
+    attributes: StreamAttributes,
+    retention: StreamRetention,
+    partitions: u32,
+    is_compacted: bool,
+}
+
+impl Settings {
+    async fn of(client: &Client, name: &str) -> Result<Settings, Failure> {
+        let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
+        Ok(Settings {
+            attributes: details.info.attributes,
+            retention: details.retention,
+            partitions: if_known(client.run(&CountPartitions(name.to_owned())).await)?.unwrap_or(1),
+            is_compacted: if_known(client.run(&IsCompacted(name.to_owned())).await)?.flatten().unwrap_or(false),
+        })
+    }
+}
+
+/// Creates a stream, and fails if it exists.
+async fn create(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult {
+    let stream = client.stream(name);
+    let was_missing = match stream.info().await {
+        // Ignore a forbidden lookup. If the creation is forbidden too, its error names the
+        // permission that the user really needs.
+        Err(error) if error.code() == ErrorCode::Forbidden => false,
+        found => found?.is_none(),
+    };
+
+    let repeated_before = client.repeated_requests();
+    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
+    let is_new = match partitions {
+        _ if is_compacted => stream.create_compacted(attributes, retention, partitions).await?,
+        1 => stream.create_with(attributes, retention).await?,
+        _ => stream.create_partitioned(attributes, retention, partitions).await?,
+    };
+    if is_new {
+        return Ok(());
+    }
+
+    // After a lost answer, the retry finds the stream of its own first attempt, or that of another
+    // client. A stream does not record the request that created it, so only its settings can tell.
+    if was_missing && client.repeated_requests() != repeated_before {
+        let found = Settings::of(client, name).await.map_err(|failure| failure.with_outcome(Outcome::Unknown))?;
+        if found == settings {
+            out::note(global, format_args!("an answer was lost, so another client may have created the same stream"));
+            return Ok(());
+        }
+    }
+    Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")))
 }
 
 /// The JSON form of one stream in the output of `graven stream list`.
