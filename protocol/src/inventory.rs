@@ -7,6 +7,14 @@ use crate::MemberChange;
 use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 
+/// Whether a copy of the log suffices to rebuild an embedded state machine. The copy has the
+/// records from the offset `log_front` on, and its saved state, if any, covers those before
+/// `state_offset`. The rule is the same for a member, a data directory and a backup.
+#[must_use]
+pub fn rebuilds_machine(state_offset: Option<u64>, log_front: u64) -> bool {
+    state_offset.unwrap_or(0) >= log_front
+}
+
 /// Asks the leader which snapshots, named or of the embedded state machine, have too few copies. A
 /// snapshot is listed if no majority of the voters has it, or if a running member lacks it. The
 /// reply also lists a checkpoint that a follower needs and that the leader has lost.
@@ -39,7 +47,7 @@ pub struct Shortfall {
 }
 
 /// A membership change that proceeds even if a snapshot or an archive file is missing on every
-/// running member.
+/// running member, or if too few of the new voters run the cluster's embedded state machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeAllowingLoss(pub MemberChange);
 

@@ -100,7 +100,8 @@ enum Action {
 /// The `--allow-loss` option, shared by the commands that change the set of voters.
 #[derive(Debug, Clone, Copy, Args)]
 struct Loss {
-    /// Do not wait for snapshots, state machine states and archive files that no running member has
+    /// Do not wait for snapshots, state machine states and archive files that no running member
+    /// has, or for a majority of voters with a state machine
     #[arg(long)]
     allow_loss: bool,
 }

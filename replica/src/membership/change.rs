@@ -85,6 +85,13 @@ pub enum ChangeRefused {
     /// state is missing.
     #[error("{name} lacks {item}; the voters can change when it has fetched that")]
     Lacks { name: String, item: String },
+    /// Too few voters would have the embedded state machine's state, because `name` is a plain
+    /// daemon.
+    #[error(
+        "{name} runs no state machine, so no majority of the new voters would have the machine's state; run the \
+         embedding program there in place of `graven start`, or add --allow-loss"
+    )]
+    NoMachine { name: String },
     /// No running member has the snapshots, state or archive named in `items`, so no new voter can
     /// fetch them.
     #[error(

@@ -5,12 +5,15 @@
 //! voters waits until each joining node, and a majority of the new voters, has all of them.
 //! Whatever is added during or after the change needs a majority of the new voters anyway.
 //!
+//! A plain daemon in a cluster of embedded machines never has their state. It may become a voter,
+//! but does not count towards that majority.
+//!
 //! The leader judges by the [reports](crate::replicate::follower_report) of the running members.
 //! A member that is down does not count, because its disk may be gone.
 
 use std::fmt;
 
-use graven_protocol::inventory::Shortfall;
+use graven_protocol::inventory::{Shortfall, rebuilds_machine};
 use graven_protocol::levels::NAMES_LEVEL;
 use graven_raft::{NodeId, Tick};
 
@@ -25,7 +28,7 @@ use crate::replicate::follower_report::{FollowerReports, MachineState, missing_f
 
 /// Whether a change of voters may proceed if data is lost. Data is lost if every node must keep it
 /// but no running member has it. This concerns snapshots, archive files and the state of an
-/// embedded state machine.
+/// embedded state machine. That state is also given up if too few voters run a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLoss {
     Refuse,
@@ -55,8 +58,8 @@ enum Holding {
     Lacks(u64),
     /// The member is running, but has not yet reported which files it has.
     Unknown,
-    /// The member runs no state machine, and so needs no state.
-    Exempt,
+    /// The member runs no state machine, so it has no state and will not fetch one.
+    NoMachine,
     Down,
 }
 
@@ -88,24 +91,29 @@ impl<'a> Inventory<'a> {
         let voters = next.membership().voters;
         let mut complete = 0;
         let mut awaited = None;
+        let mut daemon = None;
+        let needs_machines = on_loss == OnLoss::Refuse && items.contains(&Item::MachineState);
         for member in next.present().filter(|member| voters.contains(&NodeId(member.id))) {
             let mut lacks = items.iter().zip(&lost).filter_map(|(item, lost)| {
                 let files = match self.holding(ctx, now, member, *item) {
                     Holding::Lacks(files) => files,
                     Holding::Unknown | Holding::Down => item.files(),
-                    Holding::Exempt => 0,
+                    Holding::NoMachine => 0,
                 };
                 (files > *lost).then(|| item.lacked_by(member, files))
             });
 
             match lacks.next() {
+                None if needs_machines && self.holding(ctx, now, member, Item::MachineState) == Holding::NoMachine => {
+                    daemon = Some(ChangeRefused::NoMachine { name: member.name.clone() });
+                }
                 None => complete += 1,
                 Some(refusal) if member.role == MemberRole::Joining => return Err(refusal),
                 Some(refusal) if awaited.is_none() || is_running(ctx, now, member) => awaited = Some(refusal),
                 Some(_) => {}
             }
         }
-        awaited.filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
+        awaited.or(daemon).filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
     }
 
     /// Lists the snapshots that have too few copies: a running member lacks them, or no majority of
@@ -118,9 +126,8 @@ impl<'a> Inventory<'a> {
         let voters = &ctx.core.membership().voters;
 
         let shortfall = |item: Item<'_>| {
-            let may_have = |member: &&Member| {
-                matches!(self.holding(ctx, now, member, item), Holding::Lacks(0) | Holding::Unknown | Holding::Exempt)
-            };
+            let may_have =
+                |member: &&Member| matches!(self.holding(ctx, now, member, item), Holding::Lacks(0) | Holding::Unknown);
             let is_voter = |member: &&Member| voters.contains(&NodeId(member.id));
             let copies = members.present().filter(is_voter).filter(may_have).count();
             let lacking = members.present().filter(|member| self.reports_lack(ctx, now, member, item));
@@ -174,7 +181,7 @@ impl<'a> Inventory<'a> {
         let lacking = members.filter_map(|member| match self.holding(ctx, now, member, item) {
             Holding::Lacks(files) => Some(files),
             Holding::Unknown => Some(0),
-            Holding::Exempt | Holding::Down => None,
+            Holding::NoMachine | Holding::Down => None,
         });
         lacking.min().unwrap_or(item.files())
     }
@@ -189,13 +196,18 @@ impl<'a> Inventory<'a> {
         match item {
             Item::Snapshot { id, .. } => Holding::Lacks(u64::from(!report.held.contains(&id))),
             Item::MachineState => {
-                let Some(state) = self.reports.machine_of(ctx, node) else { return Holding::Exempt };
+                // Embedded nodes of earlier versions report only the offset of their snapshot.
+                let state = self.reports.machine_of(ctx, node);
+                if state.is_none() && report.snapshot == 0 {
+                    return Holding::NoMachine;
+                }
+
                 // A member can rebuild its state machine if its log continues where its snapshot
                 // ends. Do not trust a report that says so if this leader may since have replaced
                 // the member's log by a checkpoint.
                 let reaches_own_log =
-                    matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index);
-                let covers_trims = LogOffset(report.snapshot) >= self.tables.trims.latest().first_offset;
+                    matches!(state, Some(MachineState::ReachesLog { as_of }) if as_of >= ctx.core.base().index);
+                let covers_trims = rebuilds_machine(Some(report.snapshot), self.tables.trims.latest().first_offset.0);
                 Holding::Lacks(u64::from(!reaches_own_log && !covers_trims))
             }
             Item::Archive { fingerprint, files } => {
@@ -284,7 +296,7 @@ mod tests {
     use crate::testing::{START, TestNode};
 
     #[test]
-    fn a_member_without_a_state_is_named_although_a_majority_has_one() {
+    fn a_member_without_a_state_is_named_and_a_daemon_is_no_copy() {
         let mut leader = TestNode::start(&SimDisk::new(1), 3, START);
         leader.replica.tables.trims.change(|trims| trims.first_offset = LogOffset(1));
         let mut lacking_after = |node: u64, state: MachineState| {
@@ -298,7 +310,8 @@ mod tests {
 
         let whole = MachineState::ReachesLog { as_of: Index(1) };
         assert_eq!(lacking_after(2, whole), []);
-        assert_eq!(lacking_after(3, MachineState::Missing), [(2, vec!["n3".to_owned()])]);
+        // The leader is a plain daemon, so only n2 has a state.
+        assert_eq!(lacking_after(3, MachineState::Missing), [(1, vec!["n3".to_owned()])]);
         assert_eq!(lacking_after(3, whole), []);
     }
 }

@@ -241,7 +241,9 @@ impl Node {
             raft.window_messages = *rng.pick(&WINDOW_MESSAGES);
         }
         let window_bytes = raft.window_bytes;
-        let state_machine = (rng.chance(250) && !profile.retention && !profile.archive) || profile.states > 0;
+        // A few machines among daemons would block most changes of voters once the log is trimmed.
+        let may_mix = !profile.retention && !profile.archive && (profile.member_us == 0 || profile.trim_us == 0);
+        let state_machine = (rng.chance(250) && may_mix) || profile.states > 0;
         let config = ReplicaConfig {
             raft,
             ring_bytes: RING_BYTES,
