@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 
 /// Key of a [`Failure`] detail. A node sends this detail when a client asks for the saved state of
-/// an embedded state machine, and the node has no such state. The value 0 means that the cluster's
-/// nodes embed no state machine at all.
+/// an embedded state machine, and the node has no such state. The value 0 means that this node
+/// embeds no state machine; other members may still do so.
 pub const STATE_MACHINES: &str = "state_machines";
 /// Key of a [`Failure`] detail. A node sends this detail while it is still writing the requested
 /// state of its embedded state machine. The client gets the state if it asks again later.

@@ -13,6 +13,7 @@ use graven_node::backup;
 use graven_node::backup::copy::{Copied, Copier, Observer, Part, ShowProgress};
 use graven_node::backup::{BackupError, CopyError, FILE_BYTES, Manifest, SnapshotFile, Writer};
 use graven_protocol::archive::ArchiveRange;
+use graven_protocol::inventory::rebuilds_machine;
 use graven_replica::LogOffset;
 use graven_replica::disk::replay::ReplayedState;
 use serde_json::{Value, json};
@@ -52,6 +53,7 @@ impl Backup {
         if self.verify {
             let (backup, replayed) = verified(&self.dir, global)?;
             let manifest = backup.manifest().clone();
+            note_missing_state(&backup, &replayed, global)?;
             trial::run(&backup, replayed, global)?;
             return print_summary(&self.dir, &manifest, "is complete and undamaged", global);
         }
@@ -195,11 +197,14 @@ async fn update(
     let mut writer = Writer::update(old, replayed, FILE_BYTES).map_err(failure)?;
     let at = *writer.at();
     let has_moved_on = stream.head().first > at.index + 1;
-    let earlier = if has_moved_on {
+    let mut earlier = if has_moved_on {
         writer.begin_anew(old, stream.checkpoint(), LogOffset(stream.head().first_offset)).map_err(failure)?
     } else {
         None
     };
+    if has_moved_on && earlier.is_none() && copier.has_saved_state(stream.source()).await.map_err(copy_failure)? {
+        earlier = Some(writer.start_over(old, stream.checkpoint()).map_err(failure)?);
+    }
     if earlier.is_none() {
         stream.skip_to(at.index + 1, at.chain)?;
     }
@@ -231,6 +236,22 @@ fn contents(manifest: &Manifest) -> String {
     let snapshots = if names.is_empty() { String::new() } else { format!(", the snapshots {}", names.join(", ")) };
     let state_file = manifest.state.as_ref().map_or(String::new(), |file| format!(", {}", file.title()));
     format!("{records}{snapshots}{state_file}, {bytes} bytes, of cluster {cluster_id:032x}")
+}
+
+/// Tells the user if `backup` cannot restore an embedded state machine. Says nothing about a backup
+/// with streams or an archive, which only daemons have.
+pub(crate) fn note_missing_state(backup: &backup::Backup, replayed: &ReplayedState, global: &Global) -> CliResult {
+    let manifest = backup.manifest();
+    if global.json || manifest.archive.is_some() || replayed.streams().committed_last_id() > 0 {
+        return Ok(());
+    }
+
+    let front = backup.checkpoint().map_err(failure)?.map_or(0, |checkpoint| checkpoint.base.next_offset);
+    if !rebuilds_machine(manifest.state.as_ref().map(|file| file.offset), front) {
+        let effect = "it suits `graven start`, but cannot restore an embedded state machine";
+        note(global, format_args!("the backup begins at offset {front} and has no saved state; {effect}"));
+    }
+    Ok(())
 }
 
 /// Warns the user that the backup lacks the snapshots in `names`, unless the list is empty.

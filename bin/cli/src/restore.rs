@@ -76,6 +76,7 @@ impl Restore {
         }
 
         let (backup, replayed) = backup::verified(&self.backup, global)?;
+        backup::note_missing_state(&backup, &replayed, global)?;
         let point = match self.until {
             None => RestorePoint { prefix: Prefix::whole(&backup, replayed), undone: Undone::default() },
             Some(until) => {

@@ -229,37 +229,57 @@ impl Copier<'_> {
 
     /// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs
     /// this snapshot because the records that the snapshot covers may be trimmed from the log.
-    ///
-    /// The node `source`, which sent the log, is asked first. A state machine with its own database
-    /// writes a snapshot only on request, and asking one node spares the others that work. While
-    /// `source` writes the snapshot, it retains the log entries that this backup needs.
     async fn copy_newest_state(&self, source: Option<&str>, writer: &mut Writer) -> Result<(), CopyError> {
-        let Copier { client, node, observer } = *self;
-        let min_offset = writer.begins_at();
-        let found = match client.own_state(node.or(source), min_offset).await {
-            Ok(Some(found)) => Some(found),
-            Ok(None) if node.is_some() && min_offset == 0 => None,
-            Err(failure) if node.is_some() => return Err(failure.into()),
-            // The node that was asked may have just installed a checkpoint, and have no snapshot
-            // yet. Ask any node.
-            Ok(None) => client.own_state(None, min_offset).await?,
-            Err(failure) => match client.own_state(None, min_offset).await? {
-                // The node that was asked first has failed, and another node has no snapshot.
-                // Report the failure. A snapshot may still exist: the answer may be from a member
-                // that is still joining.
-                None if failure.code() == ErrorCode::Internal => return Err(failure.into()),
-                found => found,
-            },
-        };
+        let found = self.find_state(source, writer.begins_at()).await?;
         let Some((info, reader)) = found.filter(|(info, _)| !writer.has_state(info.offset)) else { return Ok(()) };
 
         let shown = Cell::new(0);
-        let show = observer.begin(Part::Snapshots, info.bytes);
+        let show = self.observer.begin(Part::Snapshots, info.bytes);
         let SnapshotInfo { name, id, offset, bytes, digest, timestamp: timestamp_ms } = info;
         let meta = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
         let file = BodyFile::create(writer.dir(), &name, &meta)?;
         let copied = with_progress(&show, &shown, download(file, reader, &shown)).await?;
         Ok(writer.keep(copied)?)
+    }
+
+    /// Whether an embedded state machine has saved a state of at least one record. Such a cluster
+    /// trims its log by itself. The node `source` is asked first.
+    pub async fn has_saved_state(&self, source: Option<&str>) -> Result<bool, CopyError> {
+        Ok(self.find_state(source, 1).await?.is_some())
+    }
+
+    /// Opens a state that reaches `min_offset`. `None` if the backup needs no state: nothing is
+    /// trimmed, or no member that answers runs a state machine.
+    ///
+    /// The node `source`, which sent the log, is asked first. A state machine with its own database
+    /// writes a snapshot only on request, and asking one node spares the others that work. While
+    /// `source` writes the snapshot, it retains the log entries that this backup needs.
+    async fn find_state(
+        &self,
+        source: Option<&str>,
+        min_offset: u64,
+    ) -> Result<Option<(SnapshotInfo, SnapshotReader)>, CopyError> {
+        let Copier { client, node, .. } = *self;
+        let first_failure = match client.own_state(node.or(source), min_offset).await {
+            Ok(Some(found)) => return Ok(Some(found)),
+            Ok(None) if node.is_some() && min_offset == 0 => return Ok(None),
+            Err(failure) if node.is_some() => return Err(failure.into()),
+            Ok(None) => None,
+            Err(failure) => Some(failure),
+        };
+
+        // The first node may be a plain daemon, or may still be fetching the state. Ask every
+        // member. The status tells the client of the members that its configuration lacks.
+        if min_offset > 0 {
+            client.status().await;
+        }
+        let found = client.own_state(None, min_offset).await;
+
+        // If the first node could not write its state, that is the cause to report.
+        match first_failure.filter(|failure| failure.code() == ErrorCode::Internal) {
+            Some(failure) if !matches!(found, Ok(Some(_))) => Err(failure.into()),
+            _ => Ok(found?),
+        }
     }
 }
 

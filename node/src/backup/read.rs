@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, FrameError, HEADER_BYTES, decode_header};
+use graven_protocol::inventory::rebuilds_machine;
 use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_replica::archive::file::assemble;
@@ -238,7 +239,7 @@ impl Backup {
     /// must lie in `begins_at..=ends_at`, the span of the backup's records.
     fn check_state(&self, begins_at: LogOffset, ends_at: LogOffset) -> Result<(), BackupError> {
         match &self.manifest.state {
-            Some(file) if !(begins_at..=ends_at).contains(&LogOffset(file.offset)) => {
+            Some(file) if !rebuilds_machine(Some(file.offset), begins_at.0) || LogOffset(file.offset) > ends_at => {
                 let what = format!("{} does not belong to its records {begins_at} to {ends_at}", file.title());
                 Err(self.damaged(MANIFEST, 0, 0, what))
             }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use graven_frame::Frame;
 use graven_net::wall_clock::now_ms;
+use graven_protocol::inventory::rebuilds_machine;
 use graven_raft::Index;
 use graven_replica::LogOffset;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
@@ -189,8 +190,8 @@ impl Writer {
     /// directory to which the old backup will move.
     ///
     /// Returns `None` and changes nothing if records were trimmed before they were backed up, and
-    /// the cluster never had streams. A log without streams is trimmed only if a user asks for it,
-    /// so the gap indicates a user's mistake.
+    /// the cluster never had streams. Unless it has a state machine, such a cluster trims only if
+    /// a user asks for it, so the gap indicates a user's mistake.
     #[doc(hidden)]
     pub fn begin_anew(
         &mut self,
@@ -202,7 +203,13 @@ impl Writer {
         if replayed.streams().committed_last_id() == 0 && first_offset > LogOffset(self.replayed.at().next_offset) {
             return Ok(None);
         }
+        self.start_over(old, checkpoint).map(Some)
+    }
 
+    /// Like [`Writer::begin_anew`], but accepts a gap in any cluster.
+    #[doc(hidden)]
+    pub fn start_over(&mut self, old: &Backup, checkpoint: &[u8]) -> Result<PathBuf, BackupError> {
+        let replayed = state_in(checkpoint, self.cluster)?;
         let at = *replayed.at();
         self.first_index = Index(at.index).next();
         self.begins_at = LogOffset(at.next_offset);
@@ -214,7 +221,7 @@ impl Writer {
         self.replaced.extend(self.frames.drain(..).map(|file| file.name));
         self.replaced.extend(self.checkpoint.take().map(|file| file.name));
         self.write_checkpoint(later_checkpoint_name(Index(at.index)), checkpoint)?;
-        Ok(Some(earlier::place(&self.dir, old.manifest())))
+        Ok(earlier::place(&self.dir, old.manifest()))
     }
 
     /// The archive files that hold the records before the backup's first log entry, if the backup
@@ -435,7 +442,8 @@ impl Writer {
         if let Some((name, _)) = self.wanted()?.first() {
             return Err(BackupError::Source(format!("the snapshot {name} is missing")));
         }
-        let is_outside = |file: &&SnapshotFile| LogOffset(file.offset) < self.begins_at || !self.reaches_state();
+        let is_outside =
+            |file: &&SnapshotFile| !rebuilds_machine(Some(file.offset), self.begins_at.0) || !self.reaches_state();
         if let Some(state) = self.state.as_ref().filter(is_outside) {
             let from = self.begins_at;
             let to = at.next_offset;

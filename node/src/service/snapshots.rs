@@ -316,7 +316,9 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
         let own = own.filter(|info| info.header.name.is_own() && id.is_none_or(|id| id == info.header.id));
         let newest = own.max_by_key(|info| info.header.offset);
         if id.is_none() {
-            request_state_if_outdated(&context, newest.as_ref())?;
+            let machines = u64::from(context.local.is_embedded);
+            request_state_if_outdated(&context, newest.as_ref())
+                .map_err(|cause| cause.with(STATE_MACHINES, machines))?;
         }
 
         let Some(Info { header, bytes, digest }) = newest else {

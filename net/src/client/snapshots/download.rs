@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use futures_core::future::BoxFuture;
+use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::snapshots::{
     BlockHead, BodyDigest, END_BYTES, GetAnswer, GetRequest, STATE_MACHINES, SnapshotInfo, WRITING_STATE, decode_end,
 };
@@ -85,41 +86,54 @@ impl Download {
         }
 
         let mut without_state = 0;
-        let mut has_older = false;
+        let mut has_machine = false;
+        let mut has_daemon = false;
         let mut last_error = None;
         while let Some(answer) = asked.join_next().await {
             match answer {
-                Ok(Ok((info, incoming))) if info.offset >= min_offset => {
+                Ok(Ok((info, incoming))) if rebuilds_machine(Some(info.offset), min_offset) => {
                     let unopened = Download::unopened(inner.clone(), info);
                     return Ok(Some(Download { node: node.map(str::to_owned), incoming: Some(incoming), ..unopened }));
                 }
-                Ok(Ok(_)) => has_older = true,
+                Ok(Ok(_)) => has_machine = true,
                 Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
-                    // The node that answered runs no embedded state machine. So no node of the
-                    // cluster runs one, and there is no saved state to look for.
-                    if failure.number(STATE_MACHINES) == Some(0) {
-                        return Ok(None);
+                    match failure.number(STATE_MACHINES) {
+                        // An untrimmed log needs no state, so the other nodes are not awaited.
+                        Some(0) if min_offset == 0 => return Ok(None),
+                        Some(0) => has_daemon = true,
+                        Some(_) => has_machine = true,
+                        None => {}
                     }
                     without_state += 1;
                 }
                 // A saved state is requested as a snapshot with an empty name. Nodes of earlier
                 // versions refuse that name as invalid.
                 Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => without_state += 1,
-                Ok(Err(failure)) => last_error = Some(failure),
+                Ok(Err(failure)) => {
+                    has_machine |= failure.number(STATE_MACHINES).is_some_and(|machines| machines > 0);
+                    last_error = Some(failure);
+                }
                 Err(cause) => last_error = Some(unavailable(cause.to_string())),
             }
         }
 
+        let needs_state = !rebuilds_machine(None, min_offset);
+        if needs_state && has_machine && node.is_none() {
+            return Err(last_error.unwrap_or_else(|| {
+                unavailable(format!(
+                    "no node that was asked has a state of its machine that reaches offset {min_offset} yet; try \
+                     again when it is fetched, or see `graven doctor`"
+                ))
+            }));
+        }
+
         match last_error {
+            // Only plain daemons have answered. Their backups must work while other nodes are down.
+            _ if has_daemon => Ok(None),
             // Some node could not be asked for its saved state. That is acceptable if nothing was
-            // trimmed (`min_offset` is 0). It is also acceptable if a majority has no saved state,
-            // because the log is trimmed only up to a state that a majority has saved.
-            Some(failure) if has_older || without_state == 0 || (min_offset > 0 && without_state * 2 <= count) => {
-                Err(failure)
-            }
-            None if has_older && node.is_none() => {
-                Err(unavailable(format!("no node has a state of its machine that reaches offset {min_offset} yet")))
-            }
+            // trimmed. It is also acceptable if a majority has no saved state, because the log is
+            // trimmed only up to a state that a majority has saved.
+            Some(failure) if without_state == 0 || (needs_state && without_state * 2 <= count) => Err(failure),
             _ => Ok(None),
         }
     }

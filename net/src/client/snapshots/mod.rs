@@ -97,8 +97,8 @@ impl Client {
     /// its state on this request, and the call waits for that.
     ///
     /// # Errors
-    /// `unavailable`: a node that may have a state was not reached, or all states are before
-    /// `least`. `forbidden`; `usage` for an unknown node.
+    /// `unavailable`: a node that may have a state was not reached, or nodes run a state machine
+    /// and none has a state that reaches `least`. `forbidden`; `usage` for an unknown node.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
