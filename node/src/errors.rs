@@ -82,7 +82,7 @@ pub enum StartError {
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
     /// The store of the embedded state machine does not match the log in `dir`: it is ahead of that
-    /// log, or was built from a different log.
+    /// log, or was built from a different log. Or the only member has no state for its trimmed log.
     #[error("{}: {why}", dir.display())]
     Store { dir: PathBuf, why: String },
     /// The configuration's `[bucket]` cannot be used. An unreachable bucket is no such error.
@@ -182,6 +182,8 @@ impl std::fmt::Display for Fatal {
         }
     }
 }
+
+impl std::error::Error for Fatal {}
 
 /// The operating system's error behind `error`, if there is one.
 fn io_cause(error: &DiskError) -> Option<&io::Error> {

@@ -81,7 +81,8 @@ impl<M: StateMachine> Node<M> {
     /// - [`StartError::Unmendable`]: the log is damaged, every other node has answered, and none
     ///   has the missing entries. Nothing was deleted.
     /// - [`StartError::InDoubt`]: the damage may have erased a vote, so replace the node.
-    /// - [`StartError::Store`]: the state machine's store does not belong to this log.
+    /// - [`StartError::Store`]: the state machine's store does not belong to this log, or the
+    ///   only member has a trimmed log and no state.
     ///
     /// # Cancel safety
     /// Dropping the future during a repair keeps what is repaired so far. Call `start` again to
@@ -169,7 +170,8 @@ impl<M: StateMachine> Node<M> {
     /// times `raft.election_ms`, whichever is longer.
     ///
     /// # Errors
-    /// No leader confirmed the read, or the node stopped.
+    /// No leader confirmed the read, or the node stopped. A panic of `look` fails only this call,
+    /// with the code `internal`.
     ///
     /// # Cancel safety
     /// After the future is dropped, `look` may still run.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Feed as _, FeedItem};
@@ -20,6 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::machine_context::MachineContext;
+use super::program::{block_on, panic_text};
 use super::saving::Saving;
 use super::state_machine::{Command, Offset, Query, StateMachine};
 use super::waiting::Waiting;
@@ -67,6 +69,13 @@ enum Stop {
     Failed(String),
 }
 
+/// Where a snapshot file comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Own,
+    Fetched,
+}
+
 pub(super) fn run<M: StateMachine>(
     machine: M,
     context: &Arc<MachineContext>,
@@ -74,19 +83,19 @@ pub(super) fn run<M: StateMachine>(
     fatal: &mpsc::Sender<Fatal>,
 ) {
     let run = std::panic::AssertUnwindSafe(|| {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(cause) => return Err(Stop::Failed(cause.to_string())),
-        };
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let built = builder.worker_threads(1).thread_name("graven-apply-io").enable_all().build();
+        let runtime = built.map_err(|cause| Stop::Failed(cause.to_string()))?;
 
-        let result = runtime.block_on(async { MachineThread::new(machine, context, channels)?.run().await });
+        let result = block_on(runtime.handle(), async { MachineThread::new(machine, context, channels)?.run().await });
         // Do not wait for the runtime's threads. One of them may be stuck reading a hung disk, and
         // waiting would delay the report of the state machine's failure.
         runtime.shutdown_background();
         result
     });
 
-    let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(Stop::Failed("it panicked".to_owned())));
+    let result = std::panic::catch_unwind(run)
+        .unwrap_or_else(|panic| Err(Stop::Failed(format!("it panicked: {}", panic_text(&*panic)))));
     if let Err(Stop::Failed(cause)) = result {
         let _ = fatal.try_send(Fatal::Machine(format!("the state machine failed: {cause}")));
         let _ = context.log.inputs.blocking_send(Input::Stop);
@@ -179,7 +188,11 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         for record in frame.records() {
             let (offset, record) = record.map_err(|cause| cause.to_string())?;
             if LogOffset(offset) >= self.next {
-                batch.push(Record { offset, timestamp, meta: record.meta(), payload: record.payload() });
+                // The machine may keep these bytes. A slice of the frame would keep its whole
+                // segment on the disk.
+                let meta = Bytes::copy_from_slice(&record.meta());
+                let payload = Bytes::copy_from_slice(&record.payload());
+                batch.push(Record { offset, timestamp, meta, payload });
             }
         }
 
@@ -224,7 +237,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
         let stored = machine_files::stored(&disk);
         for (offset, file) in stored.into_iter().rev().filter(|(offset, _)| *offset >= min_offset) {
-            if self.restore(&disk, &file, offset).await? {
+            if self.restore(&disk, &file, offset, Origin::Own).await? {
                 info!(offset = offset.0, "restored the state machine from its own snapshot");
                 return Ok(true);
             }
@@ -236,7 +249,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     }
 
     /// Restores the snapshot in `file`, and returns whether that has succeeded.
-    async fn restore(&mut self, disk: &RealDisk, file: &str, offset: LogOffset) -> Result<bool, Stop> {
+    async fn restore(&mut self, disk: &RealDisk, file: &str, offset: LogOffset, origin: Origin) -> Result<bool, Stop> {
         // A store must never be ahead of the log.
         if self.saving.has_store() {
             let mut view = self.context.log.view.clone();
@@ -259,6 +272,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             // The snapshot file is intact, so the failure lies in the machine's store. Restoring
             // another snapshot would not help.
             Ok(_) if self.saving.has_store() => return Err(Stop::Failed(cause)),
+            // The program cannot read what the other nodes write, and would get the same again.
+            Ok(_) if origin == Origin::Fetched => return Err(Stop::Failed(cause)),
             _ => warn!("{cause}"),
         }
         Ok(false)
@@ -319,12 +334,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                 return Ok(());
             }
 
-            if self.saving.has_store() && self.is_alone() {
-                return Err(Stop::Failed(format!(
-                    "its store has {} records, the log begins at offset {first}, and there is no other member to get \
-                     the state from; put the store back, or restore a backup",
-                    self.next
-                )));
+            if context.is_alone() {
+                return Err(Stop::Failed(store::lost_state(&self.machine, first)));
             }
 
             // A machine with a store asks only the leader at first, because every node that is
@@ -338,7 +349,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
             match fetched {
                 Ok((offset, file)) => {
-                    if self.restore(&RealDisk::open(&context.local.config.data_dir), &file, offset).await? {
+                    let disk = RealDisk::open(&context.local.config.data_dir);
+                    if self.restore(&disk, &file, offset, Origin::Fetched).await? {
                         info!(offset = offset.0, "restored the state machine from another node's snapshot");
                         return Ok(());
                     }
@@ -350,12 +362,5 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
             tokio::time::sleep(RETRY).await;
         }
-    }
-
-    /// Whether this node is the cluster's only member. If so, this node's view of the membership is
-    /// current, because no other node could have changed it.
-    fn is_alone(&self) -> bool {
-        let own_id = self.context.local.identity.node;
-        self.context.log.members.borrow().present().map(|member| member.id).eq([own_id])
     }
 }

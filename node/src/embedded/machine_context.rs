@@ -24,4 +24,10 @@ impl MachineContext {
             state_requests: Arc::clone(&node.snapshots.state_requests),
         }
     }
+
+    /// Whether this node is the cluster's only member. If so, this node's view of the membership is
+    /// current, because no other node could have changed it.
+    pub(super) fn is_alone(&self) -> bool {
+        self.log.members.borrow().present().map(|member| member.id).eq([self.local.identity.node])
+    }
 }

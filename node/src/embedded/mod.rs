@@ -13,6 +13,7 @@ mod counters;
 mod local_stream;
 mod machine_context;
 pub(crate) mod machine_snapshots;
+mod program;
 mod proposals;
 mod saving;
 mod state_machine;
@@ -20,6 +21,7 @@ mod store;
 mod submitter;
 mod waiting;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -64,11 +66,14 @@ impl<M: StateMachine> Machine<M> {
     /// Starts the thread that applies the log to `machine`. The thread ends when the node stops.
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
+        let for_thread = Arc::new(MachineContext::new(&context));
+
         // Check that the machine's store belongs to this log. If the log has lost its last entries,
         // the machine's thread does this check after the node has regained them.
         if !context.log.view.borrow().recovering {
             let dir = || context.local.config.data_dir.clone();
             let checked = store::check(&machine, &context.local, &context.storage.reader);
+            let checked = checked.and_then(|()| store::check_whole(&machine, &for_thread));
             checked.map_err(|why| StartError::Store { dir: dir(), why })?;
         }
 
@@ -78,7 +83,6 @@ impl<M: StateMachine> Machine<M> {
         let (applied_end, applied) = watch::channel(first.0);
         let channels = Channels { commands: commands_end, applied: applied_end, waiting: Arc::clone(&waiting) };
 
-        let for_thread = Arc::new(MachineContext::new(&context));
         let fatal = threads.fatal_sender.clone();
         let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, channels, &fatal))?;
 
@@ -116,11 +120,16 @@ impl<M: StateMachine> Machine<M> {
 
         let (answer, answered) = oneshot::channel();
         let run = Box::new(move |machine: &M| {
+            // A query only reads, so the machine stays usable after a panic.
+            let result = catch_unwind(AssertUnwindSafe(|| look(machine))).map_err(|panic| {
+                let message = format!("the query panicked: {}", program::panic_text(&*panic));
+                NodeError::from(Failure::refused(ErrorCode::Internal, message))
+            });
             // The send fails if the caller has cancelled the query.
-            let _ = answer.send(look(machine));
+            let _ = answer.send(result);
         });
         self.commands.send(Command::Query(from, run)).await.map_err(|_| NodeError::Stopped)?;
-        answered.await.map_err(|_| NodeError::Stopped)
+        answered.await.unwrap_or(Err(NodeError::Stopped))
     }
 
     /// Waits until the machine has applied everything that was acknowledged before the call.

@@ -5,14 +5,16 @@
 //! ahead of the log, or that was made from another log, would silently differ from the other nodes.
 
 use graven_frame::Chain;
+use graven_protocol::inventory::rebuilds_machine;
 use graven_raft::Index;
 use graven_replica::LogOffset;
-use graven_wal::{LogReader, ReadError};
+use graven_wal::{LogReader, ReadError, RealDisk};
 use tracing::warn;
 
+use super::machine_context::MachineContext;
 use super::state_machine::StateMachine;
 use crate::context::LocalNode;
-use crate::machine_files::entry_before;
+use crate::machine_files::{self, entry_before};
 
 const MARK_VERSION: u8 = 1;
 /// Number of attempts to check that a state machine's database matches the log. The log is in use
@@ -75,6 +77,27 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
             warn!("the machine's store is not compared with the log, which cannot be read at that position");
             Ok(())
         }
+    }
+}
+
+/// Checks that the state can be rebuilt, if there is no other member to fetch it from.
+pub(super) fn check_whole(machine: &impl StateMachine, context: &MachineContext) -> Result<(), String> {
+    if !context.is_alone() {
+        return Ok(());
+    }
+
+    let front = context.storage.reader.base().next_offset;
+    let snapshot = machine_files::kept(&RealDisk::open(&context.local.config.data_dir)).newest;
+    let state_offset = machine.applied().max(Some(snapshot.0));
+    if rebuilds_machine(state_offset, front) { Ok(()) } else { Err(lost_state(machine, LogOffset(front))) }
+}
+
+/// The error of a cluster's only member whose state ends before `front`, where its log begins.
+pub(super) fn lost_state(machine: &impl StateMachine, front: LogOffset) -> String {
+    let gap = format!("the log begins at offset {front}, and there is no other member to get the state from");
+    match machine.applied() {
+        Some(records) => format!("its store has {records} records, {gap}; put the store back, or restore a backup"),
+        None => format!("no readable snapshot reaches the log, {gap}; restore a backup that has a state"),
     }
 }
 

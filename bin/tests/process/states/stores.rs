@@ -277,9 +277,8 @@ fn the_only_member_stops_with_a_lost_store_and_leaves_a_foreign_one_alone() {
             other => panic!("{other:?}"),
         }
 
-        let empty = cluster.restart("n1", Stored::open(&Arc::default())).await.expect("starts");
-        let fatal = tokio::time::timeout(PATIENCE, empty.failed()).await.expect("it stops").to_string();
-        assert!(fatal.contains("its store has 0 records") && fatal.contains("restore a backup"), "{fatal}");
+        let error = cluster.restart("n1", Stored::open(&Arc::default())).await.expect_err("no state").to_string();
+        assert!(error.contains("its store has 0 records") && error.contains("restore a backup"), "{error}");
 
         let mended = cluster.restart("n1", Stored::open(&disks[0])).await.expect("its own store fits");
         assert_eq!(state(&mended).await.records, 200);
