@@ -7,8 +7,7 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,7 +22,10 @@ use graven_node::handle::NodeHandle;
 use graven_node::start::NodeThreads;
 use graven_node::{Fatal, StartError, Stat};
 use graven_replica::View;
-use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
+use tokio::task::AbortHandle;
+
+use super::lifecycle::{Lifecycle, Phase};
 
 /// Why [`Node::client`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -51,10 +53,9 @@ struct Inner<M: StateMachine> {
     machine: Machine<M>,
     /// The node's threads and listeners; `None` after [`Node::shutdown`].
     running: Mutex<Option<Running>>,
-    /// Receives the fatal error that stops the node, if one occurs.
-    fatal: AsyncMutex<mpsc::Receiver<Fatal>>,
-    /// Whether [`Node::failed`] has already taken a fatal error out of the `fatal` channel.
-    has_failed: AtomicBool,
+    lifecycle: Lifecycle,
+    /// The task that runs [`supervise`].
+    supervisor: OnceLock<AbortHandle>,
 }
 
 #[derive(Debug)]
@@ -102,14 +103,22 @@ impl<M: StateMachine> Node<M> {
         };
 
         let fatal = std::mem::replace(&mut threads.fatal, mpsc::channel(1).1);
-        Ok(Node(Arc::new(Inner {
+        let removed = machine.removed();
+        let inner = Arc::new(Inner {
             counters: machine.counters(),
             node: threads.handle(),
             machine,
             running: Mutex::new(Some(Running { threads, server, http, applying })),
-            fatal: AsyncMutex::new(fatal),
-            has_failed: AtomicBool::new(false),
-        })))
+            lifecycle: Lifecycle::new(),
+            supervisor: OnceLock::new(),
+        });
+        inner.supervisor.get_or_init(|| task::spawn(supervise(Arc::downgrade(&inner), fatal, removed)).abort_handle());
+        Ok(Node(inner))
+    }
+
+    /// The machine, for a new call. Fails once the node is stopping or has failed.
+    fn machine(&self) -> Result<&Machine<M>, NodeError> {
+        if self.0.lifecycle.phase() == Phase::Running { Ok(&self.0.machine) } else { Err(NodeError::Stopped) }
     }
 
     /// Appends a record, and returns the response of this node's state machine. Works on any node.
@@ -129,7 +138,7 @@ impl<M: StateMachine> Node<M> {
     /// # Cancel safety
     /// After the future was polled, dropping it does not cancel the record.
     pub async fn submit(&self, record: impl IntoRecord) -> Result<M::Response, NodeError> {
-        self.0.machine.submit(record.into_record()).await
+        self.machine()?.submit(record.into_record()).await
     }
 
     /// Like [`Node::submit`], for one atomic append of up to 16 MiB. The records reach the machine
@@ -145,7 +154,7 @@ impl<M: StateMachine> Node<M> {
         records: impl IntoIterator<Item: IntoRecord>,
     ) -> Result<Vec<M::Response>, NodeError> {
         let records = records.into_iter().map(IntoRecord::into_record).collect();
-        self.0.machine.submit_batch(records).await
+        self.machine()?.submit_batch(records).await
     }
 
     /// Proposes a record without waiting. Await the returned [`Proposal`] for the state machine's
@@ -160,7 +169,7 @@ impl<M: StateMachine> Node<M> {
     /// errors come from the proposal.
     pub fn propose(&self, record: impl IntoRecord) -> Result<Proposal<M::Response>, NodeError> {
         let (meta, payload) = record.into_record();
-        self.0.machine.propose(&meta, &payload)
+        self.machine()?.propose(&meta, &payload)
     }
 
     /// Runs the closure `look` on the state machine. With [`Consistency::Linearizable`], the state
@@ -180,7 +189,7 @@ impl<M: StateMachine> Node<M> {
         T: Send + 'static,
         F: FnOnce(&M) -> T + Send + 'static,
     {
-        self.0.machine.query(consistency, look).await
+        self.machine()?.query(consistency, look).await
     }
 
     /// Waits until this node's machine has applied everything that was acknowledged before the
@@ -195,7 +204,7 @@ impl<M: StateMachine> Node<M> {
     /// # Cancel safety
     /// Cancel-safe.
     pub async fn barrier(&self) -> Result<Offset, NodeError> {
-        self.0.machine.barrier().await
+        self.machine()?.barrier().await
     }
 
     /// Watches the first offset that this node's machine has not applied yet. The record at
@@ -214,7 +223,7 @@ impl<M: StateMachine> Node<M> {
     /// # Cancel safety
     /// After the future is dropped, the state may still be saved.
     pub async fn snapshot(&self) -> Result<Offset, NodeError> {
-        self.0.machine.snapshot().await
+        self.machine()?.snapshot().await
     }
 
     /// Returns a client with the admin role, for membership changes, leadership transfers, status
@@ -226,7 +235,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The node has stopped, or its certificate files cannot be read.
     pub async fn admin(&self) -> Result<Client, NodeError> {
-        self.0.machine.admin().await
+        self.machine()?.admin().await
     }
 
     /// Describes this node for [`MemberChange::Add`](crate::MemberChange::Add). To add this node to
@@ -347,42 +356,31 @@ impl<M: StateMachine> Node<M> {
         self.0.node.leader().clone()
     }
 
-    /// Resolves if the node has to stop because its log or its state machine failed, or because the
-    /// replica raised an alarm.
+    /// Resolves if the node stops because its log or its state machine failed, because the replica
+    /// raised an alarm, or because the node was removed from its cluster.
+    ///
+    /// The first caller receives the error itself. All others receive its message, as
+    /// [`Fatal::Machine`].
     ///
     /// # Cancel safety
-    /// Cancel-safe. With several concurrent callers, only one caller receives the error.
+    /// Cancel-safe.
     pub async fn failed(&self) -> Fatal {
-        match self.0.fatal.lock().await.recv().await {
-            Some(fatal) => {
-                self.0.has_failed.store(true, Ordering::Relaxed);
-                fatal
-            }
-            None => std::future::pending().await,
-        }
+        self.0.lifecycle.failed().await
     }
 
-    /// Stops the node gracefully: transfers the leadership, answers accepted proposals, then syncs
-    /// and closes the log. Calls through other clones fail with [`NodeError::Stopped`].
+    /// Stops the node gracefully: transfers the leadership, waits up to 10 seconds for the
+    /// responses to accepted records, then syncs and closes the log. New calls through other clones
+    /// fail with [`NodeError::Stopped`].
     ///
     /// # Errors
     /// [`NodeError::Stopped`] if the node had already stopped, because of an earlier shutdown or a
-    /// failure ([`Node::failed`]).
+    /// failure ([`Node::failed`]). A removal from the cluster is no error here.
+    ///
+    /// # Cancel safety
+    /// After the future was polled, the node stops even if the future is dropped.
     pub async fn shutdown(&self) -> Result<(), NodeError> {
-        let running = lock(&self.0.running).take();
-        let Some(Running { threads, server, http, applying }) = running else {
-            return Err(NodeError::Stopped);
-        };
-
-        // `try_lock` fails only while a call of `failed` is still waiting, which means that no
-        // fatal error has arrived.
-        let has_failed = self.0.fatal.try_lock().is_ok_and(|mut fatal| fatal.try_recv().is_ok());
-        let had_stopped = has_failed || self.0.has_failed.load(Ordering::Relaxed) || self.0.machine.has_stopped();
-
-        threads.step_down().await;
-        stop(threads, server, http).await;
-        let joined = task::spawn_blocking(move || applying.join()).await;
-        if had_stopped || !matches!(joined, Ok(Ok(()))) { Err(NodeError::Stopped) } else { Ok(()) }
+        let running = lock(&self.0.running).take().ok_or(NodeError::Stopped)?;
+        task::spawn(Arc::clone(&self.0).shut_down(running)).await.unwrap_or(Err(NodeError::Stopped))
     }
 
     /// Stops the node at once, as a crash would. [`Node::shutdown`] then only releases its files
@@ -390,6 +388,51 @@ impl<M: StateMachine> Node<M> {
     pub(crate) fn crash(&self) {
         self.0.machine.stop_node();
     }
+}
+
+impl<M: StateMachine> Inner<M> {
+    async fn shut_down(self: Arc<Self>, running: Running) -> Result<(), NodeError> {
+        let Running { threads, server, http, applying } = running;
+        let has_stopped = self.machine.has_stopped();
+        let is_orderly = match self.lifecycle.phase() {
+            Phase::Running => !has_stopped,
+            Phase::Removed => true,
+            Phase::Stopping | Phase::Stopped | Phase::Failed(_) => false,
+        };
+
+        threads.step_down().await;
+        self.lifecycle.enter(Phase::Stopping);
+        // After the timeout, the remaining callers learn that the node has stopped.
+        let _ = tokio::time::timeout(DRAIN_MAX, self.machine.drain()).await;
+
+        stop(threads, server, http).await;
+        let joined = task::spawn_blocking(move || applying.join()).await;
+        self.lifecycle.enter(Phase::Stopped);
+        if is_orderly && matches!(joined, Ok(Ok(()))) { Ok(()) } else { Err(NodeError::Stopped) }
+    }
+}
+
+/// How long a shutdown waits for responses. It covers an election, and is well below the 30 seconds
+/// after which Kubernetes kills a process.
+const DRAIN_MAX: Duration = Duration::from_secs(10);
+
+/// Stops the node after a fatal error or its removal, which ends all waiting calls.
+async fn supervise<M: StateMachine>(
+    node: Weak<Inner<M>>,
+    mut fatal: mpsc::Receiver<Fatal>,
+    removed: impl Future<Output = ()>,
+) {
+    let fatal = tokio::select! {
+        Some(fatal) = fatal.recv() => Some(fatal),
+        () = removed => None,
+    };
+
+    let Some(node) = node.upgrade() else { return };
+    match fatal {
+        Some(fatal) => node.lifecycle.fail(fatal),
+        None => node.lifecycle.enter(Phase::Removed),
+    }
+    node.machine.stop_node();
 }
 
 /// A node's threads and open ports, before its state machine starts.
@@ -466,7 +509,10 @@ async fn close(http: Option<HttpServer>) {
 
 impl<M: StateMachine> Drop for Inner<M> {
     fn drop(&mut self) {
-        if self.running.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
+        if let Some(supervisor) = self.supervisor.get() {
+            supervisor.abort();
+        }
+        if self.lifecycle.phase() != Phase::Stopped {
             self.machine.stop_node();
         }
     }

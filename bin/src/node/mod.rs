@@ -3,6 +3,7 @@
 
 pub mod daemon;
 mod embedded;
+mod lifecycle;
 mod server;
 mod service_manager;
 mod signals;

@@ -1,6 +1,6 @@
 //! This node's view of its peers, written by the protocol thread and read by status requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,8 @@ pub struct Peers {
     /// The reason for each refused connection, by member id: the member refused this node, or a
     /// certificate was rejected. A member's entry is removed when the member connects.
     pub(crate) refusals: BTreeMap<u64, String>,
+    /// The ids of the members that refuse this node because it is no member any more.
+    pub(crate) removed_by: BTreeSet<u64>,
     /// Unreachable members by node id, each with its name, address and the error.
     pub(crate) unreachable: BTreeMap<u64, String>,
     /// Members that have stopped permanently, by node id, each with the reason that the member

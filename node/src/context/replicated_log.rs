@@ -72,6 +72,16 @@ impl ReplicatedLog {
         refusals.into_iter().find(|(node, _)| members.by_id(*node).is_some()).map(|(_, cause)| cause)
     }
 
+    /// Whether at least half of the other members refuse this node as a former member. The node's
+    /// own log cannot tell, because the leader stops sending entries to a removed node.
+    pub(crate) fn was_removed(&self) -> bool {
+        let removed_by = self.peer_status.read().removed_by;
+        let members = self.members.borrow();
+        let others = || members.present().filter(|member| member.id != self.local.identity.node);
+        let refusing = others().filter(|member| removed_by.contains(&member.id)).count();
+        refusing > 0 && 2 * refusing >= others().count()
+    }
+
     /// The error message for requests while no leader is known. It names the likeliest cause.
     pub(crate) fn no_leader(&self) -> String {
         format!("no leader is known; {}", self.exclusion().as_deref().unwrap_or("is a majority of the nodes up?"))

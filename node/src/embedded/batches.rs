@@ -44,6 +44,10 @@ impl ProposalLimits {
         }
     }
 
+    pub(super) fn has_unanswered(&self) -> bool {
+        self.waiting_bytes.load(Ordering::Relaxed) > 0
+    }
+
     /// Checks the sizes of the records of one call, and returns their encoded size.
     fn measure(&self, records: &[RecordParts<'_>]) -> Result<usize, NodeError> {
         let mut bytes = 0;

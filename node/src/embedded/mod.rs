@@ -24,6 +24,7 @@ mod waiting;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -52,6 +53,10 @@ use crate::threads::spawn;
 
 /// Capacity of the state machine thread's queue of queries. When it is full, queries wait.
 const COMMANDS_MAX: usize = 65_536;
+/// How often a stopping node checks for unanswered records. Polling keeps the answers cheap.
+const DRAIN_POLL: Duration = Duration::from_millis(5);
+/// How often the node checks whether it was removed from its cluster.
+const REMOVAL_POLL: Duration = Duration::from_millis(500);
 
 /// A state machine that applies the log of a running node.
 pub struct Machine<M: StateMachine> {
@@ -59,6 +64,7 @@ pub struct Machine<M: StateMachine> {
     commands: mpsc::Sender<Command<M>>,
     proposer: Proposer<M::Response>,
     submitter: Submitter<M::Response>,
+    limits: ProposalLimits,
     applied: watch::Receiver<Offset>,
 }
 
@@ -88,8 +94,8 @@ impl<M: StateMachine> Machine<M> {
 
         let limits = ProposalLimits::new(&context.local.config.limits);
         let proposer = Proposer::new(context.log.inputs.clone(), limits.clone(), Arc::clone(&waiting));
-        let submitter = Submitter::start(Box::new(OwnAppends::new(threads.handle())), limits, waiting);
-        Ok((Machine { context, commands, proposer, submitter, applied }, thread))
+        let submitter = Submitter::start(Box::new(OwnAppends::new(threads.handle())), limits.clone(), waiting);
+        Ok((Machine { context, commands, proposer, submitter, limits, applied }, thread))
     }
 
     /// Proposes a record, without waiting for its commit.
@@ -195,6 +201,23 @@ impl<M: StateMachine> Machine<M> {
     /// Selected counters of the node.
     pub fn counters(&self) -> Counters {
         Counters::new(&self.context.telemetry)
+    }
+
+    /// Waits until all proposed and submitted records are answered, or the node has stopped.
+    pub async fn drain(&self) {
+        while self.limits.has_unanswered() && !self.has_stopped() {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
+    }
+
+    /// Resolves when this node learns that it was removed from its cluster.
+    pub fn removed(&self) -> BoxFuture<'static, ()> {
+        let log = Arc::clone(&self.context.log);
+        Box::pin(async move {
+            while !log.was_removed() {
+                tokio::time::sleep(REMOVAL_POLL).await;
+            }
+        })
     }
 
     /// Whether the node's protocol thread has ended.

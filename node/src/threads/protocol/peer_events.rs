@@ -33,6 +33,12 @@ impl Protocol {
                     self.peer_status.update(|seen| seen.trouble = Some(refusal.to_string()));
                 }
 
+                if let (Some(node), RefusedBy::Them, Refusal::NotMember { .. }) = (node, by, &refusal) {
+                    self.peer_status.update(|seen| {
+                        seen.removed_by.insert(node.0);
+                    });
+                }
+
                 let peer = node.map_or_else(|| "another node".to_owned(), |node| self.name_of(node));
                 if let Some(node) = node.filter(|_| by == RefusedBy::Them || matches!(refusal, Refusal::Certificate(_)))
                 {
@@ -69,6 +75,7 @@ impl Protocol {
         self.peer_status.update(|seen| {
             seen.trouble = None;
             seen.refusals.remove(&node.0);
+            seen.removed_by.remove(&node.0);
             seen.stopped.remove(&node.0);
             seen.unreachable.remove(&node.0);
         });

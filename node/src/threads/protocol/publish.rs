@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use graven_net::server::LeaderView;
-use graven_raft::NodeId;
+use graven_raft::{NodeId, Role};
 use graven_replica::membership::Members;
 use graven_replica::snapshots::table::SnapshotCatalogue;
 use graven_replica::{LogOffset, Replica, View};
@@ -136,6 +136,15 @@ impl Publisher {
     /// node's `ReplicatedLog` holds one more.
     fn has_readers(&self) -> bool {
         self.view.receiver_count() > 1
+    }
+}
+
+impl Drop for Publisher {
+    /// Withdraws the leader, because receivers keep the last values after the protocol thread ends.
+    fn drop(&mut self) {
+        let view = View { role: Role::Follower, leader: None, ..*self.view.borrow() };
+        self.publish_view(view);
+        self.leader.send_replace(LeaderView::unknown(view.term.0));
     }
 }
 
