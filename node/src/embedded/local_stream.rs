@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use graven_frame::{Frame, FrameError};
 use graven_net::client::{Item, Records, Start};
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_replica::LogOffset;
@@ -20,7 +21,7 @@ pub struct LocalStream {
     trimmed: Option<Item>,
     feed: NodeFeed,
     from: LogOffset,
-    frames: std::vec::IntoIter<graven_frame::Frame>,
+    frames: std::vec::IntoIter<Frame>,
 }
 
 /// Approximate number of bytes per read of a [`LocalStream`].
@@ -58,7 +59,7 @@ impl LocalStream {
         }
         loop {
             if let Some(frame) = self.frames.next() {
-                match Records::of_frame(frame, self.from.0) {
+                match copy_of(&frame).and_then(|frame| Records::of_frame(frame, self.from.0)) {
                     Ok(Some(records)) => return Some(Ok(Item::Records(records))),
                     Ok(None) => continue,
                     Err(cause) => return Some(Err(damaged(&cause).into())),
@@ -83,6 +84,15 @@ impl LocalStream {
     }
 }
 
-fn damaged(cause: &graven_frame::FrameError) -> Failure {
+/// Copies `frame` out of its segment, so that records which the program keeps hold no disk space.
+fn copy_of(frame: &Frame) -> Result<Frame, FrameError> {
+    let mut bytes = Vec::with_capacity(frame.encoded_len());
+    for piece in std::iter::once(frame.head()).chain(frame.body().chunks()) {
+        bytes.extend_from_slice(piece);
+    }
+    Frame::parse(bytes.into()).map(|(copy, _)| copy)
+}
+
+fn damaged(cause: &FrameError) -> Failure {
     Failure::refused(ErrorCode::Damaged, cause.to_string())
 }
