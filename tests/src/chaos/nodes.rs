@@ -32,6 +32,8 @@ pub struct Nodes {
     lives: Vec<Life>,
     /// The subcommand of this program that runs a node.
     pub(super) subcommand: &'static str,
+    /// An embedded node that is being replaced, and so may exit because of its removal.
+    pub(super) leaving: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -61,7 +63,15 @@ impl Nodes {
         let cluster = NewCluster { dir: home.to_owned(), nodes, settings };
         let Created { client_file, node_files, .. } = cluster.create().map_err(|cause| cause.to_string())?;
         let lives = (0..count).map(|_| Life::Down).collect();
-        Ok(Nodes { wires, home: home.to_owned(), files: node_files, client_file, lives, subcommand: "node" })
+        Ok(Nodes {
+            wires,
+            home: home.to_owned(),
+            files: node_files,
+            client_file,
+            lives,
+            subcommand: "node",
+            leaving: None,
+        })
     }
 
     /// Creates the files of one more node, which is not a member yet.
@@ -225,13 +235,18 @@ impl Nodes {
     fn surprise(&self, node: u64, child: &mut Child) -> Option<String> {
         match child.try_wait() {
             Ok(None) => None,
+            Ok(Some(_)) if self.leaving == Some(node) && self.log_of(node).contains("removed from its cluster") => None,
             Ok(Some(status)) => Some(format!("n{node} exited unexpectedly with {status}: {}", self.last_words(node))),
             Err(cause) => Some(format!("cannot wait for n{node}: {cause}")),
         }
     }
 
+    fn log_of(&self, node: u64) -> String {
+        std::fs::read_to_string(self.log_file(node)).unwrap_or_default()
+    }
+
     fn last_words(&self, node: u64) -> String {
-        let text = std::fs::read_to_string(self.log_file(node)).unwrap_or_default();
+        let text = self.log_of(node);
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LAST_WORDS)..].join(" | ")
     }

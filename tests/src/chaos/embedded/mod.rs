@@ -240,6 +240,7 @@ impl Run<'_> {
     fn replace_member(&mut self, cluster: &mut Cluster, new: u64) -> Result<(), Stop> {
         let old = self.any_member(cluster);
         cluster.members.retain(|node| *node != old);
+        cluster.nodes.leaving = Some(old);
         let is_dead = self.rng.chance(500);
         if is_dead {
             self.kill(cluster, old)?;
