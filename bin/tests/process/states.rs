@@ -14,6 +14,8 @@ use crate::common::{PATIENCE, connect, free_base_port, run};
 
 mod backup;
 mod calls;
+mod careless;
+mod copies;
 mod stores;
 
 /// Counts and adds up all records, and counts those applied since the last start.

@@ -14,7 +14,7 @@ fn json(done: Done) -> Value {
 }
 
 /// Restores a backup to a new cluster in `dir`.
-fn restore(backup: &Path, dir: &Path, nodes: u16) -> Done {
+pub(super) fn restore(backup: &Path, dir: &Path, nodes: u16) -> Done {
     let base = free_base_port(nodes);
     let mut command = graven();
     command.args(["--json", "restore"]).arg(backup).arg("--dir").arg(dir);

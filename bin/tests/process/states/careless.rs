@@ -1,0 +1,177 @@
+//! Programs that block, panic and keep what they are given, on nodes that stop or are removed.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use graven::MemberChange;
+use graven::node::NodeError;
+use graven::testing::Cluster;
+use tokio::time::timeout;
+
+use super::calls::eventually;
+use super::copies::{SETTINGS, trim_beyond};
+use super::*;
+
+/// A ledger that passes each record to a closure first, and cannot restore snapshots.
+#[derive(Clone)]
+struct Careless {
+    ledger: Ledger,
+    on_record: Arc<dyn Fn(&Record) + Send + Sync>,
+}
+
+impl Careless {
+    fn new(on_record: impl Fn(&Record) + Send + Sync + 'static) -> Careless {
+        Careless { ledger: Ledger::default(), on_record: Arc::new(on_record) }
+    }
+
+    async fn start(self, nodes: usize) -> Cluster<Careless> {
+        Cluster::start_with(nodes, &SETTINGS, |_| self.clone()).await.expect("starts")
+    }
+}
+
+impl StateMachine for Careless {
+    type Response = u64;
+    type Snapshot = Ledger;
+
+    fn apply(&mut self, batch: &[Record], out: &mut Vec<u64>) -> Result<(), ApplyError> {
+        batch.iter().for_each(&*self.on_record);
+        self.ledger.apply(batch, out)
+    }
+
+    fn snapshot(&mut self) -> Ledger {
+        self.ledger
+    }
+}
+
+async fn failure_of(node: &Node<Careless>) -> String {
+    timeout(PATIENCE, node.failed()).await.expect("the node fails").to_string()
+}
+
+async fn follower_of(cluster: &Cluster<Careless>) -> Node<Careless> {
+    let leader = cluster.leader().await.expect("elected");
+    cluster.nodes().into_iter().find(|node| node.name() != leader.name()).expect("a follower")
+}
+
+#[test]
+fn apply_may_block_on_locks_and_runtimes() {
+    runtime().block_on(async {
+        let shared = Arc::new(tokio::sync::Mutex::new(0));
+        let counted = Arc::clone(&shared);
+        let machine = Careless::new(move |_| {
+            *counted.blocking_lock() += runtime().block_on(async { 1 });
+            tokio::runtime::Handle::current().block_on(tokio::time::sleep(Duration::from_millis(1)));
+        });
+
+        let cluster = machine.start(1).await;
+        assert_eq!(cluster.nodes()[0].submit("x").await, Ok(1));
+        assert_eq!(*shared.lock().await, 1);
+    });
+}
+
+#[test]
+fn a_panic_in_a_query_fails_only_that_query() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(1).await;
+        let node = &cluster.nodes()[0];
+
+        let queried = node.query(Consistency::Local, |machine| assert!(machine.ledger.records > 0, "it is empty"));
+        assert_eq!(queried.await.expect_err("it panics").to_string(), "the query panicked: it is empty");
+        assert_eq!(node.submit("x").await, Ok(1));
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn kept_records_hold_no_deleted_segment() {
+    runtime().block_on(async {
+        let (keep, _kept) = std::sync::mpsc::channel();
+        let cluster = Careless::new(move |record| drop(keep.send(record.payload.clone()))).start(1).await;
+        let node = &cluster.nodes()[0];
+        node.submit("x").await.expect("applied");
+
+        let mut stream = node.subscribe(graven::Start::Beginning).await.expect("subscribed");
+        let item = stream.next().await;
+        assert!(matches!(item, Some(Ok(graven::Item::Records(_)))), "{item:?}");
+        drop(stream);
+        trim_beyond(node, cluster.dir(), 10).await;
+
+        let dir = cluster.dir().canonicalize().expect("it exists").display().to_string();
+        let is_held = |line: &str| line.contains(&dir) && line.ends_with("(deleted)");
+        let maps = || std::fs::read_to_string("/proc/self/maps").expect("readable");
+        until("no deleted segment is mapped", || !maps().lines().any(is_held)).await;
+    });
+}
+
+#[test]
+fn a_failed_node_tells_every_waiter_why_and_does_not_lead() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|record| panic!("record {} is bad", record.offset)).start(1).await;
+        let node = &cluster.nodes()[0];
+
+        let (first, second, submitted) = tokio::join!(failure_of(node), failure_of(node), node.submit("x"));
+        assert!(first.contains("record 0 is bad"), "{first}");
+        assert_eq!(second, first);
+        assert_eq!(submitted, Err(NodeError::Stopped));
+
+        until("the node names no leader", || !node.leads() && node.leader().is_none()).await;
+        assert_eq!(node.shutdown().await, Err(NodeError::Stopped));
+    });
+}
+
+#[test]
+fn a_follower_answers_accepted_records_before_it_shuts_down() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(3).await;
+        let follower = follower_of(&cluster).await;
+
+        // The first poll queues the records.
+        let calls = Vec::from_iter((0..20).map(|_| follower.submit("x").shared()));
+        for call in &calls {
+            let _ = call.clone().now_or_never();
+        }
+        follower.shutdown().await.expect("it runs");
+
+        assert_eq!(join_all(calls).await, Vec::from_iter((1..=20).map(Ok)));
+        assert_eq!(follower.submit("x").await, Err(NodeError::Stopped));
+    });
+}
+
+#[test]
+fn a_removed_node_fails_and_its_calls_end() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(3).await;
+        for removes_leader in [false, true] {
+            let node =
+                if removes_leader { cluster.leader().await.expect("elected") } else { follower_of(&cluster).await };
+            let other = cluster.nodes().into_iter().find(|other| other.name() != node.name()).expect("a member");
+            let admin = other.admin().await.expect("connects");
+
+            let remove = MemberChange::Remove { name: node.name().to_owned() };
+            let removing = eventually(async || match admin.change_members(&remove).await {
+                // An earlier attempt with an unknown outcome has removed the node.
+                Err(error) if error.code() == ErrorCode::Usage => Ok(()),
+                result => result,
+            });
+            let submitting = async { while node.submit("x").await != Err(NodeError::Stopped) {} };
+            timeout(PATIENCE, async { tokio::join!(submitting, removing) }).await.expect("every call ends");
+
+            let failure = failure_of(&node).await;
+            assert!(failure.contains("was removed"), "{failure}");
+            assert_eq!(node.shutdown().await, Ok(()));
+            cluster.stop(node.name()).await.expect("a node");
+        }
+    });
+}
+
+#[test]
+fn a_node_that_cannot_read_the_state_of_the_others_fails() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(2).await;
+        trim_beyond(&cluster.nodes()[1], cluster.dir(), 0).await;
+
+        let node = cluster.restart("n2", Careless::new(|_| ())).await.expect("starts");
+        let failure = failure_of(&node).await;
+        assert!(failure.contains("this state machine cannot restore snapshots"), "{failure}");
+    });
+}
