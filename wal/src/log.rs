@@ -258,8 +258,19 @@ impl<D: Disk> Wal<D> {
     /// The first error closes the log for good. Entries written since the last success may or may
     /// not be durable.
     pub fn sync(&mut self) -> Result<(), AppendError> {
-        self.sync_data()?;
-        self.check_active_in_place()
+        self.check_open()?;
+        // The check costs no time while the disk is busy with the write.
+        self.start_write_back();
+        self.check_active_in_place()?;
+        self.sync_data()
+    }
+
+    /// Starts to write the unsynced bytes from the page cache to the disk, without waiting.
+    fn start_write_back(&self) {
+        let Active { file, synced, written, .. } = &self.active;
+        if self.options.sync == SyncMethod::Fdatasync && synced < written {
+            file.write_back(*synced, written - synced);
+        }
     }
 
     /// [`Wal::sync`] without its check, for a caller that runs [`Wal::check_in_place`] by a timer.
