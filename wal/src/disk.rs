@@ -58,6 +58,14 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// `NotFound` if there is no such file, or a disk error.
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<Self::File>;
 
+    /// The length of a file, which may belong to another part of the program.
+    ///
+    /// # Errors
+    /// As [`Disk::open`].
+    fn file_len(&self, name: &str) -> io::Result<u64> {
+        self.open(name, None)?.len()
+    }
+
     /// Renames a file, replacing an existing one. Durable after [`Disk::sync_dir`].
     ///
     /// # Errors
@@ -453,6 +461,12 @@ impl Disk for RealDisk {
     #[cfg(not(target_os = "linux"))]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         std::fs::rename(self.absolute.join(from), self.absolute.join(to))
+    }
+
+    fn file_len(&self, name: &str) -> io::Result<u64> {
+        // Closing any descriptor of a file releases the process's POSIX locks on it, on which
+        // databases such as SQLite rely. So the file is not opened.
+        Ok(std::fs::metadata(self.absolute.join(name))?.len())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

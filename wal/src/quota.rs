@@ -9,10 +9,9 @@
 //! raised. To find out, the log regularly runs a *probe*: a test allocation of more than the quota
 //! allows. If the probe succeeds, the log forgets the quota.
 
-use std::any::Any;
 use std::sync::atomic::Ordering;
 
-use crate::disk::{Disk, DiskFile, RealDisk, WriteMode, is_full, remove_if_there};
+use crate::disk::{Disk, DiskFile, WriteMode, is_full, remove_if_there};
 use crate::error::AppendError;
 use crate::format::segment_of;
 use crate::log::Wal;
@@ -142,22 +141,11 @@ impl<D: Disk> Wal<D> {
             self.quota.until_listing -= 1;
         } else if let Ok(names) = self.disk.list() {
             // A file that was deleted after the listing counts as empty.
-            let size = |name: &String| file_bytes(&self.disk, name).unwrap_or(0);
+            let size = |name: &String| self.disk.file_len(name).unwrap_or(0);
             self.quota.other_bytes = names.iter().filter(|name| segment_of(name).is_none()).map(size).sum();
             self.quota.until_listing = names.len() / FILES_PER_MEASUREMENT;
         }
         self.quota.other_bytes + self.counters.bytes_on_disk.load(Ordering::Relaxed) + self.reader().stats().held_bytes
-    }
-}
-
-/// The size of a file in the data directory, which may belong to another part of the program.
-///
-/// A real file must not be opened for this. Closing any descriptor of a file releases all POSIX
-/// locks that the process has on that file, and databases such as SQLite rely on such locks.
-fn file_bytes<D: Disk>(disk: &D, name: &str) -> std::io::Result<u64> {
-    match (disk as &dyn Any).downcast_ref::<RealDisk>() {
-        Some(real) => Ok(std::fs::metadata(real.path().join(name))?.len()),
-        None => disk.open(name, None)?.len(),
     }
 }
 
@@ -244,8 +232,8 @@ mod tests {
         let details = format!("/proc/self/fdinfo/{}", store.as_raw_fd());
         let is_locked = || std::fs::read_to_string(&details).expect("readable").contains("POSIX");
 
-        let disk = RealDisk::open(dir.path());
-        assert_eq!(file_bytes(&disk, "store.db").expect("a size"), MIB);
+        let disk = crate::RealDisk::open(dir.path());
+        assert_eq!(disk.file_len("store.db").expect("a size"), MIB);
         assert!(is_locked());
 
         drop(disk.open("store.db", None).expect("opens"));
