@@ -35,6 +35,7 @@ mod reader;
 mod recovery;
 pub mod repair;
 mod replay;
+mod room;
 mod rotate;
 pub mod salvage;
 mod scan;
