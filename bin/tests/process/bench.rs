@@ -65,8 +65,9 @@ fn rows<'a>(report: &'a Value, list: &str, method: &str, prepared: &str) -> Vec<
 
 #[test]
 fn fsync_measures_group_commit_for_1_to_64_writers() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let report = run(fsync(dir.path(), &["--json"])).expect(0).json();
+    let dir = tempdir().expect("a directory");
+    let done = run(fsync(dir.path(), &["--json"])).expect(0);
+    let report: Value = serde_json::from_str(&done.text()).expect("JSON");
 
     let rows = report["group_commit"].as_array().expect("rows");
     assert_eq!(Vec::from_iter(rows.iter().filter_map(|row| row["writers"].as_u64())), [1, 2, 4, 8, 16, 32, 64]);
