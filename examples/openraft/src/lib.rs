@@ -97,7 +97,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         self.update_metadata(|metadata| metadata.vote = Some(vote.clone())).await
     }
 
-    /// Costs a sync. A program whose state machine is durable can omit this method and the next.
+    /// Costs two syncs. A program with a durable state machine can omit this method and the next.
     async fn save_committed(&mut self, committed: Option<LogIdOf<C>>) -> io::Result<()> {
         self.update_metadata(|metadata| metadata.committed = committed).await
     }
