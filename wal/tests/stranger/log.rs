@@ -154,7 +154,8 @@ impl<D: Disk> Program<D> {
             }
             21 | 22 => {
                 if let Some(file) = wal.release_step_open().expect("releases") {
-                    file.give_back(0);
+                    // The file may now be truncated. Overwriting it shows a fault without SIGBUS.
+                    file.write_at(0, &vec![0; file.len().expect("a length") as usize]).expect("writes");
                 }
             }
             23 => self.reset(wal, number),
