@@ -32,8 +32,9 @@ use crate::profile::Profile;
 use crate::rng::Rng;
 use crate::trace::{Trace, TraceTo};
 
-/// Profile of the new cluster: no faults, and only the tests change the members.
-const AFTER: Profile = Profile { name: "after", member_us: 1, ..Profile::CALM };
+/// Profile of the new cluster: no faults, and only the tests change the members. Its log may be
+/// trimmed, so its nodes are all daemons: a machine among daemons would block their promotion.
+const AFTER: Profile = Profile { name: "after", member_us: 1, trim_us: 1, ..Profile::CALM };
 /// Id of the cluster that recovery starts.
 const CLUSTER: u128 = 8;
 /// Number of events before the majority is lost.
