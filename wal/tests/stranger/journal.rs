@@ -62,6 +62,27 @@ fn a_full_disk_refuses_only_appends_and_a_trim_makes_room() {
 }
 
 #[test]
+fn trims_free_segments_although_every_append_is_partly_truncated() {
+    for_seeds(8, |seed| {
+        let mut random = Random(seed);
+        let disk = SimDisk::new(seed);
+        let journal = open(&disk);
+        let batch = vec![vec![7; 500 + random.below(1000) as usize]; 3 + random.below(10) as usize];
+
+        for _ in 0..200 {
+            let first = journal.append_batch(&batch).expect("appends").start;
+            journal.truncate_from(first + 1).expect("truncates");
+            journal.trim_before(first).expect("trims");
+        }
+        let expected = Model::of(&journal);
+        journal.close().expect("closes");
+
+        assert!(journal.stats().segments <= 8, "{:?}", journal.stats());
+        assert_eq!(Model::of(&open(&disk)), expected);
+    });
+}
+
+#[test]
 fn a_salvage_keeps_the_items_that_it_names_and_brings_none_back() {
     for_seeds(100, |seed| {
         let mut random = Random(seed);
