@@ -474,6 +474,13 @@ impl LogIndex {
         first_remaining == rest[0].opened_at.index + 1 || rest.iter().any(|segment| segment.reset)
     }
 
+    /// If the last three segments can only be deleted together: the bytes in the two sealed ones.
+    pub(crate) fn bytes_tied_to_active(&self) -> Option<u64> {
+        let first = self.segments.len().checked_sub(3)?;
+        let is_tied = !self.can_begin_at(first + 1) && !self.can_begin_at(first + 2);
+        is_tied.then(|| self.segments[first].view.written() + self.segments[first + 1].view.written())
+    }
+
     /// Removes the first `count` segments, which must be [`LogIndex::releasable`].
     pub(crate) fn drop_first(&mut self, count: usize) -> Vec<SegmentIndex> {
         let dropped = self.segments.drain(..count).collect();

@@ -563,7 +563,7 @@ impl<D: Disk> Wal<D> {
         Ok(rotations)
     }
 
-    fn ensure(&mut self, capacities: &[u64], spare: usize) -> Result<(), AppendError> {
+    pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize) -> Result<(), AppendError> {
         match self.pool.ensure(capacities, spare, &self.counters) {
             Ok(()) => Ok(()),
             Err(failure) if failure.is_full() => {

@@ -134,6 +134,22 @@ impl<D: Disk> Wal<D> {
         Ok(true)
     }
 
+    /// Begins a new segment after a truncation, if the last segments each supersede entries of
+    /// their predecessor. Such a run is deleted only as a whole, and frequent truncations would
+    /// extend it for ever. Nearly empty segments do not count, which bounds the wasted space.
+    pub(crate) fn maybe_end_tied_run(&mut self) -> Result<(), AppendError> {
+        let segment_bytes = self.options.segment_bytes;
+        if self.shared.read().bytes_tied_to_active().is_none_or(|bytes| bytes < segment_bytes) {
+            return Ok(());
+        }
+
+        match self.ensure(&[segment_bytes], 1) {
+            Ok(()) => self.rotate(segment_bytes).and_then(|()| self.sync()),
+            Err(AppendError::DiskFull { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Deletes the spare segments beyond [`crate::Options::prepared_segments`].
     pub(crate) fn delete_surplus_spares(&mut self) -> Result<(), AppendError> {
         self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))

@@ -185,6 +185,7 @@ impl<D: Disk> Writer<D> {
             // deleted only together with theirs, after the log has moved on to another.
             let entry = [self.superseding_entry(end)?];
             self.write_with(|wal| wal.allocate_for(&entry, 1).and_then(|_| wal.append(&entry)))?;
+            self.wal.maybe_end_tied_run()?;
         }
         Ok(self.store(State { intended_end: None, ..self.state.clone() })?)
     }
