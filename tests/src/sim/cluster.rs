@@ -24,6 +24,7 @@ use crate::check::staged::TELLERS;
 use crate::check::stalls::End;
 use crate::check::{Checked, Checkers, Violation, bounds};
 use crate::client::{Subscriber, Writer};
+use crate::disk_pauses::Strikes;
 use crate::faults::Fault;
 use crate::locks::{CLIENTS, LockClient};
 use crate::network::Network;
@@ -63,6 +64,7 @@ pub struct Cluster {
     pub(crate) healed_at: Option<u64>,
     /// Number of requests to leaders to hand over or to change the members.
     pub(crate) leader_requests: u64,
+    pub(crate) strikes: Strikes,
     /// The node whose log was damaged.
     pub(crate) damaged: Option<Damaged>,
     /// Whether all records are being read at the end of a run, so that none may be missing.
@@ -231,6 +233,7 @@ impl Cluster {
             answered: BTreeMap::new(),
             healed_at: None,
             leader_requests: 0,
+            strikes: Strikes::default(),
             appending: None,
             damaged: None,
             is_reading_back: false,

@@ -7,6 +7,7 @@ use graven_wal::sim::{Fault as Fail, Op, SECTOR_BYTES, SimDisk, Unsynced};
 
 use crate::check::{Checked, Violation};
 use crate::cluster::{Cluster, Event};
+use crate::disk_pauses::PAUSE_EVERY_US;
 use crate::node::StartError;
 use crate::profile::Profile;
 use crate::rng::Rng;
@@ -41,6 +42,9 @@ pub(crate) enum Fault {
     /// Crashes a node that was just elected.
     Depose(u64),
     CutOff(u64),
+    DiskPause,
+    /// Hits a leader whose disk pauses.
+    Strike(u64),
 }
 
 impl Cluster {
@@ -60,7 +64,8 @@ impl Cluster {
             Fault::Key => self.profile.key_us,
             Fault::Bank => self.profile.bank_us,
             Fault::Schedule => self.profile.schedule_us,
-            Fault::Mend | Fault::Room | Fault::Depose(_) | Fault::CutOff(_) => 0,
+            Fault::DiskPause if self.profile.crash_us > 0 => self.profile.crash_us.max(PAUSE_EVERY_US),
+            Fault::DiskPause | Fault::Strike(_) | Fault::Mend | Fault::Room | Fault::Depose(_) | Fault::CutOff(_) => 0,
         }
     }
 
@@ -80,6 +85,7 @@ impl Cluster {
             Fault::Key,
             Fault::Bank,
             Fault::Schedule,
+            Fault::DiskPause,
         ];
         for fault in all {
             self.schedule_fault(fault);
@@ -148,6 +154,8 @@ impl Cluster {
                 self.crash(node, power);
             }
             Fault::CutOff(node) => self.cut_off(node),
+            Fault::DiskPause => self.pause_some_disk(node),
+            Fault::Strike(node) => self.maybe_strike(node),
         }
         self.schedule_fault(fault);
         Ok(())

@@ -10,6 +10,7 @@ pub mod cluster;
 pub(crate) mod cold_copy;
 pub(crate) mod cursors;
 pub(crate) mod deletions;
+pub(crate) mod disk_pauses;
 pub(crate) mod disks;
 pub(crate) mod distant;
 pub(crate) mod faults;

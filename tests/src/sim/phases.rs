@@ -10,6 +10,7 @@
 use crate::check::liveness::{self, Left};
 use crate::check::{Checked, Violation};
 use crate::cluster::Cluster;
+use crate::disk_pauses::PAUSED_DISKS;
 use crate::disks::{FULL_DISKS, HUNG_DISKS};
 use crate::node::Node;
 use crate::rot::Damaged;
@@ -62,6 +63,10 @@ impl Cluster {
         }
         if settled && hung {
             self.live_with_hung_disks()?;
+        }
+        if settled && self.rng.chance(PAUSED_DISKS) {
+            self.run_for(SETTLING_US)?;
+            self.live_with_a_paused_disk()?;
         }
         if settled && self.profile.has_slow_disks() {
             self.run_for(SETTLING_US)?;

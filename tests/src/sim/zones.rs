@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
+use crate::disk_pauses::PAUSE_MAX_US;
 use crate::distant::links::Links;
 use crate::distant::records;
 use crate::profile::Profile;
@@ -139,6 +140,10 @@ impl Answers {
         self.0.len() as f64
     }
 
+    fn longest_us(&self) -> f64 {
+        self.0.iter().max().map_or(f64::INFINITY, |longest| *longest as f64)
+    }
+
     fn median_us(&self) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
@@ -193,6 +198,8 @@ const BULK_US: u64 = 300_000;
 const SMALL_APPEND: Operation = Operation::Append { bytes: 256 };
 /// A client with 4 MB in flight.
 const BULK: Load = Load { operation: Operation::Append { bytes: 64_000 }, pace: Pace::InFlight(64) };
+const STEADY: Load = Load { operation: SMALL_APPEND, pace: Pace::PerSecond(1_000) };
+const ONE_CALLER: Load = Load { operation: SMALL_APPEND, pace: Pace::InFlight(1) };
 const LIGHT: Load = Load { operation: SMALL_APPEND, pace: Pace::PerSecond(50) };
 
 const NEAR: Site = Site { round_trip_us: 2_000, sync_us: 1_000 };
@@ -234,5 +241,75 @@ fn the_window_covers_slow_disks() {
         let fast = run(seed, FAST_DISKS, &[BULK], BULK_US)?[0].count();
         let slow = run(seed, SLOW_DISKS, &[BULK], BULK_US)?[0].count();
         at_least("a load with slow disks, to one with fast disks", slow / fast, 0.8)
+    });
+}
+
+#[test]
+fn no_append_waits_for_a_single_paused_disk() {
+    // These loads make about a thousand entries during the pause, and 3 MB.
+    let large = Load { operation: Operation::Append { bytes: 6_000 }, ..STEADY };
+    for_seeds(1, |seed| {
+        for (site, load) in [(FAST_DISKS, ONE_CALLER), (NEAR, large)] {
+            for node in 1..=NODES {
+                let mut zones = Zones::start(seed, site)?;
+                zones.cluster.hang_disk(node, PAUSE_MAX_US);
+
+                let answers = zones.measure(&[load], PAUSE_MAX_US)?;
+                at_most("the longest append, to the pause", answers[0].longest_us() / PAUSE_MAX_US as f64, 0.03)?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_leader_runs_four_mebibytes_ahead_of_its_disk() {
+    for_seeds(1, |seed| {
+        let mut zones = Zones::start(seed, FAST_DISKS)?;
+        zones.cluster.hang_disk(zones.leader, PAUSE_MAX_US);
+        zones.measure(&[BULK], 0)?;
+
+        let leader = zones.cluster.replica(zones.leader).expect("no faults");
+        let tail_mib = leader.footprint().tail_bytes as f64 / f64::from(1 << 20);
+        at_least("the tail, MiB", tail_mib, 4.0)?;
+        at_most("the tail, MiB", tail_mib, 4.3)
+    });
+}
+
+#[test]
+fn a_slow_leader_delays_no_append_and_then_hands_over() {
+    for_seeds(1, |seed| {
+        let mut zones = Zones::start(seed, NEAR)?;
+        let calm = zones.measure(&[STEADY], 300_000)?;
+
+        zones.cluster.node_mut(zones.leader).slow_sync_us = 100_000;
+        let slow = zones.measure(&[STEADY], 1_000_000)?;
+        at_most("p50 with a slow leader, to calm disks", slow[0].median_us() / calm[0].median_us(), 1.2)?;
+
+        zones.measure(&[STEADY], 6_000_000).expect_err("the old leader refuses appends");
+        zones.cluster.run_for(ELECTION_US)?;
+        assert!(zones.cluster.leader().is_some_and(|leader| leader != zones.leader), "seed {seed}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_leader_stays_if_its_disk_only_pauses_now_and_then() {
+    for_seeds(1, |seed| {
+        let mut zones = Zones::start(seed, NEAR)?;
+        (0..10).try_for_each(|_| {
+            zones.cluster.hang_disk(zones.leader, 200_000);
+            zones.measure(&[LIGHT], 800_000).map(drop)
+        })
+    });
+}
+
+/// An entry waits for two syncs, which together are longer than `disk_stall_us`.
+#[test]
+fn a_leader_stays_if_all_disks_are_slow_but_not_stalled() {
+    for_seeds(1, |seed| {
+        let mut zones = Zones::start(seed, NEAR)?;
+        zones.cluster.nodes.iter_mut().for_each(|node| node.slow_sync_us = 700_000);
+        at_least("appends", zones.measure(&[LIGHT], 10_000_000)?[0].count(), 300.0)
     });
 }
