@@ -665,6 +665,12 @@ impl DiskFile for RealFile {
     }
 
     fn write_vectored_at(&self, mut at: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+        // Each system call would be a sync of its own, which costs more than a copy.
+        if self.mode == WriteMode::Durable && slices.len() > MAX_SLICES {
+            let parts: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
+            return self.write_at(at, &parts.concat());
+        }
+
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
             let count = slices.len().min(MAX_SLICES);

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use graven_frame::Frame;
 use graven_raft::Index;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::repair::{Marker, MarkerError};
@@ -108,6 +109,7 @@ pub fn run_with<D: Disk>(
 ) -> Result<Ran, DiskError> {
     let mut ran = Ran { done: None, disk_full: false, saved: Saved::default(), released: None };
     let mut written = false;
+    let mut is_short_of_space = false;
     while let Some(job) = queue.front_mut() {
         if let Some(hard_state) = job.hard_state {
             let vote = hard_state.vote.map(|node| node.0);
@@ -126,27 +128,30 @@ pub fn run_with<D: Disk>(
             written = true;
         }
 
-        if !job.frames.is_empty() {
-            match wal.append(&job.frames) {
-                Ok(()) => {}
-                // None of this job's frames were written, and the job is not reported as done.
-                Err(AppendError::DiskFull { .. }) => {
-                    ran.disk_full = true;
-                    break;
-                }
-                Err(error) => return Err(error.into()),
+        let count = if is_short_of_space { 1 } else { joinable_jobs(queue) };
+        match append_frames(wal, &queue.make_contiguous()[..count]) {
+            Ok(()) => written = true,
+            // Nothing was written. The first jobs may still fit, or may use the reserved space.
+            Err(AppendError::DiskFull { .. }) if count > 1 => {
+                is_short_of_space = true;
+                continue;
             }
+            Err(AppendError::DiskFull { .. }) => {
+                ran.disk_full = true;
+                break;
+            }
+            Err(error) => return Err(error.into()),
         }
 
-        // Record the commit index only after appending the frames. Before the append, that index
-        // could refer to old entries that the frames are about to overwrite.
-        wal.note_commit(job.commit.0);
-        if let Some(chore) = job.chore.take() {
-            do_chore(wal, &chore, &mut ran)?;
+        for job in queue.drain(..count) {
+            // Record the commit index only after appending the frames. Before the append, that
+            // index could refer to old entries that the frames are about to overwrite.
+            wal.note_commit(job.commit.0);
+            if let Some(chore) = &job.chore {
+                do_chore(wal, chore, &mut ran)?;
+            }
+            ran.done = Some(job.sequence);
         }
-        written = true;
-        ran.done = Some(job.sequence);
-        queue.pop_front();
     }
 
     if ran.disk_full {
@@ -156,6 +161,24 @@ pub fn run_with<D: Disk>(
         sync(wal)?;
     }
     Ok(ran)
+}
+
+/// The number of jobs at the front of `queue` whose entries can share one write. With `O_DSYNC`,
+/// each write is a sync.
+fn joinable_jobs(queue: &VecDeque<DiskJob>) -> usize {
+    let continues = |(before, job): &(&DiskJob, &DiskJob)| {
+        let (Some(last), Some(first)) = (before.frames.last(), job.frames.first()) else { return false };
+        before.chore.is_none() && job.hard_state.is_none() && first.header().index == last.header().index + 1
+    };
+    1 + queue.iter().zip(queue.iter().skip(1)).take_while(continues).count()
+}
+
+fn append_frames<D: Disk>(wal: &mut Wal<D>, jobs: &[DiskJob]) -> Result<(), AppendError> {
+    match jobs {
+        [job] if job.frames.is_empty() => Ok(()),
+        [job] => wal.append(&job.frames),
+        _ => wal.append(&jobs.iter().flat_map(|job| &job.frames).cloned().collect::<Vec<Frame>>()),
+    }
 }
 
 /// Runs the queued deletions of trimmed log segments out of order, because the first job in the
@@ -289,12 +312,13 @@ fn saved_index(checkpoint: &Checkpoint, written: Result<(), CheckpointError>) ->
 mod tests {
     use std::sync::Arc;
 
-    use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
-    use graven_wal::sim::SimDisk;
+    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_wal::sim::{Fault, Op, SimDisk};
     use graven_wal::{Identity, LogBase, Options};
 
     use super::*;
     use crate::disk::restore::restore;
+    use crate::log_view::Mark;
 
     fn new_log(disk: &SimDisk) -> Wal<SimDisk> {
         let spec = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
@@ -432,6 +456,42 @@ mod tests {
             timestamp_ms: 0,
         };
         Frame::seal(spec, tail.chain, group.body().clone(), group.crc())
+    }
+
+    /// `count` jobs with one entry each, which continue the log.
+    fn single_entries(wal: &Wal<SimDisk>, count: u64) -> VecDeque<DiskJob> {
+        let mut tail = wal.tail();
+        let mut queue = VecDeque::new();
+        for sequence in 1..=count {
+            let frame = record_after(&tail);
+            tail = Mark::of(&frame).into();
+            queue.push_back(DiskJob { sequence, commit: Index(1), hard_state: None, frames: vec![frame], chore: None });
+        }
+        queue
+    }
+
+    #[test]
+    fn queued_entries_share_one_write() {
+        let disk = SimDisk::new(1);
+        let mut wal = new_log(&disk);
+        let mut queue = single_entries(&wal, 8);
+
+        disk.fail_nth(Op::Write, 2, Fault::Io);
+        let ran = run(&mut wal, &mut queue).expect("there is no second write");
+        assert_eq!((ran.done, wal.durable_index()), (Some(8), 9));
+    }
+
+    #[test]
+    fn a_full_disk_takes_the_queued_entries_that_fit() {
+        let disk = SimDisk::new(1);
+        let mut wal = new_log(&disk);
+        let mut queue = single_entries(&wal, 200);
+
+        disk.full(Some(disk.used_bytes()));
+        let ran = run(&mut wal, &mut queue).expect("a full disk is no failure");
+        let done = ran.done.expect("the active segment has room");
+        assert!(ran.disk_full);
+        assert_eq!((wal.durable_index(), queue.len() as u64), (done + 1, 200 - done));
     }
 
     /// A disk job can be blocked by a full disk if a follower accepted an append before it knew
