@@ -118,6 +118,15 @@ impl Core {
         }
     }
 
+    /// Reports that the disk begins the writes that were queued behind a completed sync. Their age
+    /// counts from now, so that two slow syncs in a row are not taken for a stalled disk.
+    ///
+    /// This call is optional, and suits a driver that syncs all queued writes together.
+    pub fn queued_writes_begin(&mut self, now: Tick) {
+        self.observe(now);
+        self.restart_disk_watch();
+    }
+
     /// Restarts the timers that detect a stalled disk.
     pub(crate) fn restart_disk_watch(&mut self) {
         for pending in &mut self.pending {

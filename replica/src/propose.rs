@@ -14,11 +14,14 @@ use crate::features::list::AppendChecks;
 use crate::hooks::ReplicaHooks;
 use crate::replica::Replica;
 
+/// The most entries that one input proposes, so that a crowd of transactions delays no heartbeat.
+const ENTRIES_AT_ONCE: u64 = 256;
+
 impl Replica {
-    /// Proposes entries for queued requests, if this node leads and its last disk write is
-    /// complete. Returns whether any entry was proposed.
+    /// Proposes entries for queued requests, if this node leads and the pipeline has room.
+    /// Returns whether any entry was proposed.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
-        self.proposals.pipeline.advance(now.tick, self.ctx.committed.min(self.ctx.disk.durable));
+        self.proposals.pipeline.advance(now.tick, self.ctx.committed);
         self.refuse_without_room(now);
         if self.ctx.leads()
             && self.ctx.no_room() == Some(Rejection::DiskFull)
@@ -39,17 +42,14 @@ impl Replica {
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
 
-        let first_bytes = self.propose_first(now, time_ms);
-
-        // Table commands share a disk write with the appends. Otherwise commands and appends would
-        // have to wait for each other's writes.
-        let mut command_bytes = first_bytes;
+        // Commands come before appends, which could otherwise keep the window full.
+        let mut proposed = self.propose_first(now, time_ms);
         if self.takes_commands() {
-            command_bytes += self.propose_commands(now, time_ms, |_| true);
+            proposed += self.propose_commands(now, time_ms, |_| true);
         }
 
-        let mut proposed = command_bytes;
-        while self.proposals.is_next_due(&self.ctx, proposed, proposed - command_bytes) {
+        let last_allowed = self.ctx.log.last().index + ENTRIES_AT_ONCE;
+        while self.ctx.log.last().index < last_allowed && self.proposals.is_next_due(&self.ctx, proposed) {
             proposed += match self.proposals.next_alone() {
                 Some(Proposal::Alone(request, entry)) => self.propose_alone(now, time_ms, request, entry),
                 _ => self.propose_one(now),

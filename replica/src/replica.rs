@@ -11,7 +11,7 @@ mod startup;
 use std::collections::VecDeque;
 
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
-use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Write};
+use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Tick, Write};
 use graven_snapshot::Checkpoint;
 
 use crate::append::proposals::ProposalQueue;
@@ -103,7 +103,7 @@ impl Replica {
 
     /// The latest time at which [`Replica::tick`] must be called.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<graven_raft::Tick> {
+    pub fn next_deadline(&self) -> Option<Tick> {
         let own = [
             self.proposals.deadline(),
             self.membership_change.deadline(),
@@ -169,9 +169,7 @@ impl Replica {
     /// Handles the completion of all disk jobs up to the reported one, and updates the free disk
     /// space.
     pub fn disk_done(&mut self, now: Now, report: DiskReport) {
-        if self.ctx.disk.completes_write(report.sequence) {
-            self.maybe_leave_slow_disk(now);
-        }
+        let write_began = self.ctx.core.oldest_unsynced().filter(|_| self.ctx.disk.completes_write(report.sequence));
 
         let ctx = &mut self.ctx;
         ctx.disk.is_full = report.room.is_full() || report.waits;
@@ -187,6 +185,11 @@ impl Replica {
                 }
                 After::Installed => self.on_installed(now, report.saved),
             }
+        }
+
+        if let Some(began) = write_began {
+            self.ctx.core.queued_writes_begin(now.tick);
+            self.maybe_leave_slow_disk(now, began);
         }
 
         let ctx = &mut self.ctx;
@@ -210,8 +213,8 @@ impl Replica {
         self.settle(now);
     }
 
-    fn maybe_leave_slow_disk(&mut self, now: Now) {
-        let Some(successor) = self.slow_leader.on_write(&self.ctx.core, now.tick) else { return };
+    fn maybe_leave_slow_disk(&mut self, now: Now, write_began: Tick) {
+        let Some(successor) = self.slow_leader.on_write(&self.ctx.core, write_began, now.tick) else { return };
         if !self.lacks_room(successor, now.tick) && self.ctx.core.transfer(now.tick, successor).is_ok() {
             self.journal.note_slow_disk(now.tick);
         }
@@ -301,16 +304,21 @@ impl Replica {
         self.ctx.effects.pop_front()
     }
 
-    /// Processes the Raft core's outputs and proposes waiting requests, until neither makes
-    /// progress. Then emits the answers that are ready.
+    /// Processes the Raft core's outputs and proposes waiting requests. Then emits the answers that
+    /// are ready.
     pub(crate) fn settle(&mut self, now: Now) {
+        // One batch of requests bounds the work of an input. Its commit is the next input.
+        let mut has_proposed = false;
         loop {
             self.drain_core(now);
             let inventory = Inventory::new(&self.reports, &self.tables);
             if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, inventory, now) {
                 self.begin_change(now, request, &members);
             }
-            if !self.propose_waiting(now) && !self.propose_own(now) {
+
+            if !has_proposed && self.propose_waiting(now) {
+                has_proposed = true;
+            } else if !self.propose_own(now) {
                 break;
             }
         }
@@ -421,6 +429,7 @@ impl Replica {
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
             self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
+            self.slow_leader = SlowLeader::default();
             self.sender.forget();
             self.stage_timer.forget();
             self.installs.forget_offers();
@@ -537,6 +546,7 @@ impl Replica {
         assert_eq!(id.index.0, header.index, "the core's log and the replica's differ");
 
         self.proposals.pipeline.on_proposal(now.tick, index, frame.encoded_len());
+        self.slow_leader.on_proposal(index, now.tick);
         self.stash.clear();
         self.stash.push_back(frame);
         Ok(index)

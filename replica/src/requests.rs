@@ -75,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// Proposes the queued appends, unless a disk write is still in flight. Call this method once
+    /// Proposes the queued appends, as far as the pipeline allows. Call this method once
     /// after a batch of appends, so that they share a log entry.
     pub fn flush(&mut self, now: Now) {
         self.settle(now);

@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -72,7 +72,7 @@ struct Scrubber {
     reader: LogReader,
     fetcher: Fetcher,
     log: Arc<ReplicatedLog>,
-    jobs: SyncSender<LogInput>,
+    jobs: Sender<LogInput>,
     /// Indexes of entries that readers found damaged.
     reported: mpsc::Receiver<Index>,
     log_health: watch::Sender<LogHealth>,
@@ -106,7 +106,7 @@ impl NotRepaired {
 /// Starts the scrubber's thread.
 pub(crate) fn start(
     context: &NodeContext,
-    jobs: SyncSender<LogInput>,
+    jobs: Sender<LogInput>,
     reported: mpsc::Receiver<Index>,
     log_health: watch::Sender<LogHealth>,
     stopped: watch::Receiver<bool>,

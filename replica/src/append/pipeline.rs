@@ -1,8 +1,8 @@
 //! The leader's pipeline: when the next log entry is proposed, and how many bytes may be in flight.
 //!
-//! An entry is *in flight* from its proposal until it is committed and durable on this node. The
-//! *commit time* is the average time in flight, measured on entries with few bytes ahead of them.
-//! It includes the round trip to a majority and the disk syncs. Two rules depend on it:
+//! An entry is *in flight* from its proposal until it is committed. The *commit time* is the
+//! average time in flight, measured on entries with few bytes ahead of them. It includes the round
+//! trip to the fastest majority, and its syncs. Two rules depend on it:
 //!
 //! 1. **Spacing.** While an entry is in flight, the next one follows after an eighth of the commit
 //!    time, and not before [`SPACING_MIN_US`]. Requests that arrive meanwhile share that entry,
@@ -62,11 +62,10 @@ impl Pipeline {
         self.next_entry_at = Some(now.after(spacing_us));
     }
 
-    /// Advances the time. The entries up to `durable_commit` are committed, and durable on this
-    /// node.
-    pub(crate) fn advance(&mut self, now: Tick, durable_commit: Index) {
+    /// Advances the time. The entries up to `commit` are committed.
+    pub(crate) fn advance(&mut self, now: Tick, commit: Index) {
         let mut newest = None;
-        while let Some(entry) = self.entries.front().copied().filter(|entry| entry.index <= durable_commit) {
+        while let Some(entry) = self.entries.front().copied().filter(|entry| entry.index <= commit) {
             self.entries.pop_front();
             self.bytes -= entry.bytes;
             newest = Some(entry);

@@ -1,9 +1,8 @@
 //! The leader's queue of appends and session requests.
 //!
-//! Appends that arrive while the leader's last write is in flight are queued, and form the next log
-//! entries when that write completes. So a single append on an idle disk is written immediately,
-//! and a thousand concurrent ones share a sync. [`super::pipeline`] spaces the entries, and limits
-//! the bytes in flight.
+//! A single append to an idle cluster is proposed immediately. Under load, [`super::pipeline`]
+//! spaces the entries and limits the bytes in flight, and appends that queue meanwhile share an
+//! entry. The leader does not wait for its own disk, because the followers can commit without it.
 
 use graven_frame::Group;
 use graven_raft::Tick;
@@ -47,8 +46,7 @@ impl Proposal {
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue {
     queue: FairQueue<Proposal>,
-    /// Queued commands for the replicated tables. They get log entries of their own, in the same
-    /// disk write as the appends.
+    /// Queued commands for the replicated tables. They get log entries of their own.
     pub(crate) commands: Queues,
     pub(crate) key_shares: KeyShares,
     pub(crate) pipeline: Pipeline,
@@ -93,30 +91,21 @@ impl ProposalQueue {
         self.pipeline.next_entry_at().filter(|_| self.len() > 0 && self.queue.bytes() < FRAME_BYTES)
     }
 
-    /// Whether the next queued request may join the current disk write. The write has `proposed`
-    /// bytes so far, of which `appended` are from appends.
-    pub(crate) fn is_next_due(&self, ctx: &Context, proposed: usize, appended: usize) -> bool {
-        // Limit a disk write to half of the window of bytes in flight, so that the other half can
-        // cross the network while the disk syncs.
-        let write_bytes = self.pipeline.window_bytes() / 2;
-        let fits = |bytes: usize| appended == 0 || proposed + bytes <= write_bytes;
-
-        self.queue.ahead().is_some_and(|next| fits(next.bytes)) && self.may_propose(ctx, proposed)
+    /// Whether a request is queued, and [may be proposed](ProposalQueue::may_propose).
+    pub(crate) fn is_next_due(&self, ctx: &Context, proposed: usize) -> bool {
+        self.queue.ahead().is_some() && self.may_propose(ctx, proposed)
     }
 
-    /// Whether leadership, disk and flow control allow another entry. `proposed` is the size of the
-    /// current disk write so far.
+    /// Whether leadership and flow control allow another entry. `proposed` is the size of the
+    /// entries that were proposed for the same input.
     pub(crate) fn may_propose(&self, ctx: &Context, proposed: usize) -> bool {
-        let is_writing = proposed == 0 && ctx.disk.is_writing();
-        let keeps_pace = !ctx.disk.is_backed_up() && ctx.core.free_disks_keep_up();
-
-        // Limit the size of all uncommitted entries (the tail). `pipeline` limits only this
-        // leader's entries, not those of earlier leaders. Before a very large append, the tail must
-        // be almost empty, so that both fit on the disk.
+        // The tail has all entries that are uncommitted or not synced here. Its limit bounds the
+        // memory and the disk jobs of a leader whose disk pauses. Before a very large append, the
+        // tail must be almost empty, so that both fit on the disk.
         let is_next_large = self.queue.ahead().is_some_and(|next| next.bytes > WINDOW_BYTES_MAX);
         let tail_max = if is_next_large { proposed + TAIL_BEFORE_LARGE_BYTES } else { WINDOW_BYTES_MAX };
 
-        ctx.leads() && !is_writing && keeps_pace && self.pipeline.has_room() && ctx.log.tail_bytes() < tail_max
+        ctx.leads() && ctx.core.free_disks_keep_up() && self.pipeline.has_room() && ctx.log.tail_bytes() < tail_max
     }
 
     /// Removes and returns the next queued request if it gets a log entry of its own.

@@ -8,7 +8,8 @@
 //! A leader proposes records while a quorum has space, and hands over leadership if its own disk is
 //! full ([`graven_raft::ClusterSpace`]).
 //!
-//! With [`JOBS_MAX`] jobs in flight, as when the disk hangs, no entries are accepted or proposed.
+//! With [`JOBS_MAX`] jobs in flight, as when the disk hangs, a follower accepts no entries. A
+//! leader has a job for each entry, and is bounded by the size of those entries instead.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,7 @@ use graven_wal::FreeSpace;
 use crate::disk::found::Kept;
 use crate::log_view::LogView;
 
-/// With this many disk jobs in flight, the node accepts no more log entries. The limit is twice the
+/// With this many disk jobs in flight, a follower accepts no more log entries. The limit is twice the
 /// number of append messages that a leader may have in flight. Disk jobs for votes may still be
 /// queued, at most one per election timeout.
 pub(crate) const JOBS_MAX: usize = 256;
@@ -159,7 +160,7 @@ impl DiskQueue {
         self.jobs.iter().any(|job| job.first.is_some())
     }
 
-    pub(crate) fn is_backed_up(&self) -> bool {
+    fn is_backed_up(&self) -> bool {
         self.jobs.len() >= JOBS_MAX
     }
 

@@ -1,20 +1,27 @@
 //! Transfers leadership if the leader's disk is much slower than the disks of a majority.
 //!
-//! A leader answers only after its own sync, and proposes one write at a time. So its disk sets the
-//! pace, even if the followers alone could commit much sooner. The leader compares each of its
-//! writes with the followers' acknowledgements of the same entries. The acknowledgements include
-//! the round trip, so the leadership does not move to distant nodes for a small gain, nor between
-//! equal disks.
+//! Appends do not wait for such a leader, but its readers do, and its disk limits bulk loads. The
+//! leader follows one entry at a time, and compares its own write with the followers'
+//! acknowledgements. The acknowledgements include the round trip, so the leadership does not move
+//! to distant nodes for a small gain, nor between equal disks.
 
-use graven_raft::{Core, Index, NodeId, Role, Tick, quorum};
+use graven_raft::{Core, Index, NodeId, Tick, quorum};
 
 #[derive(Debug, Default)]
 pub(crate) struct SlowLeader {
-    /// When a majority of followers acknowledged the write that this node is still syncing.
-    overtaken: Option<Tick>,
+    sample: Option<Sample>,
     /// The current run of mostly slow disk writes. It begins with a slow write, and ends when there
     /// are more than half as many fast writes as slow ones.
     streak: Option<Streak>,
+}
+
+/// The entry that is being timed. It is not durable on this node yet.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    index: Index,
+    proposed_at: Tick,
+    /// How long a majority without this node took to acknowledge the entry.
+    followers_us: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -25,36 +32,26 @@ struct Streak {
 }
 
 impl SlowLeader {
+    pub(crate) fn on_proposal(&mut self, index: Index, now: Tick) {
+        self.sample.get_or_insert(Sample { index, proposed_at: now, followers_us: None });
+    }
+
     /// Call this after the core has received an acknowledgement of entries.
     pub(crate) fn on_acknowledgement(&mut self, core: &Core, now: Tick) {
-        let last = core.last_id().index;
-        if self.overtaken.is_some() || core.durable_index() >= last {
-            return;
-        }
-
-        if quorum::agreed(core.membership(), |node| has_entry(core, node, last)) {
-            self.overtaken = Some(now);
+        if let Some(sample) = &mut self.sample
+            && sample.followers_us.is_none()
+            && quorum::agreed(core.membership(), |node| has_entry(core, node, sample.index))
+        {
+            sample.followers_us = Some(now.since(sample.proposed_at));
         }
     }
 
-    /// Call this when a disk write is durable, before the Raft core learns of it. Returns the
-    /// follower that should take over leadership, if any.
-    pub(crate) fn on_write(&mut self, core: &Core, now: Tick) -> Option<NodeId> {
-        let overtaken = self.overtaken.take();
-        if core.role() != Role::Leader {
-            self.streak = None;
-            return None;
-        }
+    /// Call this after the core has learnt of a durable write, which the disk `began` at that time.
+    /// Returns the follower that should take over leadership, if any.
+    pub(crate) fn on_write(&mut self, core: &Core, began: Tick, now: Tick) -> Option<NodeId> {
+        let sample = self.sample.take_if(|sample| sample.index <= core.durable_index())?;
 
-        // Skip this write if the followers acknowledged it while this node was still syncing the
-        // previous write. The previous write caused that lag, and was already judged for it.
-        if overtaken.is_none() && quorum::agreed(core.membership(), |node| has_entry(core, node, core.last_id().index))
-        {
-            return None;
-        }
-
-        let began = core.oldest_unsynced()?;
-        let is_slow = overtaken.is_some_and(|at| now.since(began) > 2 * at.since(began) + NOISE_US);
+        let is_slow = sample.followers_us.is_some_and(|followers_us| now.since(began) > 2 * followers_us + NOISE_US);
         if !is_slow {
             if let Some(streak) = &mut self.streak {
                 streak.fast += 1;

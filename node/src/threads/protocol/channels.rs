@@ -1,6 +1,6 @@
 //! The queues between the protocol thread and the rest of the node.
 
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
 use graven_net::peer::PeerEvent;
 use graven_replica::{Compare, Load, Replica};
@@ -20,7 +20,7 @@ pub(crate) struct Channels {
     pub(super) inputs: mpsc::Receiver<Input>,
     pub(super) peers: mpsc::Receiver<PeerEvent>,
     pub(super) reports: mpsc::Receiver<LogReport>,
-    pub(super) jobs: SyncSender<LogInput>,
+    pub(super) jobs: Sender<LogInput>,
     pub(super) loads: SyncSender<Load>,
     pub(super) fetches: mpsc::Sender<Wanted>,
     pub(super) snapshot_files: mpsc::Sender<SnapshotFileTask>,
@@ -37,7 +37,7 @@ pub(crate) struct OtherEnds {
     pub(crate) reports: mpsc::Sender<LogReport>,
     pub(crate) jobs: Receiver<LogInput>,
     /// A second sender to `jobs`, for the scrubber.
-    pub(crate) errands: SyncSender<LogInput>,
+    pub(crate) errands: Sender<LogInput>,
     pub(crate) loads: Receiver<Load>,
     pub(crate) fetches: mpsc::Receiver<Wanted>,
     pub(crate) snapshot_files: mpsc::Receiver<SnapshotFileTask>,
@@ -53,9 +53,10 @@ impl Channels {
     pub(crate) fn new(replica: &Replica) -> (Channels, OtherEnds) {
         let (inputs_end, inputs) = mpsc::channel(INPUTS_MAX);
         let (peers_end, peers) = mpsc::channel(PEER_EVENTS_MAX);
-        let (reports_end, reports) = mpsc::channel(JOBS_MAX);
+        let (reports_end, reports) = mpsc::channel(REPORTS_MAX);
 
-        let (jobs, jobs_end) = sync_channel(JOBS_MAX);
+        // The sender enforces `JOBS_MAX`. A bounded channel would allocate all slots in advance.
+        let (jobs, jobs_end) = channel();
         let (loads, loads_end) = sync_channel(LOADS_MAX);
         let (fetches, fetches_end) = mpsc::channel(FETCHES_MAX);
         let (snapshot_files, snapshot_files_end) = mpsc::channel(TASKS_MAX);
@@ -99,10 +100,12 @@ impl Channels {
 /// Capacity of the queue of events from peers. An event holds at most about 256 KiB of entries, so
 /// the queue holds at most 32 MiB.
 const PEER_EVENTS_MAX: usize = 128;
-/// Capacity of the log thread's job queue, large enough that the queue never fills. The replica
-/// stops accepting entries at 256 pending jobs, and then adds only writes of votes. These are too
-/// rare to fill the rest within half a minute, after which a hanging disk ends the process.
-const JOBS_MAX: usize = 1024;
+/// The most jobs that may wait for the log thread. A follower stops at 256, and a leader at 4 MiB
+/// of entries, which are at most 44,000. Later jobs, such as votes, are too rare to fill the rest
+/// within half a minute, after which a hanging disk ends the process.
+pub(super) const JOBS_MAX: u64 = 1 << 16;
+/// Capacity of the queue of the log thread's reports. That thread waits while it is full.
+const REPORTS_MAX: usize = 1024;
 /// Capacity of the queue of disk reads for lagging followers: enough for a few reads for each of at
 /// most six followers.
 const LOADS_MAX: usize = 64;

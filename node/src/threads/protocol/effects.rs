@@ -9,6 +9,7 @@ use graven_replica::membership::Members;
 use graven_replica::{Alarm, DiskJob, Effect, Load, Now, Rejection, Replica};
 use tracing::{error, info, warn};
 
+use super::channels::JOBS_MAX;
 use super::{Closing, Protocol};
 use crate::errors::Fatal;
 use crate::threads::log::LogInput;
@@ -115,13 +116,15 @@ impl Protocol {
     /// Queues a job for the log thread. Never blocks, because heartbeats must continue while the
     /// disk hangs.
     fn hand_to_disk(&mut self, job: DiskJob) {
+        if job.sequence > self.last_job_done + JOBS_MAX {
+            let _ = self.channels.fatal.try_send(Fatal::Alarm(Alarm::DiskStalled));
+        }
+
         let handed = Instant::now();
         self.replica.note_handed(&job, self.tick_of(handed));
         // A closed channel means that the log thread has failed; the log thread's error report will
         // follow.
-        if let Err(TrySendError::Full(_)) = self.channels.jobs.try_send(LogInput::Job(job, handed)) {
-            let _ = self.channels.fatal.try_send(Fatal::Alarm(Alarm::DiskStalled));
-        }
+        let _ = self.channels.jobs.send(LogInput::Job(job, handed));
     }
 
     /// Queues a disk read for a lagging follower, without blocking. If the queue is full, the read

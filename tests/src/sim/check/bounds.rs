@@ -12,7 +12,8 @@
 //! | leadership transfers | one |
 //! | offers of a checkpoint | one for each follower |
 //! | snapshot commands, fetched files | one per entry above the readable index; [`SNAPSHOTS_MAX`] |
-//! | disk jobs, held messages | [`JOBS_MAX`], [`HELD_MAX`] |
+//! | disk jobs | [`JOBS_MAX`], and one for each entry above the readable index |
+//! | held messages | [`HELD_MAX`] |
 //! | requests | [`REQUESTS_MAX`], the budget of the driver |
 //! | effects, answers | none after they were polled |
 //! | frames of the input | the last proposed one |
@@ -80,7 +81,7 @@ pub fn check(node: u64, held: &Footprint, standing: &Standing, followers: impl I
         ("wishes to hand over", held.transfers, 1),
         ("offers of a checkpoint", held.offers, standing.peers),
         ("words about snapshots", held.names, above_readable + SNAPSHOTS_MAX),
-        ("disk jobs", held.jobs, JOBS_MAX),
+        ("disk jobs", held.jobs, JOBS_MAX + above_readable),
         ("held messages", held.held, HELD_MAX),
         ("requests", held.intake + held.waiting, REQUESTS_MAX),
         ("things not fetched", held.undrained, 0),
@@ -127,7 +128,7 @@ mod tests {
         holds(Footprint { loads: 33, ..within }).expect_err("loads");
         holds(Footprint { transfers: 2, ..within }).expect_err("transfers");
         holds(Footprint { offers: 3, ..within }).expect_err("offers");
-        holds(Footprint { jobs: JOBS_MAX + 1, ..within }).expect_err("jobs");
+        holds(Footprint { jobs: JOBS_MAX + 4, ..within }).expect_err("jobs");
         holds(Footprint { held: HELD_MAX + 1, ..within }).expect_err("held messages");
         holds(Footprint { intake: REQUESTS_MAX, waiting: 1, ..within }).expect_err("requests");
         holds(Footprint { undrained: 1, ..within }).expect_err("effects");
