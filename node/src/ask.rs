@@ -150,10 +150,19 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
 /// # Errors
 /// No leader confirmed the read, this node lags too far behind, or it is stopping.
 pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<LogOffset, Failure>> {
+    catch_up(log, Replica::read_index)
+}
+
+/// Waits until this node has everything acknowledged before the call in memory. Unlike
+/// [`read_index`], it does not wait for the disk, so readers may not see all of that yet.
+pub(crate) async fn confirm_commits(log: &ReplicatedLog) -> Result<(), Failure> {
+    catch_up(log, Replica::confirm_commits).await.map(drop)
+}
+
+fn catch_up(log: &ReplicatedLog, read: fn(&mut Replica, Now, RequestId)) -> BoxFuture<'_, Result<LogOffset, Failure>> {
     Box::pin(async move {
         let reached = async {
-            // The replica replies when this node has applied everything below the read index.
-            let answer = match ask(log, |replica, now, request| replica.read_index(now, request)).await {
+            let answer = match ask(log, read).await {
                 Err(Refused::Rejected(Rejection::ReadFailed | Rejection::NotLeader { leader: None }))
                     if log.exclusion().is_some() =>
                 {

@@ -280,6 +280,12 @@ impl NodeHandle {
         Box::pin(locks::under_lock(&self.context.log, fence))
     }
 
+    /// Whether this node leads, as confirmed by a majority.
+    pub fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        let leads = || self.view().borrow().role == graven_raft::Role::Leader;
+        Box::pin(async move { leads() && ask::confirm_commits(&self.context.log).await.is_ok() })
+    }
+
     /// Fails if this node has already discarded some key changes made after revision `after`.
     pub fn check_remembered(&self, after: u64) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(keys::check_remembered(&self.context.log, after))

@@ -619,7 +619,7 @@ impl Replica {
             self.checkpoints.maybe_release(&mut self.ctx, &mut self.pins, first_offset, state_needs, now.tick);
         }
 
-        self.ctx.replies.readable(at.index, at.next_offset);
+        self.ctx.replies.readable(at.index, at.next_offset, self.ctx.committed);
     }
 
     fn make_offers(&mut self, now: Now) {

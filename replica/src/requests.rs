@@ -10,6 +10,7 @@ use graven_protocol::record_meta::check_large_meta;
 use graven_raft::{Index, NodeId};
 
 use crate::append::idempotency_keys::has_key;
+use crate::append::pending_replies::ReadWait;
 use crate::append::placed::Placed;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{Verdict, encode_fence};
@@ -102,13 +103,24 @@ impl Replica {
     /// Requests a linearizable read. The answer contains an offset that is higher than the offsets
     /// of all appends acknowledged before this call.
     pub fn read_index(&mut self, now: Now, request: RequestId) {
+        self.read(now, request, ReadWait::Readable);
+    }
+
+    /// Like [`Replica::read_index`], without waiting for this node's disk. At the answer, the node
+    /// has all acknowledged entries in memory, but the answer's offset and the visible tables may
+    /// lag behind them.
+    pub fn confirm_commits(&mut self, now: Now, request: RequestId) {
+        self.read(now, request, ReadWait::Committed);
+    }
+
+    fn read(&mut self, now: Now, request: RequestId, wait: ReadWait) {
         if self.ctx.cold_copy.is_some() {
             return self.ctx.answer(request, Err(Rejection::ReadFailed));
         }
 
         let round = self.ctx.next_round();
         match self.ctx.core.read(now.tick, round) {
-            Ok(()) => self.ctx.replies.read(round, request),
+            Ok(()) => self.ctx.replies.read(round, request, wait),
             Err(_) => self.ctx.answer(request, Err(Rejection::ReadFailed)),
         }
         self.settle(now);

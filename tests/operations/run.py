@@ -14,12 +14,13 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "model"))
 
 import crowds
 import findings
+import paused_disk
 import reserves
 import soak
 
 from nodes import Cluster, Skipped, shell
 
-SHORT = (reserves.connections, reserves.unread_responses)
+SHORT = (reserves.connections, reserves.unread_responses, paused_disk.paused_leader)
 LONG = (
     reserves.lagging_node,
     reserves.lock_waiters,

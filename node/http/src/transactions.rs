@@ -52,7 +52,7 @@ pub(crate) async fn answer(
 async fn place(by: &Admitted, input: TransactionInput) -> Result<PlacedTransaction, Failure> {
     let names = input.names()?;
     if names.values().any(|placement| *placement == Placement::ByKey) {
-        by.catch_up().await?;
+        by.catch_up_on_routing(Some(names.keys().cloned().collect())).await?;
     }
 
     let mut partitions = BTreeMap::new();

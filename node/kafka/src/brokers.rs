@@ -230,7 +230,8 @@ pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
         loop {
             sleep(CHECK_EVERY).await;
             if Arc::strong_count(&brokers.connections) > 1 || brokers.is_unfit() {
-                let is_unfit = node.check_up_to_date().await.is_err();
+                // A leader accepts appends even while its readers wait for the disk.
+                let is_unfit = node.check_up_to_date().await.is_err() && !node.confirm_leadership().await;
                 brokers.is_unfit.send_if_modified(|was| std::mem::replace(was, is_unfit) != is_unfit);
             }
         }

@@ -35,6 +35,13 @@ impl<'a> Asked<'a> {
         let name = if from.version >= 10 { from.nullable_string()? } else { Some(from.string()?) };
         Ok(name.filter(|_| id == TopicId::NONE).map_or(Asked::Id(id), Asked::Name))
     }
+
+    fn name(&self) -> Option<String> {
+        match self {
+            Asked::Name(name) => Some((*name).to_owned()),
+            Asked::Id(_) => None,
+        }
+    }
 }
 
 /// One topic in a metadata response: either the topic's stream, or the requested name or id with an
@@ -52,7 +59,8 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     let cluster = session.port.brokers.cluster(node).await;
     if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
         // Best effort: if this node cannot catch up, it answers with the topics that it knows.
-        let _ = lookup.catch_up().await;
+        let names = asked.as_ref().and_then(|asked| asked.iter().map(Asked::name).collect());
+        lookup.catch_up_on_routing(names).await;
     }
     let topics = match asked {
         Some(asked) => find_all(session, &mut lookup, asked, may_create).await,

@@ -146,6 +146,14 @@ impl Lookup<'_> {
         Some(Partition { topic: Arc::clone(topic), stream: Arc::clone(stream) })
     }
 
+    /// Catches up on the ids and partitions of `topics`, or of all topics for `None`. The request
+    /// must read nothing else, because later lookups do not catch up again.
+    pub(crate) async fn catch_up_on_routing(&mut self, topics: Option<Vec<String>>) {
+        if self.caught_up.is_none() {
+            self.caught_up = Some(self.service.catch_up_on_routing(topics).await.map_err(Error::of_read));
+        }
+    }
+
     pub(crate) async fn catch_up(&mut self) -> Result<(), Error> {
         if self.caught_up.is_none() {
             self.repeated = None;

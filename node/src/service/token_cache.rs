@@ -2,8 +2,8 @@
 //!
 //! The replicated state holds a digest of each token. Each node caches the digests for one second,
 //! so a revocation takes effect everywhere within that time. The cache is refreshed by a
-//! linearizable read. An unknown token triggers an early refresh, because the token may have just
-//! been created.
+//! linearizable read that does not wait for this node's disk. An unknown token triggers an early
+//! refresh, because the token may have just been created.
 //!
 //! A node without a leader may have missed a revocation. After [`LEADERLESS_MAX`] it refuses data
 //! requests that use a token. Status and metrics stay available, because operators need them during
@@ -20,7 +20,7 @@ use graven_replica::Replica;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::ask::{look, read_index};
+use crate::ask::{confirm_commits, look};
 use crate::handle::NodeHandle;
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
@@ -128,10 +128,11 @@ impl TokenCache {
             }
 
             let began = Instant::now();
-            let is_confirmed = read_index(&node.context.log).await.is_ok();
+            let is_confirmed = confirm_commits(&node.context.log).await.is_ok();
             let all = |replica: &Replica| -> HashMap<Digest, Caller> {
-                let tokens = replica.tokens().iter();
+                let tokens = replica.committed_tokens();
                 tokens
+                    .iter()
                     .map(|(name, token)| {
                         (token.digest, Caller { scope: token.scope.clone(), ..Caller::new(name, token.role) })
                     })

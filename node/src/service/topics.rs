@@ -20,9 +20,9 @@ use super::rights::{check_stream_id, streams_of};
 use super::space::check_compaction_lag;
 use super::streams::check;
 use super::streams::feed::{first_offset, follow};
-use crate::ask::{look, read_index, submit};
-use crate::context::NodeContext;
+use crate::ask::{confirm_commits, look, read_index, submit};
 use crate::context::stream_followers::Following;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
@@ -76,7 +76,7 @@ impl Execute for FindPartitions {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
         caller.check_stream(&self.topic, Access::Read)?;
-        read_index(&context.log).await?;
+        catch_up_on_routing(&context.log, Some(vec![self.topic.clone()])).await?;
 
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
@@ -87,6 +87,22 @@ impl Execute for FindPartitions {
         };
         Ok(look(&context.log, find).await?)
     }
+}
+
+/// Waits until this node shows the current ids and partitions of `topics`, or of all topics for
+/// `None`. Waits for the disk only if one of them is missing, or is changed by an unsynced entry.
+async fn catch_up_on_routing(log: &ReplicatedLog, topics: Option<Vec<String>>) -> Result<(), Failure> {
+    confirm_commits(log).await?;
+
+    let topics = topics.filter(|names| names.len() <= PAGE_STREAMS);
+    let is_settled = move |replica: &Replica| match topics {
+        Some(names) => names.iter().all(|name| replica.streams().is_routing_settled(name)),
+        None => replica.streams().is_all_routing_settled(),
+    };
+    if !look(log, is_settled).await? {
+        read_index(log).await?;
+    }
+    Ok(())
 }
 
 /// Checks the caller's right to a topic's partitions. A right to the name `T` also covers the
@@ -109,6 +125,12 @@ impl Admitted {
     /// Waits until this node has everything that was acknowledged before the call.
     pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move { self.read_here(|| read_index(&self.node.context.log)).await.map(drop) })
+    }
+
+    /// Like [`Admitted::catch_up`], but only for the ids and partitions of `topics`, or of all
+    /// topics for `None`. Appends use this, because it usually does not wait for the disk.
+    pub fn catch_up_on_routing(&self, topics: Option<Vec<String>>) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { self.read_here(|| catch_up_on_routing(&self.node.context.log, topics.clone())).await })
     }
 
     /// The digest of the records that were last stored under an idempotency key. Linearizable.

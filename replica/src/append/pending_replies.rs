@@ -18,6 +18,15 @@ use crate::offsets::LogOffset;
 
 pub(crate) type Ready = (RequestId, Result<Answer, Rejection>);
 
+/// What a linearizable read waits for once it has its read index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadWait {
+    /// The entries up to that index are committed and in this node's memory.
+    Committed,
+    /// They are also synced here, and visible to readers.
+    Readable,
+}
+
 /// Replies that wait for a commit or for a heartbeat round that confirms the leader.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplies {
@@ -33,10 +42,9 @@ pub(crate) struct PendingReplies {
     /// draining it is deterministic.
     rounds: BTreeMap<u64, Vec<(Index, Ready)>>,
     /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
-    reads: HashMap<u64, RequestId>,
-    /// Linearizable reads for which leadership is confirmed. Each waits until its read index is
-    /// readable on this node.
-    reads_at: VecDeque<(Index, RequestId)>,
+    reads: HashMap<u64, (RequestId, ReadWait)>,
+    /// Linearizable reads for which leadership is confirmed. Each waits for its read index.
+    reads_at: VecDeque<(Index, RequestId, ReadWait)>,
 }
 
 impl PendingReplies {
@@ -56,8 +64,8 @@ impl PendingReplies {
 
     /// Registers a linearizable read that waits for heartbeat round `id` to determine its read
     /// index.
-    pub(crate) fn read(&mut self, id: u64, request: RequestId) {
-        self.reads.insert(id, request);
+    pub(crate) fn read(&mut self, id: u64, request: RequestId, wait: ReadWait) {
+        self.reads.insert(id, (request, wait));
     }
 
     pub(crate) fn refuse(&mut self, requests: impl Iterator<Item = RequestId>, rejection: &Rejection) {
@@ -89,8 +97,8 @@ impl PendingReplies {
                 self.held.push_back((at, ready));
             }
         }
-        if let Some(request) = self.reads.remove(&id) {
-            self.reads_at.push_back((index, request));
+        if let Some((request, wait)) = self.reads.remove(&id) {
+            self.reads_at.push_back((index, request, wait));
         }
     }
 
@@ -99,17 +107,17 @@ impl PendingReplies {
         for (_, (request, _)) in self.rounds.remove(&id).into_iter().flatten() {
             self.ready.push((request, Err(Rejection::LostLeadership { leader: None })));
         }
-        if let Some(request) = self.reads.remove(&id) {
+        if let Some((request, _)) = self.reads.remove(&id) {
             self.ready.push((request, Err(Rejection::ReadFailed)));
         }
     }
 
-    /// Answers the linearizable reads whose read index is at most `index`, which this node can now
-    /// serve.
-    pub(crate) fn readable(&mut self, index: Index, next_offset: LogOffset) {
+    /// Answers the linearizable reads that need not wait any longer. The log is readable up to the
+    /// entry `index`, which ends at `next_offset`.
+    pub(crate) fn readable(&mut self, index: Index, next_offset: LogOffset, committed: Index) {
         let ready = &mut self.ready;
-        self.reads_at.retain(|(at, request)| {
-            let is_ready = *at <= index;
+        self.reads_at.retain(|(at, request, wait)| {
+            let is_ready = *at <= index || (*wait == ReadWait::Committed && *at <= committed);
             if is_ready {
                 ready.push((*request, Ok(Answer::ReadIndex { next_offset })));
             }

@@ -15,6 +15,7 @@
 mod append;
 mod hidden;
 mod outage;
+mod routing;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::{Bound, Range};

@@ -3,13 +3,24 @@
 use graven_frame::Kind;
 use graven_protocol::ErrorCode;
 
-use super::table::{TOKENS_MAX, Token, TokenCommand};
+use super::table::{TOKENS_MAX, Token, TokenCommand, Tokens};
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::names::is_name;
 use crate::replica::Replica;
+use crate::tables::table::Table;
 
 impl Replica {
+    /// The access tokens as of the last committed entry, even if this node has not synced it yet.
+    #[must_use]
+    pub fn committed_tokens(&self) -> Tokens {
+        let mut tokens = self.tables.tokens.visible().clone();
+        for command in self.tables.tokens.pending_up_to(self.ctx.committed) {
+            tokens.apply(command);
+        }
+        tokens
+    }
+
     /// Requests to add an access token. The request is answered when the change is committed.
     pub fn add_token(&mut self, now: Now, request: RequestId, name: String, token: Token) {
         let tokens = self.tables.tokens.latest();

@@ -1,0 +1,26 @@
+//! Whether appends can be routed by the visible streams, while later entries wait for the disk.
+
+use super::{Stream, Streams};
+
+impl Streams {
+    /// Whether readers see the topic `name`, and no later entry drops it or adds partitions.
+    #[must_use]
+    pub fn is_routing_settled(&self, name: &str) -> bool {
+        self.named(name).zip(self.latest_named(name)).is_some_and(|(visible, latest)| routes_alike(visible, latest))
+    }
+
+    /// Whether no entry that readers cannot see yet creates, drops or grows any topic.
+    #[must_use]
+    pub fn is_all_routing_settled(&self) -> bool {
+        self.pending.iter().all(|change| match (self.visible.by_id.get(&change.id), &change.row) {
+            (Some(visible), Some(row)) => routes_alike(visible, row),
+            _ => false,
+        })
+    }
+}
+
+fn routes_alike(before: &Stream, after: &Stream) -> bool {
+    before.info.id == after.info.id
+        && before.info.is_dropped == after.info.is_dropped
+        && before.partitions() == after.partitions()
+}
