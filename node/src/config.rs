@@ -160,6 +160,9 @@ pub struct Limits {
     /// Number of threads that the HTTP port and the Kafka port each use, from 1 to 256. The default
     /// depends on the number of processors.
     pub port_threads: usize,
+    /// The most threads that encrypt and send entries to followers, from 0 to 64. With 0, the
+    /// protocol thread does that. The default depends on the number of processors.
+    pub sender_threads: usize,
     /// The longest timeout that a Kafka producer may set for its transactions. The default is 1h.
     pub transaction_timeout: Duration,
     /// Whether clients may append. If not, only the embedding program's own records reach its state
@@ -313,6 +316,7 @@ impl NodeConfig {
                 queue_bytes: clamp_usize(raw.limits.queue_bytes.0),
                 connections: raw.limits.connections,
                 port_threads: raw.limits.port_threads.unwrap_or_else(crate::threads::port::default_threads),
+                sender_threads: raw.limits.sender_threads.unwrap_or_else(crate::threads::default_sender_threads),
                 transaction_timeout: raw.limits.transaction_timeout.0,
                 direct_appends: raw.limits.direct_appends,
             },
@@ -394,6 +398,7 @@ impl NodeConfig {
         }
         range("limits.connections", self.limits.connections as u64, 1, 65_536, plain)?;
         range("limits.port_threads", self.limits.port_threads as u64, 1, 256, plain)?;
+        range("limits.sender_threads", self.limits.sender_threads as u64, 0, 64, plain)?;
         let timeout = self.limits.transaction_timeout.as_secs();
         range("limits.transaction_timeout", timeout, 1, 7 * 86_400, |s| format!("{s}s"))?;
 
@@ -622,6 +627,7 @@ struct RawLimits {
     queue_bytes: Size,
     connections: usize,
     port_threads: Option<usize>,
+    sender_threads: Option<usize>,
     transaction_timeout: Age,
     direct_appends: bool,
 }
@@ -633,6 +639,7 @@ impl Default for RawLimits {
             queue_bytes: Size(64 << 20),
             connections: 2048,
             port_threads: None,
+            sender_threads: None,
             // One hour is the default transaction timeout of Apache Flink.
             transaction_timeout: Age(Duration::from_secs(3600)),
             direct_appends: true,

@@ -52,7 +52,10 @@ def passes(programs: Path, name: str) -> bool:
         try:
             with ExitStack() as processes:
                 network = Network(programs / "links", processes)
-                SCENARIOS[name](Cluster(programs / "graven", Path(home), network, "10s" if IS_LONG else "60s"))
+                cluster = Cluster(programs / "graven", Path(home), network, "10s" if IS_LONG else "60s")
+                # The threads of a server with many processors.
+                cluster.settings += ["limits.sender_threads=4", "limits.port_threads=3"]
+                SCENARIOS[name](cluster)
         except Exception:
             logs = "".join(f"--- {log.name}\n{log.read_text()[-1500:]}" for log in sorted(Path(home).glob("*.log")))
             print(f"{name} FAILED\n{traceback.format_exc()}{logs}", flush=True)

@@ -33,6 +33,7 @@ class Cluster:
         self.timeout = timeout
         # The words before the command that starts a node.
         self.launcher: list[Word] = []
+        self.settings = ["wal.segment_bytes=8M"]
         self.client = network.add_host()
         self.hosts: dict[str, Host] = {}
         self.running: dict[str, subprocess.Popen[str]] = {}
@@ -40,7 +41,8 @@ class Cluster:
     def create(self, count: int, *options: str) -> None:
         self.hosts = {f"n{number}": self.network.add_host() for number in range(1, count + 1)}
         nodes = [f"--node={name}={self.address(name)}" for name in self.hosts]
-        self.client.run(self.program, "init", "--dir", self.home, "--set=wal.segment_bytes=8M", *nodes, *options)
+        settings = [f"--set={setting}" for setting in self.settings]
+        self.client.run(self.program, "init", "--dir", self.home, *settings, *nodes, *options)
 
     def create_newcomer(self, name: str) -> None:
         self.hosts[name] = self.network.add_host()

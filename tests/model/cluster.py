@@ -70,6 +70,8 @@ class Cluster:
         self.kill(*NODES)
         shutil.rmtree(self.dir, ignore_errors=True)
         settings = [f"wal.segment_bytes={self.segment_bytes}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
+        # The threads of a server with many processors.
+        settings += ["limits.sender_threads=4", "limits.port_threads=3"]
         settings += self.archiving
         if self.retention_bytes:
             settings.append(f"retention.bytes={self.retention_bytes}")

@@ -17,6 +17,7 @@ use super::{
     links::PeerLinks,
     refusals::{Refusal, RefusalLog, RefusedBy},
     roster::Roster,
+    senders::Senders,
     stats::Counter,
     unknown_members::UnknownMembers,
 };
@@ -97,6 +98,7 @@ pub(super) struct PeerContext {
     /// Number of incoming handshakes that were dropped or aborted because of overload.
     pub(super) turned_away: Counter,
     pub(super) runtime: Handle,
+    pub(super) senders: Senders,
 }
 
 impl PeerContext {

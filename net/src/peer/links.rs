@@ -2,11 +2,12 @@
 //! addresses and counters.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use graven_raft::NodeId;
 use quinn::Connection;
 use tokio::{
+    runtime::Handle,
     sync::{Notify, watch},
     task::JoinHandle,
 };
@@ -29,6 +30,7 @@ pub(super) struct PeerLinks {
     pub(super) counters: Counters,
     /// Notified when the append connection is replaced after a certificate renewal.
     pub(super) renewed: watch::Sender<()>,
+    sender: Option<Arc<Handle>>,
     lanes: Mutex<Lanes>,
     /// The peer's socket address in the most recent dial attempt.
     dialled: Mutex<Option<SocketAddr>>,
@@ -96,13 +98,14 @@ impl Lanes {
 }
 
 impl PeerLinks {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(super) fn new(node: NodeId, sender: Option<Arc<Handle>>) -> Self {
         Self {
             node,
             control: ControlQueue::default(),
             append: AppendQueue::default(),
             counters: Counters::default(),
             renewed: watch::Sender::default(),
+            sender,
             lanes: Mutex::default(),
             dialled: Mutex::default(),
             other_address: Mutex::default(),
@@ -110,6 +113,11 @@ impl PeerLinks {
             redial_append: Notify::new(),
             tasks: Mutex::default(),
         }
+    }
+
+    /// The thread that sends on `lane`; `None` if the plane's runtime does.
+    pub(super) fn sender(&self, lane: Lane) -> Option<&Handle> {
+        self.sender.as_deref().filter(|_| lane == Lane::Append)
     }
 
     pub(super) fn set_tasks(&self, tasks: Vec<JoinHandle<()>>) {

@@ -18,12 +18,12 @@
 //!   message.
 //!
 //! The bytes are described in `PROTOCOL.md`. The plane runs on the tokio runtime that started it;
-//! one thread is enough.
+//! one thread is enough. [`PeerPlane::start_with_senders`] moves the sending of appends elsewhere.
 //!
 //! | file | content |
 //! |---|---|
 //! | `incoming`, `accepted` | accepting connections and reading from them |
-//! | `outgoing`, `links`, `queue`, `write` | dialling peers and sending to them |
+//! | `outgoing`, `links`, `queue`, `write`, `senders` | dialling peers and sending to them |
 //! | `hello`, `refusals` | the first exchange on a connection, and the reasons to refuse it |
 //! | `roster`, `unknown_members` | which nodes may connect |
 //! | `incarnations` | detecting copied or replaced data directories |
@@ -47,6 +47,7 @@ mod outgoing;
 mod queue;
 mod refusals;
 mod roster;
+mod senders;
 mod stats;
 mod unknown_members;
 mod write;
@@ -73,6 +74,7 @@ use links::{AddressSource, OtherAddress};
 use refusals::RefusalLog;
 pub use refusals::{Refusal, RefusedBy};
 pub use roster::{Roster, RosterEntry};
+use senders::Senders;
 use stats::Counter;
 pub use stats::{LaneStats, LinkStats, PeerStats};
 use tokio::runtime::Handle;
@@ -109,6 +111,21 @@ impl PeerPlane {
         tls: TlsIdentity,
         roster: Roster,
         events: mpsc::Sender<PeerEvent>,
+    ) -> Result<Self, StartError> {
+        PeerPlane::start_with_senders(config, tls, roster, events, 0).await
+    }
+
+    /// Like [`PeerPlane::start`], but encrypts and sends appends on threads of the plane's own: one
+    /// for each peer, and at most `sender_threads`. They end with the plane.
+    ///
+    /// # Errors
+    /// As [`PeerPlane::start`].
+    pub async fn start_with_senders(
+        config: PeerConfig,
+        tls: TlsIdentity,
+        roster: Roster,
+        events: mpsc::Sender<PeerEvent>,
+        sender_threads: usize,
     ) -> Result<Self, StartError> {
         // Subscribe to certificate renewals before reading the current certificate, so that no
         // renewal is missed.
@@ -157,6 +174,7 @@ impl PeerPlane {
             final_refusal: FinalRefusal::default(),
             turned_away: Counter::default(),
             runtime: Handle::current(),
+            senders: Senders::new(sender_threads),
         });
 
         let tasks = vec![

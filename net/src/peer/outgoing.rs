@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use graven_raft::NodeId;
 use quinn::{Connection, ConnectionError, WriteError};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -65,7 +66,7 @@ fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
     let new: Vec<NodeId> = roster.members.keys().filter(is_new).copied().collect();
     context.roster.send_replace(Arc::new(roster));
     for node in new {
-        let peer = Arc::new(PeerLinks::new(node));
+        let peer = Arc::new(PeerLinks::new(node, context.senders.assign()));
         let keep_up = |lane| context.runtime.spawn(boxed(keep_lane_up(Arc::downgrade(context), peer.clone(), lane)));
         peer.set_tasks(vec![keep_up(Lane::Control), keep_up(Lane::Append)]);
         peers.insert(node, peer);
@@ -214,7 +215,7 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, mut dia
 /// that replaces it. If the connection is lost, returns the reason as the error.
 async fn send_on(
     context: &PeerContext,
-    peer: &PeerLinks,
+    peer: &Arc<PeerLinks>,
     lane: Lane,
     dialled: &Dialled,
     entry: &RosterEntry,
@@ -404,10 +405,12 @@ async fn dial(
     let crypto = crypto.map_err(|cause| DialError::Config(cause.to_string()))?;
     let mut config = quinn::ClientConfig::new(crypto);
     config.transport_config(transport);
-    let connecting = context
-        .endpoint
-        .connect_with(config, address, &server_name(&entry.name))
-        .map_err(|cause| DialError::Config(cause.to_string()))?;
+    let connecting = {
+        // quinn spawns the connection's driver, which encrypts and sends, on the current runtime.
+        let _entered = peer.sender(lane).map(Handle::enter);
+        context.endpoint.connect_with(config, address, &server_name(&entry.name))
+    };
+    let connecting = connecting.map_err(|cause| DialError::Config(cause.to_string()))?;
 
     let shake_hands = async {
         let connection = match timeout(DIAL_TIMEOUT, connecting).await? {

@@ -1,10 +1,12 @@
 //! Writes queued messages to one of the two connections (*lanes*) to a peer: control or append.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, SendStream, VarInt, WriteError};
 use tokio::sync::oneshot;
+use tokio::task::{JoinError, JoinSet};
 
 use super::hello::Lane;
 use super::links::PeerLinks;
@@ -14,8 +16,8 @@ use crate::chunk_writer::ChunkBuffer;
 /// Writes queued messages to `connection` until that fails, or until `successor` yields a
 /// replacement connection. Returns the replacement. Messages that are not written yet stay in the
 /// queue for it.
-pub(super) async fn write<S>(
-    peer: &PeerLinks,
+pub(super) async fn write<S: Send + 'static>(
+    peer: &Arc<PeerLinks>,
     lane: Lane,
     connection: &Connection,
     successor: oneshot::Receiver<S>,
@@ -26,10 +28,18 @@ pub(super) async fn write<S>(
             Err(_) => std::future::pending().await,
         }
     };
-    match lane {
-        Lane::Control => write_control(peer, connection, successor).await,
-        Lane::Append => write_appends(peer, connection, successor).await,
+    if lane == Lane::Control {
+        return write_control(peer, connection, successor).await;
     }
+    let Some(sender) = peer.sender(lane) else { return write_appends(peer, connection, successor).await };
+
+    // The writer runs beside the connection's driver, which holds the connection's lock while it
+    // encrypts. Dropping the set cancels the writer.
+    let peer = Arc::clone(peer);
+    let connection = connection.clone();
+    let mut writer = JoinSet::new();
+    writer.spawn_on(async move { write_appends(&peer, &connection, successor).await }, sender);
+    writer.join_next().await.expect("the set has a task")?
 }
 
 async fn write_control<S>(
@@ -144,6 +154,8 @@ pub(super) enum LaneError {
     Stalled,
     #[error("the last appends before a new connection were not delivered")]
     Undelivered,
+    #[error("the task that sends appends has ended: {0}")]
+    Ended(#[from] JoinError),
 }
 
 impl From<ConnectionError> for LaneError {

@@ -3,6 +3,7 @@
 //! | thread | work |
 //! |---|---|
 //! | protocol | the replica and the peers' endpoint ([`self::protocol`]) |
+//! | send | encrypts and sends entries to followers ([`graven_net::peer`]) |
 //! | tables | checkpoints and reports, from copies of the tables (`protocol::background`) |
 //! | log | writes and syncs ([`self::log`]) |
 //! | load | reads old entries for followers ([`self::load`]) |
@@ -41,6 +42,17 @@ const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How often a thread that pauses after a panic checks whether the node is stopping.
 const STOP_CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// The default of `limits.sender_threads` on this machine.
+pub(crate) fn default_sender_threads() -> usize {
+    sender_threads_for(std::thread::available_parallelism().map_or(1, usize::from))
+}
+
+/// On two processors, further threads would only add switches. Eight cover six voters and some
+/// learners.
+fn sender_threads_for(processors: usize) -> usize {
+    if processors > 2 { (processors - 1).min(8) } else { 0 }
+}
 
 /// Starts a thread. The caller's [`Supervisor`], if it has one, learns of the thread's panic.
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, StartError> {
@@ -82,6 +94,11 @@ mod tests {
 
     use super::*;
     use crate::errors::Fatal;
+
+    #[test]
+    fn only_machines_with_more_than_two_processors_have_sender_threads() {
+        assert_eq!([1, 2, 3, 4, 64].map(sender_threads_for), [0, 0, 2, 3, 8]);
+    }
 
     #[tokio::test]
     async fn the_panic_of_a_thread_becomes_a_fatal_error_that_names_it() {

@@ -58,7 +58,15 @@ impl Nodes {
         Nodes::create_with(home, count, wires, vec![Setting::parse(&format!("wal.segment_bytes={SEGMENT_BYTES}"))?])
     }
 
-    pub(super) fn create_with(home: &Path, count: u64, wires: Wires, settings: Vec<Setting>) -> Result<Nodes, String> {
+    pub(super) fn create_with(
+        home: &Path,
+        count: u64,
+        wires: Wires,
+        mut settings: Vec<Setting>,
+    ) -> Result<Nodes, String> {
+        // The threads of a server with many processors.
+        settings.extend([Setting::parse("limits.sender_threads=4")?, Setting::parse("limits.port_threads=3")?]);
+
         let nodes = (1..=count).map(|node| NewNode::at(&name(node), &wires.address(node))).collect::<Result<_, _>>()?;
         let cluster = NewCluster { dir: home.to_owned(), nodes, settings };
         let Created { client_file, node_files, .. } = cluster.create().map_err(|cause| cause.to_string())?;

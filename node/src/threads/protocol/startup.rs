@@ -83,7 +83,9 @@ async fn start_transport(
     moved_to: Vec<(NodeId, String)>,
     events: mpsc::Sender<PeerEvent>,
 ) -> Result<PeerPlane, StartError> {
-    let plane = PeerPlane::start(peer_config(&log.local), log.local.tls.clone(), roster, events).await?;
+    let config = peer_config(&log.local);
+    let sender_threads = log.local.config.limits.sender_threads;
+    let plane = PeerPlane::start_with_senders(config, log.local.tls.clone(), roster, events, sender_threads).await?;
 
     warn_of_small_buffers(&plane);
     // `set` cannot fail: the peer transport starts only once per node context.
