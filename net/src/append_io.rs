@@ -7,15 +7,14 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::pin;
 use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsStream;
 
@@ -135,14 +134,16 @@ impl StreamReader for TcpReader {
         }
 
         let read = poll_fn(|context| {
-            // The buffer is on the stack: one buffer for each connection would take 16 MiB for a
-            // thousand connections.
-            let mut buffer = [const { MaybeUninit::uninit() }; TLS_RECORD_BYTES];
-            let mut buffer = ReadBuf::uninit(&mut buffer);
-            let polled = Pin::new(&mut self.stream).poll_read(context, &mut buffer);
-            self.turn_bytes = if polled.is_ready() { self.turn_bytes + buffer.filled().len() } else { 0 };
+            // The buffer lives only for this poll: one buffer for each connection would take 16 MiB
+            // for a thousand connections.
+            let mut buffer = Vec::with_capacity(TLS_RECORD_BYTES);
+            let polled = pin!(self.stream.read_buf(&mut buffer)).poll(context);
+            self.turn_bytes = if polled.is_ready() { self.turn_bytes + buffer.len() } else { 0 };
             ready!(polled)?;
-            io::Result::Ok(Bytes::copy_from_slice(buffer.filled())).into()
+
+            // A short read is copied, so that it does not keep the whole buffer allocated.
+            let is_short = buffer.len() < TLS_RECORD_BYTES / 8 * 7;
+            io::Result::Ok(if is_short { Bytes::copy_from_slice(&buffer) } else { Bytes::from(buffer) }).into()
         });
 
         match (read.await, parts.first_mut()) {

@@ -19,9 +19,18 @@ pub(crate) struct ChunkBuffer {
     /// Buffer into which the most recent small chunks were copied. Its bytes follow those in
     /// `chunks`.
     small: BytesMut,
+    /// Whether even a short chunk may keep the whole allocation of `small` alive.
+    shares_buffer: bool,
 }
 
 impl ChunkBuffer {
+    /// A buffer that copies small chunks once instead of twice. It suits a long-lived stream whose
+    /// successive writes fill one allocation.
+    #[cfg(feature = "peer")]
+    pub(crate) fn sharing() -> ChunkBuffer {
+        ChunkBuffer { shares_buffer: true, ..ChunkBuffer::default() }
+    }
+
     pub(crate) fn push(&mut self, bytes: &Bytes) {
         if bytes.len() < COPY_BELOW_BYTES {
             return self.push_copy(bytes);
@@ -50,7 +59,7 @@ impl ChunkBuffer {
             let chunk = self.small.split();
             // If the chunk is small, it gets an allocation of its own. Otherwise it would keep the
             // whole buffer of `self.small` allocated until the receiver acknowledges it.
-            let is_wasteful = chunk.len() * 2 < WRITE_CHUNK_BYTES;
+            let is_wasteful = !self.shares_buffer && chunk.len() * 2 < WRITE_CHUNK_BYTES;
             self.chunks.push(if is_wasteful { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() });
         }
     }

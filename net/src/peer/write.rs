@@ -70,7 +70,7 @@ async fn write_appends<S>(
     successor: impl Future<Output = S>,
 ) -> Result<S, LaneError> {
     tokio::pin!(successor);
-    let mut buffer = ChunkBuffer::default();
+    let mut buffer = ChunkBuffer::sharing();
     let mut current = peer.append.generation();
     loop {
         let mut stream = connection.open_uni().await?;
