@@ -1,4 +1,4 @@
-"""Measurements of graven alone: against the machine's limits, on its leader, and with its features."""
+"""Measurements of graven alone: against the machine's limits, and with its features."""
 
 import http.client
 import json
@@ -8,8 +8,8 @@ import time
 from contextlib import closing
 from typing import Any
 
-from bench import PATIENCE_S, Bench, Cluster, callers, output, thread_seconds
-from figures import Failed, Figures, Row, show
+from bench import PATIENCE_S, Bench, Cluster, callers, output
+from figures import Failed, Figures, Row
 from peers import Peers
 
 BULK = "append --clients 4 --connections 4 --batch 1000"
@@ -64,49 +64,6 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
     take("catch up", f"catch-up --missed {bench.size(256, 16)}M --rate {bench.size(20_000, 500)}", "mb_per_second")
     take("failover", f"failover --runs {bench.rounds}", "median_ms")
     figures.add("election", ELECTION_MS)
-
-
-# Their number grows with the processors, so they do not limit a leader.
-PORT_THREADS = ("graven-clients", "graven-http", "graven-kafka", "graven-tls")
-# As on a larger machine. With two processors, the protocol thread would also serve the sockets.
-SEPARATE_THREADS = "limits.port_threads=2"
-LEADER_HEAD = ["load", "records/s here", "us a record", "ceiling, records/s"]
-LEADER_LOADS = {
-    "single": "256 callers, a connection each",
-    "bulk": "bulk, 1,000 records a call",
-    "kafka": "Kafka's protocol, 1 KiB, 100 partitions",
-}
-
-
-def leader_cells(figures: Figures) -> list[list[str]]:
-    rows = []
-    for name, what in LEADER_LOADS.items():
-        us = figures.median(f"{name} us")
-        ceiling = us if isinstance(us, str) else 1e6 / us
-        rows.append([what, show(figures.median(f"{name} rate")), show(us), show(ceiling, 2)])
-    return rows
-
-
-def measure_leader(bench: Bench, _: Peers, figures: Figures) -> None:
-    def add(name: str, rate: float, threads_us: list[tuple[str, float]]) -> None:
-        us, thread = max((us, thread) for thread, us in threads_us if thread not in PORT_THREADS)
-        print(f"  the busiest thread: {thread}", flush=True)
-        figures.add(f"{name} rate", rate)
-        figures.add(f"{name} us", us)
-
-    seconds = bench.size(4)
-    for name, load in (("single", callers(bench.size(256, 8), bench.size(256, 8))), ("bulk", BULK)):
-        with figures.attempt(f"{name} rate", f"{name} us"), bench.cluster(SEPARATE_THREADS) as cluster:
-            before = thread_seconds(cluster.pids[0])
-            # Without a warm-up, whose records would not be counted.
-            found = cluster.measure(f"{load} --cold --seconds {seconds}")
-            if found["elections"] or not found["records"]:
-                raise Failed("n1 did not lead all the time")
-            used = [(it[0], total - before.get(it, 0)) for it, total in thread_seconds(cluster.pids[0]).items()]
-            add(name, found["records_per_second"], [(thread, it * 1e6 / found["records"]) for thread, it in used])
-    with figures.attempt("kafka rate", "kafka us"), bench.cluster(SEPARATE_THREADS) as cluster:
-        live = pipeline(bench, cluster.broker, f"--pids {cluster.pids[0]} --partitions 100 --seconds {seconds}")["live"]
-        add("kafka", live["records_per_second"], list(live["threads_us"][0].items()))
 
 
 def pipeline(bench: Bench, broker: str, arguments: str) -> Any:

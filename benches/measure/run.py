@@ -38,6 +38,7 @@ import embedding  # noqa: E402
 import growth  # noqa: E402
 import idle_readers  # noqa: E402
 import languages  # noqa: E402
+import leader  # noqa: E402
 import regions  # noqa: E402
 import wal  # noqa: E402
 import zones  # noqa: E402
@@ -62,7 +63,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "archive": (archive.measure, [Peers.client, Peers.jars]),
     "disk": (disk.measure, []),
     "wal": (wal.measure, []),
-    "leader": (alone.measure_leader, []),
+    "leader": (leader.measure, []),
     "features": (alone.measure_features, []),
     "limits": (alone.measure_limits, []),
     "batching": (batching.measure, []),
@@ -91,6 +92,7 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("sections", nargs="*", help=f"of {', '.join(SECTIONS)}; by default all but {' and '.join(OPTIONAL)}")
     add("--programs", type=path, metavar="DIR", help=f"the output of `{BUILD}` or `{WAL_BUILD}`, instead of building")
+    add("--baseline", type=path, metavar="DIR", help="the programs of version 0.1.5, for the section `leader`")
     add("--work", type=path, metavar="DIR", default=TARGET / "measure", help="for peers and data; its disk is measured")
     add("--nats", type=path, metavar="PROGRAM", help="an installed nats-server")
     add("--kafka-jars", type=path, metavar="DIR", help="the jars of an installed Kafka")
@@ -162,7 +164,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
         "batching": batching.render(figures_of(results, "batching")),
         "growth": growth.render(figures_of(results, "growth"), figures_of(results, "readers")),
-        "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
+        "leader": leader.render(figures_of(results, "leader")),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
@@ -242,7 +244,7 @@ def main() -> None:
         warn_if_busy()
         begun, figures = time.monotonic(), Figures()
         with tempfile.TemporaryDirectory(dir=options.work) as scratch:
-            bench = Bench(programs, Path(scratch), 1 if options.tiny else options.rounds, options.tiny)
+            bench = Bench(programs, Path(scratch), 1 if options.tiny else options.rounds, options.tiny, options.baseline)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
         results[name] = origin | vars(figures)

@@ -3,6 +3,9 @@
 // A seccomp filter passes fsync and fdatasync to a second process, which sleeps and then lets the
 // call continue. Other system calls cost nothing more. A preloaded library would miss the syncs of
 // Go programs, and strace stops threads at other calls too. Needs Linux 5.19 and root.
+//
+// SIGUSR1 to the second process turns pauses on or off: no sync then ends in the first 200 ms of any
+// second.
 
 #define _GNU_SOURCE
 #include <err.h>
@@ -17,13 +20,16 @@
 #include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/syscall.h>
+#include <time.h>
 #include <unistd.h>
 
 // The number of syncs that can be delayed at the same time.
 enum { THREADS = 4 };
 // A disk does not wait for a processor, so the delaying threads run before the command.
 enum { NICENESS = -15 };
+enum { PAUSE_US = 200000 };
 
+static volatile sig_atomic_t pauses;
 static int listener;
 static useconds_t delay_us;
 
@@ -43,6 +49,18 @@ static int divert_syncs(void) {
     return syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, flags, &filter);
 }
 
+static void toggle_pauses(int number) {
+    (void)number;
+    pauses = !pauses;
+}
+
+static void await_end_of_pause(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    long elapsed_us = now.tv_nsec / 1000;
+    if (elapsed_us < PAUSE_US) usleep(PAUSE_US - elapsed_us);
+}
+
 static void *delay_syncs(void *unused) {
     for (;;) {
         struct seccomp_notif call = {0};
@@ -53,6 +71,7 @@ static void *delay_syncs(void *unused) {
         }
 
         usleep(delay_us);
+        if (pauses) await_end_of_pause();
         struct seccomp_notif_resp answer = {.id = call.id, .flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE};
         ioctl(listener, SECCOMP_IOCTL_NOTIF_SEND, &answer);
     }
@@ -73,6 +92,7 @@ int main(int count, char **words) {
     }
 
     prctl(PR_SET_PDEATHSIG, SIGKILL);
+    signal(SIGUSR1, toggle_pauses);
     close(STDOUT_FILENO);
     setpriority(PRIO_PROCESS, 0, NICENESS);
     for (int started = 1; started < THREADS; started++) {

@@ -6,6 +6,7 @@ The nodes keep their files in memory, and `slow_syncs.c` delays each sync.
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -15,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from bench import Bench, checked, output
-from figures import Failed, Figures, Row, Skipped, show, table
+from figures import FAILED, Failed, Figures, Row, Skipped, show, table
 from peers import HERE, Peers
 from regions import Nats
 
@@ -44,10 +45,14 @@ class Ratio:
 
 NEAR, FAR = Site(round_trip_ms=2, sync_ms=1), Site(round_trip_ms=8, sync_ms=0)
 NETWORK_SYNC_MS, SLOW_SYNC_MS = 3, 10
+ROUNDS = 5
 SYSTEMS = ("graven", "NATS")
 # Appends a second. A system's curve ends at the first rate that it does not sustain.
 RATES = (100, 500, 2_000, 5_000, 10_000, 20_000, 40_000, 80_000)
 LIGHT_RATE = 500
+# The load while one disk pauses for 200 ms each second.
+PAUSED_RATE = 1_000
+PAUSED_SECONDS = 5
 # A rate is sustained if this share of the appends is answered within the run.
 SUSTAINED = 0.95
 # A link does not wait for a processor, so its emulator runs before the nodes.
@@ -60,6 +65,9 @@ BULK = "--clients 1 --connections 1 --in-flight 64 --size 1000 --batch 64"
 RATIOS = [
     Ratio("p50 at 500 appends a second, to one caller's; 2 ms, syncs of 1 ms", "graven 500 p50", "near caller"),
     Ratio("the same at 8 ms with a fast disk", "far steady", "far caller"),
+    Ratio("p99 while the leader's disk pauses, to a follower's", "graven leader pauses", "graven follower pauses"),
+    Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
+    Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
     Ratio("a load beside a light client of another name, to the load alone; syncs of 3 ms", "beside", "alone"),
     Ratio("two such loads together, to one alone", "together", "alone"),
     Ratio("that light client's p50 meanwhile, to a sync", "light client", "network sync"),
@@ -91,7 +99,7 @@ def emulated_network(bench: Bench, processes: ExitStack) -> Network:
 @contextmanager
 def machine() -> Iterator[tuple[Path, ExitStack]]:
     """A directory in memory, and the processes that end before it is removed."""
-    if reason := missing_prerequisite("cc"):
+    if reason := missing_prerequisite("cc", "pgrep"):
         raise Skipped(reason)
     if shutil.disk_usage("/dev/shm").free < 4e9:
         raise Skipped("/dev/shm has less than 4 GB of room")
@@ -139,16 +147,48 @@ def measure_graven_curve(bench: Bench, figures: Figures) -> None:
         add_curve(bench, figures, "graven", lambda rate: appends(cluster, f"{STEADY} {rate}", seconds))
 
 
-def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
-    with figures.attempt(f"NATS {LIGHT_RATE} p50"), machine() as (home, processes):
+@contextmanager
+def nats_in_zones(bench: Bench, peers: Peers) -> Iterator[Nats]:
+    with machine() as (home, processes):
         network = emulated_network(bench, processes)
         link = partial(network.link, network.hosts, round_trip_ms=NEAR.round_trip_ms)
-        nats = Nats(peers, home, network, link, with_slow_syncs(bench, NEAR.sync_ms))
+        yield Nats(peers, home, network, link, with_slow_syncs(bench, NEAR.sync_ms))
 
-        def run(rate: int) -> dict[str, float]:
-            return dict(json.loads(nats.leader.run(*nats.client(f"steady {bench.size(2)} {rate}"))))
 
-        add_curve(bench, figures, "NATS", run)
+def nats_appends(nats: Nats, seconds: int, rate: int) -> dict[str, float]:
+    return dict(json.loads(nats.leader.run(*nats.client(f"steady {seconds} {rate}"))))
+
+
+def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
+    with figures.attempt(f"NATS {LIGHT_RATE} p50"), nats_in_zones(bench, peers) as nats:
+        add_curve(bench, figures, "NATS", partial(nats_appends, nats, bench.size(2)))
+
+
+@contextmanager
+def pausing_disk(server: "subprocess.Popen[str]") -> Iterator[None]:
+    """Makes the disk of a server under `slow_syncs` pause once a second."""
+    delayer = int(output(["pgrep", "--parent", str(server.pid)]))
+    os.kill(delayer, signal.SIGUSR1)
+    yield
+    os.kill(delayer, signal.SIGUSR1)
+
+
+def measure_pauses(bench: Bench, peers: Peers, figures: Figures) -> None:
+    seconds = bench.size(PAUSED_SECONDS)
+    with figures.attempt("graven leader pauses", "graven follower pauses"), graven_in_zones(bench, NEAR) as cluster:
+        # The nodes prepare their segments meanwhile.
+        appends(cluster, ONE_CALLER, 1)
+        for role, name in (("follower", "n2"), ("leader", "n1")):
+            with pausing_disk(cluster.running[name]):
+                figures.add(f"graven {role} pauses", appends(cluster, f"{STEADY} {PAUSED_RATE}", seconds)["p99"])
+        if json.loads(cluster.run("status --json"))["leader"] != "n1":
+            figures.missing["graven leader pauses"] = FAILED
+
+    with figures.attempt("NATS leader pauses", "NATS follower pauses"), nats_in_zones(bench, peers) as nats:
+        roles = {"leader" if host is nats.leader else "follower": name for name, host in nats.hosts.items()}
+        for role, name in sorted(roles.items()):
+            with pausing_disk(nats.servers[name]):
+                figures.add(f"NATS {role} pauses", nats_appends(nats, seconds, PAUSED_RATE)["p99"])
 
 
 def measure_far(bench: Bench, figures: Figures) -> None:
@@ -223,9 +263,10 @@ def measure_bulk(bench: Bench, figures: Figures) -> None:
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for _round in range(bench.rounds):
+    for _round in range(bench.size(ROUNDS)):
         measure_graven_curve(bench, figures)
         measure_nats_curve(bench, peers, figures)
+        measure_pauses(bench, peers, figures)
         measure_far(bench, figures)
         measure_bulk(bench, figures)
 

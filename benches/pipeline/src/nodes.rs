@@ -11,8 +11,10 @@ use tempfile::TempDir;
 
 use crate::{Result, rounded};
 
-/// The threads of which a node has one, however many processors there are.
-const SERIAL_THREADS: [&str; 2] = ["graven-protocol", "graven-log"];
+/// The threads whose work more processors cannot divide.
+const SERIAL_THREADS: [&str; 3] = ["graven-protocol", "graven-log", SENDER];
+/// A node has one such thread for each follower. They are reported one by one, with their ids.
+const SENDER: &str = "graven-send";
 /// Processes count as idle if they use less than a twentieth of a processor for this long.
 const IDLE_FOR: Duration = Duration::from_millis(500);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -102,12 +104,13 @@ impl Times {
     /// The figures of a phase that began at `before`. Times are in microseconds for each record.
     pub(crate) fn since(&self, before: &Times, records: u64) -> Value {
         let each = |ns: u64| ns as f64 / 1e3 / records as f64;
-        let mut nodes = BTreeMap::<u32, BTreeMap<&str, f64>>::new();
+        let mut nodes = BTreeMap::<u32, BTreeMap<String, f64>>::new();
         for (id, (name, ns)) in &self.threads {
             let ns = ns.saturating_sub(before.threads.get(id).map_or(0, |(_, ns)| *ns));
+            let name = if name == SENDER { format!("{name} {}", id.1) } else { name.clone() };
             *nodes.entry(id.0).or_default().entry(name).or_default() += each(ns);
         }
-        let total = |threads: &BTreeMap<&str, f64>| threads.values().sum::<f64>();
+        let total = |threads: &BTreeMap<String, f64>| threads.values().sum::<f64>();
         let mut nodes = Vec::from_iter(nodes.into_values());
         nodes.sort_by(|a, b| total(b).total_cmp(&total(a)));
         let mut figures = json!({
@@ -115,10 +118,11 @@ impl Times {
             "nodes_us": (!nodes.is_empty()).then(|| rounded(nodes.iter().map(total).sum())),
             "client_us": rounded(each(self.client_ns - before.client_ns)),
         });
-        let serial = nodes.iter().flat_map(|threads| SERIAL_THREADS.iter().filter_map(|name| threads.get(name)));
+        let is_serial = |name: &str| SERIAL_THREADS.iter().any(|serial| name.starts_with(serial));
+        let serial = nodes.iter().flatten().filter(|(name, _)| is_serial(name)).map(|(_, us)| us);
         if let Some(slowest) = serial.copied().reduce(f64::max) {
-            let busy = |threads: &BTreeMap<&str, f64>| {
-                Value::from_iter(threads.iter().filter(|(_, us)| **us >= 0.01).map(|(name, us)| (*name, rounded(*us))))
+            let busy = |threads: &BTreeMap<String, f64>| {
+                Value::from_iter(threads.iter().filter(|(_, us)| **us >= 0.01).map(|(name, us)| (name, rounded(*us))))
             };
             // The busiest node comes first. The ceiling is the rate that saturates a serial thread.
             figures["threads_us"] = nodes.iter().map(busy).collect();
