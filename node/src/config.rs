@@ -117,7 +117,7 @@ pub struct RaftSection {
     pub heartbeat_ms: u64,
     /// Minimum election timeout; the maximum is twice this value.
     pub election_ms: u64,
-    /// A leader transfers its leadership when its oldest unsynced write is older than this.
+    /// A leader transfers its leadership when one write and its sync take longer than this.
     pub disk_stall_ms: u64,
 }
 
