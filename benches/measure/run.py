@@ -244,7 +244,8 @@ def main() -> None:
         warn_if_busy()
         begun, figures = time.monotonic(), Figures()
         with tempfile.TemporaryDirectory(dir=options.work) as scratch:
-            bench = Bench(programs, Path(scratch), 1 if options.tiny else options.rounds, options.tiny, options.baseline)
+            rounds = 1 if options.tiny else options.rounds
+            bench = Bench(programs, Path(scratch), rounds, options.tiny, options.baseline)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
         results[name] = origin | vars(figures)

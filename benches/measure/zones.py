@@ -264,9 +264,11 @@ def measure_bulk(bench: Bench, figures: Figures) -> None:
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
     for _round in range(bench.size(ROUNDS)):
+        measure_pauses(bench, peers, figures)
+
+    for _round in range(bench.rounds):
         measure_graven_curve(bench, figures)
         measure_nats_curve(bench, peers, figures)
-        measure_pauses(bench, peers, figures)
         measure_far(bench, figures)
         measure_bulk(bench, figures)
 

@@ -1,8 +1,8 @@
 //! Pauses of a single disk, and faults of a leader that has acknowledged more than it has synced.
 
 use crate::check::{Checked, violated};
+use crate::client::Writer;
 use crate::cluster::{Cluster, Event};
-use crate::distant::records;
 use crate::faults::Fault;
 
 /// The longest pause of a disk. A leader hands over after twice this time.
@@ -11,8 +11,8 @@ pub(crate) const PAUSE_MAX_US: u64 = 500_000;
 pub(crate) const PAUSE_EVERY_US: u64 = 700_000;
 /// Share of healed runs that continue with a paused disk, in thousandths.
 pub(crate) const PAUSED_DISKS: u64 = 200;
-/// Appends in a row during that pause. On healthy disks, all take less than a tenth of it.
-const APPENDS: u64 = 10;
+/// Appends of each writer during that pause. The slowest writer takes half of it.
+const APPENDS: u64 = 6;
 
 /// How often a leader was struck while only followers had some of its committed entries.
 #[derive(Debug, Default)]
@@ -80,20 +80,15 @@ impl Cluster {
         self.hang_disk(paused, PAUSE_MAX_US);
         let until = self.node(paused).hangs_until;
 
-        let mut stored = 0;
-        for _ in 0..APPENDS {
-            let request = self.append_as(0, leader, records(1, 100))?;
-            while !self.answered.contains_key(&request) && self.now_us < until {
-                self.step()?;
-            }
-            stored += u64::from(matches!(self.answered.remove(&request), Some(Ok(_))));
+        self.writers.iter_mut().for_each(|writer| writer.target = leader);
+        self.fill_writers(APPENDS);
+        while !self.writers.iter().all(Writer::is_finished) && self.now_us < until {
+            self.step()?;
         }
 
         // An I/O error that was injected before the faults ended may have ended a process.
-        if stored < APPENDS && self.stats.crashes + self.leader_requests == disturbances {
-            let detail =
-                format!("leader {leader} stored {stored} of {APPENDS} appends during a pause of disk {paused}");
-            return violated("pace", detail);
+        if self.now_us >= until && self.stats.crashes + self.leader_requests == disturbances {
+            return violated("pace", format!("appends at leader {leader} waited for the paused disk of node {paused}"));
         }
 
         self.run_for(until.saturating_sub(self.now_us))?;
