@@ -6,7 +6,7 @@
 //! compares these comments with the table.
 
 /// The highest cluster feature level that this software supports.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;
 
 // The manual calls this feature: cursors of the log
 /// The lowest feature level at which the log may contain named snapshots and cursors.
@@ -248,6 +248,11 @@ pub const WITHDRAWAL_LEVEL: u32 = 14;
 /// The lowest feature level at which a Kafka consumer group keeps its generation number after its
 /// last member has left.
 pub const LAST_GENERATION_LEVEL: u32 = 14;
+
+// The manual calls this feature: a record that the cluster has a state machine
+/// The lowest feature level at which the log and its checkpoints record that the cluster has an
+/// embedded state machine.
+pub const MACHINE_LEVEL: u32 = 15;
 
 #[cfg(test)]
 mod tests {
