@@ -5,7 +5,8 @@
 //! are three ways to use this crate:
 //!
 //! - [`Client`] appends to a cluster and follows its records (feature `client`);
-//! - [`Node`] embeds a node with a state machine of your own (feature `node`);
+//! - [`Node`] embeds a node with a state machine of your own (feature `embed`, or `node` with the
+//!   HTTP port);
 //! - the `graven` command (feature `cli`, the default).
 //!
 //! The same [`Client`] also has named streams and topics, work queues, locks and elections, keys,
@@ -24,7 +25,7 @@
 //! ```
 
 pub use graven_net::client::*;
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 pub use node::{ApplyError, Node, Offset, StateMachine, WriteSnapshot};
 
 #[cfg(feature = "cli")]
@@ -33,20 +34,20 @@ pub mod cli;
 #[cfg(any(feature = "fuzzing", all(test, feature = "node")))]
 #[doc(hidden)]
 pub mod fuzzing;
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 pub mod node;
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 pub mod testing;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 #[doc(hidden)]
 pub use graven_node::health;
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 #[doc(inline)]
 pub use graven_node::{backup, config, init};
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 #[doc(hidden)]
 pub use graven_replica as replica;
-#[cfg(feature = "node")]
+#[cfg(feature = "embed")]
 #[doc(inline)]
 pub use graven_replica::membership as members;

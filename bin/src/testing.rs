@@ -22,6 +22,8 @@ const PORTS_PER_NODE: u16 = 3;
 /// Maximum number of attempts to start the cluster. An attempt fails if another process takes a
 /// port that was just found to be free.
 const START_ATTEMPTS: usize = 3;
+/// A node allocates a few segments in advance, which take 190 MB at the default size.
+const SMALL_SEGMENTS: &str = "wal.segment_bytes=1M";
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a call of a [`Cluster`] failed.
@@ -47,6 +49,7 @@ pub enum ClusterError {
 
 /// Real nodes, called `n1`, `n2` and so on, in a temporary directory and on free loopback ports.
 ///
+/// Segments have 1 MiB unless a setting says otherwise, so that a new cluster needs little disk.
 /// Dropping the cluster stops its nodes and deletes their files.
 #[derive(Debug)]
 pub struct Cluster<M: StateMachine> {
@@ -91,7 +94,8 @@ impl<M: StateMachine> Cluster<M> {
     fn create(count: usize, settings: &[&str]) -> Result<Cluster<M>, ClusterError> {
         let dir =
             tempfile::tempdir().map_err(|cause| ClusterError::Setup(format!("no temporary directory: {cause}")))?;
-        let settings = settings.iter().map(|text| Setting::parse(text)).collect::<Result<_, _>>();
+        let settings =
+            [SMALL_SEGMENTS].iter().chain(settings).map(|text| Setting::parse(text)).collect::<Result<_, _>>();
         let settings = settings.map_err(ClusterError::Setup)?;
 
         let mut nodes: Vec<NewNode> = Vec::new();

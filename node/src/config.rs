@@ -26,6 +26,7 @@ use serde::Deserialize;
 pub use self::archive::ArchiveSection;
 use self::archive::RawArchive;
 use self::bucket::RawBucket;
+#[cfg(feature = "s3")]
 pub(crate) use self::bucket::is_region;
 pub use self::bucket::{BucketSection, CredentialSource};
 pub use self::http::HttpSection;

@@ -81,6 +81,9 @@ pub enum StartError {
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
+    /// The configuration has `settings` for parts that the feature `embed` leaves out.
+    #[error("{}: remove {}, or build the program with graven's feature `node`", file.display(), settings.join(" and "))]
+    NotCompiled { file: PathBuf, settings: Vec<&'static str> },
     /// The store of the embedded state machine does not match the log in `dir`: it is ahead of that
     /// log, or was built from a different log. Or the only member has no state for its trimmed log.
     #[error("{}: {why}", dir.display())]

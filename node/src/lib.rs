@@ -11,10 +11,13 @@
 //! | requests to the replica | `ask`, `refused` |
 //! | shared state | `context` |
 
+#![cfg_attr(not(feature = "s3"), allow(dead_code, reason = "only the bucket's thread uses some of the shared state"))]
+
 mod append_unit;
 mod ask;
 mod background_io;
 pub mod backup;
+#[cfg(feature = "s3")]
 #[doc(hidden)]
 pub mod bucket;
 mod budget;

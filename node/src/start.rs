@@ -24,7 +24,7 @@ use crate::handle::NodeHandle;
 use crate::input::Input;
 use crate::metrics::{Counter, Metric};
 use crate::peers_file::MovedPeers;
-use crate::threads::{archive, bucket, load, log, protocol, scrub};
+use crate::threads::{archive, load, log, protocol, scrub};
 use crate::transfer::startup_repair::{RepairUntil, may_help, repair_log, run_requested_repair};
 use crate::transfer::{checkpoints, divergence, snapshot_files};
 use crate::{certificate, moved_members, peers_file, service};
@@ -105,7 +105,8 @@ impl NodeThreads {
                 load::start(&context, ends.loads)?,
                 archive::start(&context, stopped.clone())?,
             ];
-            handles.extend(bucket::maybe_start(&context, stopped.clone())?);
+            #[cfg(feature = "s3")]
+            handles.extend(crate::threads::bucket::maybe_start(&context, stopped.clone())?);
             handles.push(scrub::start(&context, ends.errands, reported, log_health, stopped)?);
 
             peers_file::start(&context, moved.clone());

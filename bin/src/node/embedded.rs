@@ -4,28 +4,26 @@
 //! machine's response to a record is returned to the caller that proposed the record. A slow state
 //! machine never delays replication; it only lags behind, as `applied_index` shows.
 
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use graven_http::HttpServer;
 use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, IntoRecord, NewMember, Start};
 use graven_net::lock::lock;
-use graven_net::server::{Caller, Failure, LeaderView, Server};
+use graven_net::server::{Caller, Failure, LeaderView};
 use graven_net::task;
 use graven_node::config::NodeConfig;
 use graven_node::embedded::{Counters, LocalStream, Machine, NodeError, Offset, Proposal, StateMachine};
 use graven_node::handle::NodeHandle;
-use graven_node::start::NodeThreads;
 use graven_node::{Fatal, StartError, Stat};
 use graven_replica::View;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 use super::lifecycle::{Lifecycle, Phase};
+use super::ports::{Started, start_when_ports_are_free};
 
 /// Why [`Node::client`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -60,9 +58,7 @@ struct Inner<M: StateMachine> {
 
 #[derive(Debug)]
 struct Running {
-    threads: NodeThreads,
-    server: Server,
-    http: Option<HttpServer>,
+    started: Started,
     applying: std::thread::JoinHandle<()>,
 }
 
@@ -93,22 +89,22 @@ impl<M: StateMachine> Node<M> {
             return Err(StartError::Retention { file: config.file });
         }
 
-        let Started { mut threads, server, http } = start_when_ports_are_free(config).await?;
-        let (machine, applying) = match Machine::start(&threads, machine) {
-            Ok(started) => started,
+        let mut started = start_when_ports_are_free(config).await?;
+        let (machine, applying) = match Machine::start(&started.threads, machine) {
+            Ok(running) => running,
             Err(cause) => {
-                stop(threads, server, http).await;
+                started.stop().await;
                 return Err(cause);
             }
         };
 
-        let fatal = std::mem::replace(&mut threads.fatal, mpsc::channel(1).1);
+        let fatal = std::mem::replace(&mut started.threads.fatal, mpsc::channel(1).1);
         let removed = machine.removed();
         let inner = Arc::new(Inner {
             counters: machine.counters(),
-            node: threads.handle(),
+            node: started.threads.handle(),
             machine,
-            running: Mutex::new(Some(Running { threads, server, http, applying })),
+            running: Mutex::new(Some(Running { started, applying })),
             lifecycle: Lifecycle::new(),
             supervisor: OnceLock::new(),
         });
@@ -392,7 +388,7 @@ impl<M: StateMachine> Node<M> {
 
 impl<M: StateMachine> Inner<M> {
     async fn shut_down(self: Arc<Self>, running: Running) -> Result<(), NodeError> {
-        let Running { threads, server, http, applying } = running;
+        let Running { started, applying } = running;
         let has_stopped = self.machine.has_stopped();
         let is_orderly = match self.lifecycle.phase() {
             Phase::Running => !has_stopped,
@@ -400,12 +396,12 @@ impl<M: StateMachine> Inner<M> {
             Phase::Stopping | Phase::Stopped | Phase::Failed(_) => false,
         };
 
-        threads.step_down().await;
+        started.threads.step_down().await;
         self.lifecycle.enter(Phase::Stopping);
         // After the timeout, the remaining callers learn that the node has stopped.
         let _ = tokio::time::timeout(DRAIN_MAX, self.machine.drain()).await;
 
-        stop(threads, server, http).await;
+        started.stop().await;
         let joined = task::spawn_blocking(move || applying.join()).await;
         self.lifecycle.enter(Phase::Stopped);
         if is_orderly && matches!(joined, Ok(Ok(()))) { Ok(()) } else { Err(NodeError::Stopped) }
@@ -433,78 +429,6 @@ async fn supervise<M: StateMachine>(
         None => node.lifecycle.enter(Phase::Removed),
     }
     node.machine.stop_node();
-}
-
-/// A node's threads and open ports, before its state machine starts.
-struct Started {
-    threads: NodeThreads,
-    server: Server,
-    http: Option<HttpServer>,
-}
-
-/// Starts the node, retrying for up to [`PORT_WAIT`] while a port is in use. A node that this
-/// process stopped earlier may still occupy the port: a forked child keeps copies of the old node's
-/// sockets until `exec`.
-async fn start_when_ports_are_free(config: NodeConfig) -> Result<Started, StartError> {
-    let until = Instant::now() + PORT_WAIT;
-    loop {
-        let started = start_with_ports(config.clone()).await;
-        let error = started.as_ref().err().and_then(StartError::bind_error);
-        if error.is_none_or(|cause| cause.kind() != ErrorKind::AddrInUse) || Instant::now() > until {
-            return started;
-        }
-        tokio::time::sleep(PORT_RETRY).await;
-    }
-}
-
-/// How long startup waits for a port in use. A forked child holds inherited sockets until `exec`,
-/// which can take a few hundred milliseconds on a busy host.
-const PORT_WAIT: Duration = Duration::from_secs(5);
-const PORT_RETRY: Duration = Duration::from_millis(100);
-
-/// Starts the node's threads and opens its ports. On error everything is released again for the
-/// next attempt.
-async fn start_with_ports(config: NodeConfig) -> Result<Started, StartError> {
-    let early = HttpServer::start(&config);
-    let threads = match NodeThreads::start(config, true, Box::new(|| {})).await {
-        Ok(threads) => threads,
-        Err(cause) => {
-            close(early.ok().flatten()).await;
-            return Err(cause);
-        }
-    };
-
-    let node = threads.handle();
-    let cause = match early.or_else(|_| HttpServer::start(node.config())) {
-        Ok(http) => match threads.listen().await {
-            Ok(server) => {
-                if let Some(http) = &http {
-                    http.serve(node);
-                }
-                return Ok(Started { threads, server, http });
-            }
-            Err(cause) => {
-                close(http).await;
-                cause
-            }
-        },
-        Err(cause) => cause,
-    };
-
-    threads.stop().await;
-    Err(cause)
-}
-
-async fn stop(threads: NodeThreads, server: Server, http: Option<HttpServer>) {
-    server.close().await;
-    close(http).await;
-    threads.stop().await;
-}
-
-async fn close(http: Option<HttpServer>) {
-    if let Some(http) = http {
-        http.close().await;
-    }
 }
 
 impl<M: StateMachine> Drop for Inner<M> {

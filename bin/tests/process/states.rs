@@ -165,6 +165,12 @@ fn states_in(config: &Path) -> Vec<PathBuf> {
     states
 }
 
+/// The size of the files in the data directory of the node `name`, of the cluster in `dir`.
+fn data_bytes(dir: &Path, name: &str) -> u64 {
+    let entries = std::fs::read_dir(dir.join(name).join("data")).expect("a directory");
+    entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.len()).sum()
+}
+
 /// The path to which a damaged state is moved.
 fn aside(state: &Path) -> PathBuf {
     state.with_file_name(format!("{}.damaged", state.file_name().expect("a name").to_string_lossy()))

@@ -109,7 +109,9 @@ impl BucketSection {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         let is_plain = rest
             .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/[]".contains(&byte)));
-        if is_plain && url::Url::parse(url).is_ok() && url.parse::<hyper::Uri>().is_ok() {
+        #[cfg(feature = "s3")]
+        let is_plain = is_plain && url::Url::parse(url).is_ok() && url.parse::<hyper::Uri>().is_ok();
+        if is_plain {
             return Ok(());
         }
         Err("must be https://HOST[:PORT] or http://HOST[:PORT], without a user or password".to_owned())

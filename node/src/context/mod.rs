@@ -60,6 +60,7 @@ use self::topic_waiters::TopicWaiters;
 use self::uploads::Uploads;
 use self::work_positions::WorkPositions;
 use self::zones::Zones;
+#[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
 use crate::budget::Budget;
 use crate::config::NodeConfig;
@@ -182,7 +183,19 @@ pub(crate) type CallHandler =
 pub(crate) struct BucketState {
     pub(crate) uploads: Arc<Uploads>,
     /// The bucket, with a cache of its objects; `None` if no bucket is configured.
+    #[cfg(feature = "s3")]
     pub(crate) objects: Option<Arc<ObjectReader>>,
+}
+
+impl BucketState {
+    /// A channel that changes whenever a request to the bucket ends; `None` without a bucket.
+    pub(crate) fn answers(&self) -> Option<watch::Receiver<bool>> {
+        #[cfg(feature = "s3")]
+        if let Some(objects) = &self.objects {
+            return Some(objects.hangs.subscribe());
+        }
+        None
+    }
 }
 
 pub(crate) struct KeysState {

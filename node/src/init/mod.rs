@@ -502,6 +502,7 @@ impl NewNode {
             ("data_dir", "data".into()),
             ("listen.peer", self.listen(self.port).into()),
             ("listen.client", self.listen(self.port + 1).into()),
+            #[cfg(feature = "ports")]
             ("listen.http", self.listen(self.port + 2).into()),
             ("advertise.peer", self.peer_address().into()),
             ("advertise.client", self.client_address().into()),
@@ -512,6 +513,7 @@ impl NewNode {
         // The Kafka port may have the same number as the next node's peer port. They do not
         // collide, because Kafka uses TCP and peers use UDP.
         let kafka = self.port.checked_add(3).map(|port| ("listen.kafka", self.listen(port).into()));
+        let kafka = kafka.filter(|_| cfg!(feature = "ports"));
 
         own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect()
     }

@@ -18,6 +18,8 @@ mod appends;
 mod archive;
 pub(crate) mod audit;
 mod backup;
+#[cfg(feature = "s3")]
+mod backup_objects;
 mod bucket;
 pub(crate) mod client_feed;
 pub(crate) mod cluster_status;

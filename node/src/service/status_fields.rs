@@ -84,6 +84,9 @@ pub(crate) const BUCKET_UPLOADED: &str = "bucket_uploaded_index";
 /// The name of the status field with the reason why a leader's uploads fail, or why a node without
 /// a bucket needs one.
 pub const BUCKET_PROBLEM: &str = "bucket_problem";
+/// The names of two fields of a leader's status: the problems found with objects in the bucket, and
+/// the failing bucket tasks. Each line of a field has an object or a task, a tab, and the problem.
+pub const BUCKET_LISTS: [&str; 2] = ["bucket_findings", "bucket_failing_tasks"];
 
 /// The names of the status fields about unfinished Kafka transactions. The fields give the number
 /// of transactions, the age of the oldest transaction, the size of their batches, and the offset
@@ -342,12 +345,12 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| Some(NodeValue::Number(context.bucket.uploads.extent()?.uploaded.0)),
     },
     StatusField {
-        name: crate::bucket::BUCKET_LISTS[0],
+        name: BUCKET_LISTS[0],
         heading: None,
         read: |context| context.bucket.uploads.findings().map(NodeValue::Text),
     },
     StatusField {
-        name: crate::bucket::BUCKET_LISTS[1],
+        name: BUCKET_LISTS[1],
         heading: None,
         read: |context| context.bucket.uploads.failing_tasks().map(NodeValue::Text),
     },

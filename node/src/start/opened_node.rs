@@ -4,11 +4,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use graven_net::tls::TlsIdentity;
+#[cfg(feature = "s3")]
 use graven_raft::Index;
 use graven_replica::Replica;
 use graven_wal::{LogReader, RealDisk, Wal};
 use tokio::sync::{Semaphore, mpsc, watch};
 
+#[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
 use crate::budget::Budget;
 use crate::config::NodeConfig;
@@ -27,6 +29,7 @@ use crate::last_answer::LastAnswer;
 use crate::metrics::Counter;
 use crate::open::{check_certificate, check_divergence, load_tls, open_log, reset_key, restore};
 use crate::service::streams::set_feed::SET_STREAMS_MAX;
+#[cfg(feature = "s3")]
 use crate::threads::bucket;
 use crate::threads::protocol::Published;
 use crate::transfer::snapshot_files;
@@ -58,6 +61,7 @@ impl OpenedNode {
         if let Some(copy) = cold_copy::read(config)? {
             replica.started_from(copy);
         }
+        #[cfg(feature = "s3")]
         if config.bucket.is_some() && !state_machine {
             replica.hold_log_from_start(Index(reader.base().index), bucket::held_checkpoints_max(config));
         }
@@ -78,11 +82,14 @@ impl OpenedNode {
         published: Published,
         damage_reports: DamageReports,
         log_health: watch::Receiver<LogHealth>,
-        stopped: &watch::Receiver<bool>,
+        #[cfg_attr(not(feature = "s3"), expect(unused_variables))] stopped: &watch::Receiver<bool>,
     ) -> Result<Arc<NodeContext>, StartError> {
         let records = self.replica.record_reader(self.reader.clone(), self.wal.disk().clone());
-        let objects = ObjectReader::open(&config, self.is_embedded, &records, stopped)?;
-        let bucket = BucketState { uploads: Arc::new(Uploads::new(&config)), objects };
+        let bucket = BucketState {
+            uploads: Arc::new(Uploads::new(&config)),
+            #[cfg(feature = "s3")]
+            objects: ObjectReader::open(&config, self.is_embedded, &records, stopped)?,
+        };
         let scrub_rate = config.wal.scrub_bytes_per_second;
         let zones = Arc::new(Zones::load(&config));
         let clients = ClientsState::new(&config);

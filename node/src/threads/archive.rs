@@ -13,7 +13,7 @@ use graven_protocol::archive::ArchiveRange;
 use graven_raft::Index;
 use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{Archiver, Demand, Peers, Placement, Round, SizeSurveyor, Timing};
+use graven_replica::archive::{Archiver, Demand, Peers, Round, SizeSurveyor, Timing};
 use graven_replica::{LogOffset, Replica};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
@@ -25,10 +25,12 @@ use super::archive_surveys::{SURVEY_REST, Survey, SurveySchedule};
 use super::{restart_after_panics, spawn};
 use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
+#[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
 use crate::config::{ArchiveSection, NodeConfig};
 use crate::context::archive_state::{ArchiveState, ArchiveSummary};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+#[cfg(feature = "s3")]
 use crate::disk_calls::{WAITER, Waiter};
 use crate::errors::StartError;
 use crate::input::Input;
@@ -76,6 +78,7 @@ struct ArchiveContext {
     log: Arc<ReplicatedLog>,
     storage: Arc<Storage>,
     archive: Arc<ArchiveState>,
+    #[cfg(feature = "s3")]
     objects: Option<Arc<ObjectReader>>,
 }
 
@@ -86,6 +89,7 @@ pub(crate) fn start(node: &NodeContext, stopped: watch::Receiver<bool>) -> Resul
         log: Arc::clone(&node.log),
         storage: Arc::clone(&node.storage),
         archive: Arc::clone(&node.archive),
+        #[cfg(feature = "s3")]
         objects: node.bucket.objects.clone(),
     };
     spawn("graven-archive", move || {
@@ -162,11 +166,12 @@ impl<'a> ArchiveThread<'a> {
         if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
             archiver.reserve_permanently();
         }
+        #[cfg(feature = "s3")]
         if let Some(objects) = &context.objects {
             let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
             archiver.use_bucket(
                 Arc::clone(objects) as _,
-                Placement { cluster: context.local.identity.cluster, local_bytes },
+                graven_replica::archive::Placement { cluster: context.local.identity.cluster, local_bytes },
             );
             WAITER.set(Waiter::Archive);
         }
@@ -279,6 +284,7 @@ impl<'a> ArchiveThread<'a> {
 
         self.nodes.wait(context.log.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
+        #[cfg(feature = "s3")]
         if let Some(objects) = &context.objects {
             objects.evict_unused();
         }

@@ -16,6 +16,7 @@
 
 pub(crate) mod archive;
 mod archive_surveys;
+#[cfg(feature = "s3")]
 pub(crate) mod bucket;
 pub(crate) mod load;
 pub(crate) mod log;

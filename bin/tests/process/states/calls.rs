@@ -201,3 +201,16 @@ fn a_server_has_streams_and_starts_again_in_the_same_process() {
         }
     });
 }
+
+#[test]
+fn a_new_cluster_of_three_takes_little_disk() {
+    runtime().block_on(async {
+        let cluster = three(&[]).await;
+        for node in cluster.nodes() {
+            node.submit("x").await.expect("applied");
+        }
+
+        let bytes: u64 = cluster.nodes().iter().map(|node| data_bytes(cluster.dir(), node.name())).sum();
+        assert!(bytes <= 64_000_000, "{bytes} bytes");
+    });
+}

@@ -79,7 +79,7 @@ impl StreamReads {
     /// Returns a future that completes the next time a request to the bucket ends. If this node has
     /// no bucket, the future never completes.
     pub fn bucket_answered(&self) -> impl Future<Output = ()> + use<> {
-        let answers = self.context.bucket.objects.as_ref().map(|objects| objects.hangs.subscribe());
+        let answers = self.context.bucket.answers();
         async move {
             let Some(mut answers) = answers else { return std::future::pending().await };
             // Cannot fail while a `StreamReads` exists.
