@@ -16,6 +16,7 @@ mod backup;
 mod calls;
 mod careless;
 mod copies;
+mod seeded;
 mod stores;
 
 /// Counts and adds up all records, and counts those applied since the last start.
