@@ -57,3 +57,15 @@ impl Operation for ChangeAllowingLoss {
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = ();
 }
+
+/// Clears the record that the cluster has an embedded state machine. Backups and changes of voters
+/// then no longer need its state. Is refused while a member runs a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgetMachine;
+
+impl Operation for ForgetMachine {
+    const NAME: &'static str = "members.forget_machine";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = ();
+}

@@ -574,6 +574,10 @@ impl Replica {
             return self.propose_members(now, &members).is_ok();
         }
 
+        if let Some(entry) = self.next_machine_record(now.tick) {
+            return self.propose(now, entry).is_ok();
+        }
+
         self.propose_for_features(now)
     }
 

@@ -158,6 +158,19 @@ pub(crate) fn next_steps(
     Ok(())
 }
 
+/// Like [`next_steps`], for nodes that an embedding program runs.
+pub(crate) fn next_steps_of_machines(global: &Global, created: &Created, done: impl std::fmt::Display) -> CliResult {
+    requests::note_signing(&requests_of(created), global);
+    note(
+        global,
+        format_args!("{done}; start the embedding program, with an empty machine or store, on each of these:"),
+    );
+    let lines = created.node_files.iter().map(|file| format!("{}\n", quoted(file)));
+    out::print(&lines.collect::<String>())?;
+    note(global, NO_COPY);
+    Ok(())
+}
+
 const COPY: &str = "copy each node's directory to its host and run there, with the path that it has there:";
 const HERE: &str = "run each of these in a terminal or service of its own:";
 const NO_COPY: &str = "never start a copy of a data directory: two nodes with one identity lose records";

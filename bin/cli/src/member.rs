@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, RequestError};
 use graven_node::init::NewNode;
 use graven_protocol::NodeValue;
-use graven_protocol::inventory::ChangeAllowingLoss;
+use graven_protocol::inventory::{ChangeAllowingLoss, ForgetMachine};
 use graven_protocol::zones::{AssignZone, ZONE, check_zone};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -95,6 +95,11 @@ enum Action {
         after_help = "Example: graven member finish-upgrade\n\nWithout this command the cluster does so an hour after the last member was upgraded. From then on no member can go back to the older version. A member that was not upgraded, or has not been heard of: exit 4."
     )]
     FinishUpgrade,
+    /// Give up the state of an embedded machine, once all members run `graven start`
+    #[command(
+        after_help = "Example: graven member forget-machine\n\nBackups and changes of voters then no longer need that state. No file is deleted. While a member runs a state machine: exit 4."
+    )]
+    ForgetMachine,
 }
 
 /// The `--allow-loss` option, shared by the commands that change the set of voters.
@@ -114,7 +119,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 impl Member {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         context::with_client(global, async |client| {
-            if matches!(self.action, Action::List | Action::FinishUpgrade) {
+            if matches!(self.action, Action::List | Action::FinishUpgrade | Action::ForgetMachine) {
                 return self.execute(&client, global).await;
             }
             let before = client.members().await?.members;
@@ -177,6 +182,10 @@ impl Member {
                 client.change_members(&MemberChange::Move { name: name.clone(), peer_address, client_address }).await?;
                 note_swapped(&members, &node, global);
                 print_done(global, &value, text)
+            }
+            Action::ForgetMachine => {
+                client.run(&ForgetMachine).await?;
+                print_done(global, &json!({"machine": false}), "the cluster needs no state of a machine")
             }
             Action::FinishUpgrade => {
                 let level = client.finish_upgrade().await?;

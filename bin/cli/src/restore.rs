@@ -149,6 +149,7 @@ impl Restore {
             );
         }
 
+        let has_machine = prefix.state.has_machine() || manifest.state.is_some();
         let has_consumers = prefix.state.has_consumer_groups();
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
@@ -176,7 +177,11 @@ impl Restore {
             offsets.end - offsets.start,
             offsets.end
         );
-        init::next_steps(global, cluster, &created, done)?;
+        if has_machine {
+            init::next_steps_of_machines(global, &created, done)?;
+        } else {
+            init::next_steps(global, cluster, &created, done)?;
+        }
         losses::print(losses, global)?;
         if has_consumers {
             let next = "restart Kafka consumers that assign partitions themselves, or they may skip records";

@@ -79,7 +79,7 @@ impl<M: StateMachine> Node<M> {
     ///   has the missing entries. Nothing was deleted.
     /// - [`StartError::InDoubt`]: the damage may have erased a vote, so replace the node.
     /// - [`StartError::Store`]: the state machine's store does not belong to this log, or the
-    ///   only member has a trimmed log and no state.
+    ///   log is trimmed, and neither this node nor another machine has a state.
     ///
     /// # Cancel safety
     /// Dropping the future during a repair keeps what is repaired so far. Call `start` again to

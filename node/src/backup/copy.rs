@@ -231,6 +231,11 @@ impl Copier<'_> {
     /// this snapshot because the records that the snapshot covers may be trimmed from the log.
     async fn copy_newest_state(&self, source: Option<&str>, writer: &mut Writer) -> Result<(), CopyError> {
         let found = self.find_state(source, writer.begins_at()).await?;
+        if found.is_none() && writer.lacks_state() {
+            let message = "the log is trimmed, and no node that answers has a state of its machine; start the \
+                embedding program on a member, or give the state up with `graven member forget-machine`";
+            return Err(Failure::refused(ErrorCode::Unavailable, message).into());
+        }
         let Some((info, reader)) = found.filter(|(info, _)| !writer.has_state(info.offset)) else { return Ok(()) };
 
         let shown = Cell::new(0);
@@ -248,8 +253,8 @@ impl Copier<'_> {
         Ok(self.find_state(source, 1).await?.is_some())
     }
 
-    /// Opens a state that reaches `min_offset`. `None` if the backup needs no state: nothing is
-    /// trimmed, or no member that answers runs a state machine.
+    /// Opens a state that reaches `min_offset`. `None` if nothing is trimmed, or if no member that
+    /// answers runs a state machine.
     ///
     /// The node `source`, which sent the log, is asked first. A state machine with its own database
     /// writes a snapshot only on request, and asking one node spares the others that work. While

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, HeaderSpec};
 use graven_net::tls::UnixTime;
+use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::streams::StreamHead;
 use graven_raft::Index;
 use graven_replica::LogOffset;
@@ -103,7 +104,7 @@ impl Prefix {
         // Refuse a restore point before the embedded state machine's snapshot if the log is
         // trimmed. The state machine could neither use the snapshot nor replay from offset 0.
         if let Some(file) = manifest.state.as_ref().filter(|file| file.offset > state.at().next_offset)
-            && state.first_offset() > 0
+            && !rebuilds_machine(None, state.first_offset().max(base.next_offset))
         {
             return Err(refused(format!("state machines can continue from offset {} on only", file.offset)));
         }

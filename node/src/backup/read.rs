@@ -119,7 +119,7 @@ impl Backup {
         progress(read);
 
         self.check_end(&replayed)?;
-        self.check_state(begins_at, LogOffset(replayed.at().next_offset))?;
+        self.check_state(begins_at, &replayed)?;
         self.verify_other_files(&replayed, |bytes| {
             read += bytes.len() as u64;
             progress(read);
@@ -236,9 +236,14 @@ impl Backup {
     }
 
     /// Checks that the embedded state machine can resume from its snapshot. The snapshot's offset
-    /// must lie in `begins_at..=ends_at`, the span of the backup's records.
-    fn check_state(&self, begins_at: LogOffset, ends_at: LogOffset) -> Result<(), BackupError> {
+    /// must lie within the backup's records, which start at `begins_at`.
+    fn check_state(&self, begins_at: LogOffset, replayed: &ReplayedState) -> Result<(), BackupError> {
+        let ends_at = LogOffset(replayed.at().next_offset);
         match &self.manifest.state {
+            None if replayed.lacks_state(None, begins_at.0) => {
+                let what = format!("it lists no state of the machine for the records before {begins_at}");
+                Err(self.damaged(MANIFEST, 0, 0, what))
+            }
             Some(file) if !rebuilds_machine(Some(file.offset), begins_at.0) || LogOffset(file.offset) > ends_at => {
                 let what = format!("{} does not belong to its records {begins_at} to {ends_at}", file.title());
                 Err(self.damaged(MANIFEST, 0, 0, what))

@@ -372,6 +372,11 @@ impl Writer {
         self.state.as_ref().is_none_or(|file| file.offset <= self.replayed.at().next_offset)
     }
 
+    /// Whether the log entries written so far need a state of the machine that the backup lacks.
+    pub(super) fn lacks_state(&self) -> bool {
+        self.replayed.lacks_state(self.state.as_ref().map(|file| file.offset), self.begins_at.0)
+    }
+
     /// The backup's directory, to pass to [`BodyFile::create`].
     #[must_use]
     pub fn dir(&self) -> &Path {
@@ -441,6 +446,9 @@ impl Writer {
 
         if let Some((name, _)) = self.wanted()?.first() {
             return Err(BackupError::Source(format!("the snapshot {name} is missing")));
+        }
+        if self.lacks_state() {
+            return Err(BackupError::Source("the state of the embedded machine is missing".to_owned()));
         }
         let is_outside =
             |file: &&SnapshotFile| !rebuilds_machine(Some(file.offset), self.begins_at.0) || !self.reaches_state();

@@ -18,6 +18,9 @@ pub(crate) struct LocalNode {
     pub(crate) started: Instant,
     /// Whether a state machine in this process applies the log.
     pub(crate) is_embedded: bool,
+    /// Whether the log showed at startup that no member runs a state machine. An older feature
+    /// level cannot show that.
+    pub(crate) had_only_daemons: bool,
     /// Bytes of checkpoints, snapshots and archive files that this node has fetched from others.
     pub(crate) fetched_bytes: Counter,
 }

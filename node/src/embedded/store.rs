@@ -80,9 +80,10 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     }
 }
 
-/// Checks that the state can be rebuilt, if there is no other member to fetch it from.
+/// Checks that the state can be rebuilt, if no other member has a state to fetch. That is also the
+/// case after several nodes were restored from a backup without a state.
 pub(super) fn check_whole(machine: &impl StateMachine, context: &MachineContext) -> Result<(), String> {
-    if !context.is_alone() {
+    if !context.is_alone() && !context.local.had_only_daemons {
         return Ok(());
     }
 
@@ -92,9 +93,9 @@ pub(super) fn check_whole(machine: &impl StateMachine, context: &MachineContext)
     if rebuilds_machine(state_offset, front) { Ok(()) } else { Err(lost_state(machine, LogOffset(front))) }
 }
 
-/// The error of a cluster's only member whose state ends before `front`, where its log begins.
+/// The error of a cluster's only machine, whose state ends before `front`, where its log begins.
 pub(super) fn lost_state(machine: &impl StateMachine, front: LogOffset) -> String {
-    let gap = format!("the log begins at offset {front}, and there is no other member to get the state from");
+    let gap = format!("the log begins at offset {front}, and there is no other machine to get the state from");
     match machine.applied() {
         Some(records) => format!("its store has {records} records, {gap}; put the store back, or restore a backup"),
         None => format!("no readable snapshot reaches the log, {gap}; restore a backup that has a state"),

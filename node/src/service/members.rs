@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use graven_net::server::{
     Caller, ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response,
 };
-use graven_protocol::inventory::{ChangeAllowingLoss, ListShortfalls, Shortfall};
+use graven_protocol::inventory::{ChangeAllowingLoss, ForgetMachine, ListShortfalls, Shortfall};
 use graven_raft::{NodeId, Role, Tick};
 use graven_replica::membership::{Member, MemberRole};
 use graven_replica::{Answer, Rejection, Replica};
@@ -79,6 +79,16 @@ impl Execute for ChangeAllowingLoss {
         ask(&context.log, move |replica, now, request| replica.change_members_allowing_loss(now, request, &change))
             .await
             .map(drop)
+    }
+}
+
+impl Execute for ForgetMachine {
+    fn change(&self) -> Option<Change> {
+        Some(Change::new("members", Target::Other("forget the state machine".to_owned())))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
+        ask(&context.log, Replica::forget_machine).await.map(drop)
     }
 }
 

@@ -103,6 +103,7 @@ impl OpenedNode {
             tls: self.tls.clone(),
             started: self.started,
             is_embedded: self.is_embedded,
+            had_only_daemons: self.replica.records_machine() == Some(false),
             fetched_bytes: Counter::default(),
         });
         let log = Arc::new(ReplicatedLog {

@@ -14,7 +14,7 @@
 use std::fmt;
 
 use graven_protocol::inventory::{Shortfall, rebuilds_machine};
-use graven_protocol::levels::NAMES_LEVEL;
+use graven_protocol::levels::{MACHINE_LEVEL, NAMES_LEVEL};
 use graven_raft::{NodeId, Tick};
 
 use super::change::ChangeRefused;
@@ -161,7 +161,9 @@ impl<'a> Inventory<'a> {
         let mut items: Vec<Item<'a>> = snapshots.collect();
 
         let has_machine = |node: &NodeId| self.reports.machine_of(ctx, *node).is_some();
-        let is_embedded = ctx.config.state_machine || self.reports.heard().keys().any(has_machine);
+        let is_embedded = ctx.config.state_machine
+            || self.tables.machine.latest().is_present()
+            || (ctx.feature_level() < MACHINE_LEVEL && self.reports.heard().keys().any(has_machine));
         let is_trimmed = self.tables.trims.latest().first_offset > LogOffset::ZERO;
         if is_embedded && is_trimmed && ctx.feature_level() >= NAMES_LEVEL {
             items.push(Item::MachineState);

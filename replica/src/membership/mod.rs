@@ -7,7 +7,8 @@
 //! # Where the code is
 //!
 //! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when),
-//!   `inventory.rs` (which files the voters need). Elsewhere: `node/src/service/members.rs`.
+//!   `inventory.rs` (which files the voters need), `machine.rs` (whether they need a machine's
+//!   state). Elsewhere: `node/src/service/members.rs`.
 //! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
 //! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/moved_members.rs` asks the
 //!   leader to write its new addresses.
@@ -18,6 +19,7 @@ pub(crate) mod feature_level;
 pub(crate) mod history;
 pub(crate) mod inventory;
 pub(crate) mod leader_transfer;
+pub(crate) mod machine;
 
 use graven_raft::{Membership, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::levels::REPORTS_LEVEL;
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Index, Message, NodeId, Report, Tick};
@@ -19,6 +20,8 @@ use crate::offsets::LogOffset;
 /// Interval between a follower's status reports to the leader. The interval can be long, because
 /// the trims that depend on the reports are not urgent.
 const REPORT_EVERY_US: u64 = 1_000_000;
+/// The age up to which a report shows what a follower runs. One lost report is tolerated.
+const RECENT_US: u64 = 3 * REPORT_EVERY_US;
 /// Shorter interval between a follower's status reports to the leader, used while the reported
 /// state keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
@@ -125,7 +128,7 @@ impl FollowerReports {
     /// Notes the offset at which this node's log begins; `None` while a checkpoint may be about to
     /// replace the log.
     pub(crate) fn set_log_front(&mut self, front: Option<LogOffset>) {
-        let reaches_log = front.is_some_and(|front| LogOffset(self.own.snapshot) >= front);
+        let reaches_log = front.is_some_and(|front| rebuilds_machine(Some(self.own.snapshot), front.0));
         self.has_news |= self.state_reaches_log != reaches_log;
         self.state_reaches_log = reaches_log;
     }
@@ -139,6 +142,12 @@ impl FollowerReports {
 
         let reaches_log = MachineState::ReachesLog { as_of: ctx.log.readable().index };
         ctx.config.state_machine.then_some(if self.state_reaches_log { reaches_log } else { MachineState::Missing })
+    }
+
+    /// A node that runs a state machine: this node, or a follower that has just reported one.
+    pub(crate) fn running_machine(&self, ctx: &Context, now: Tick) -> Option<NodeId> {
+        let recent = self.heard.iter().filter(|(_, heard)| now.since(heard.at.tick) < RECENT_US);
+        recent.map(|(node, _)| *node).chain([ctx.id()]).find(|node| self.machine_of(ctx, *node).is_some())
     }
 
     /// The last status report of `node`, which may be this node.

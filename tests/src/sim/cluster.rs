@@ -214,12 +214,13 @@ impl Cluster {
         let nodes = nodes + u64::from(profile.is_distant());
         let writers: Vec<_> =
             (0..rng.between(1, 4)).map(|id| Writer::new(id, nodes, profile.tiny, rng.fork())).collect();
+        let new_node = |id| Node::new(id, rng.draw(), (id <= members).then_some(&first)).in_run(seed, &profile);
         let mut cluster = Cluster {
             now_us: 0,
             sequence: 0,
             events: BinaryHeap::new(),
             network,
-            nodes: (1..=nodes).map(|id| Node::new(id, rng.draw(), (id <= members).then_some(&first))).collect(),
+            nodes: (1..=nodes).map(new_node).collect(),
             bucket: (profile.archive && !profile.has_small_disks() && rng.chance(667)).then(|| SimBucket::new(seed)),
             checkers: Checkers::new(nodes, SUBSCRIBERS),
             retention: RetentionCheck::default(),

@@ -32,9 +32,8 @@ use crate::profile::Profile;
 use crate::rng::Rng;
 use crate::trace::{Trace, TraceTo};
 
-/// Profile of the new cluster: no faults, and only the tests change the members. Its log may be
-/// trimmed, so its nodes are all daemons: a machine among daemons would block their promotion.
-const AFTER: Profile = Profile { name: "after", member_us: 1, trim_us: 1, ..Profile::CALM };
+/// Profile of the new cluster: no faults, and only the tests change the members.
+const AFTER: Profile = Profile { name: "after", member_us: 1, ..Profile::CALM };
 /// Id of the cluster that recovery starts.
 const CLUSTER: u128 = 8;
 /// Number of events before the majority is lost.
@@ -209,6 +208,9 @@ fn begin(seed: u64, beginning: Beginning<'_>) -> Result<Cluster, Violation> {
         *cluster.node_mut(id) = node;
         cluster.checkers.inherits(id, log, base, commit)?;
     }
+    // If the old cluster had a machine, a majority of the new voters must run one.
+    let machine_chance = if log.iter().any(crate::check::records_machine) { 1000 } else { 0 };
+    cluster.nodes.iter_mut().for_each(|node| node.machine_chance = machine_chance);
     // Use the default windows: with one append at a time, a new node never catches up while writers
     // are active.
     cluster.nodes.iter_mut().for_each(|node| node.configure = Some(|_| {}));

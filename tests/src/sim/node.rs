@@ -55,6 +55,8 @@ pub struct Node {
     pub disk: SimDisk,
     /// The size of the disk, if it is small for the whole run.
     pub(crate) disk_bytes: Option<u64>,
+    /// How many of a thousand starts run a state machine, and not a plain daemon.
+    pub(crate) machine_chance: u64,
     /// Number of processes started so far.
     pub life: u64,
     /// The highest wall-clock time at simulated time 0, over all starts of this node.
@@ -164,6 +166,16 @@ impl Node {
         Node::of_cluster(CLUSTER, id, seed, first)
     }
 
+    /// Adapts the share of machines to the run with `seed`. Once the log is trimmed, a change of
+    /// voters needs a majority of machines, if there was ever one. So a run that has both trims and
+    /// changes has either mostly machines or none.
+    pub(crate) fn in_run(mut self, seed: u64, profile: &Profile) -> Node {
+        if profile.member_us > 0 && profile.trim_us > 0 {
+            self.machine_chance = if Rng::new(!seed).chance(300) { 750 } else { 0 };
+        }
+        self
+    }
+
     /// Creates a node of the given cluster.
     pub(crate) fn of_cluster(cluster: u128, id: u64, seed: u64, first: Option<&Frame>) -> Node {
         let segment_bytes = *Rng::new(seed).pick(&SEGMENT_BYTES);
@@ -172,6 +184,7 @@ impl Node {
             id,
             disk: new_log(seed, identity, segment_bytes, first),
             disk_bytes: None,
+            machine_chance: 250,
             life: 0,
             fastest_clock_ms: 0,
             process: None,
@@ -241,9 +254,8 @@ impl Node {
             raft.window_messages = *rng.pick(&WINDOW_MESSAGES);
         }
         let window_bytes = raft.window_bytes;
-        // A few machines among daemons would block most changes of voters once the log is trimmed.
-        let may_mix = !profile.retention && !profile.archive && (profile.member_us == 0 || profile.trim_us == 0);
-        let state_machine = (rng.chance(250) && may_mix) || profile.states > 0;
+        let may_mix = !profile.retention && !profile.archive;
+        let state_machine = (rng.chance(self.machine_chance) && may_mix) || profile.states > 0;
         let config = ReplicaConfig {
             raft,
             ring_bytes: RING_BYTES,

@@ -153,21 +153,65 @@ fn a_backup_fails_on_a_node_that_still_waits_for_the_state() {
 }
 
 #[test]
-fn a_trimmed_backup_without_a_state_verifies_with_a_note_and_starts_no_machine() {
+fn a_backup_that_has_lost_its_state_is_damaged() {
     runtime().block_on(async {
         let cluster = trimmed_node().await;
         let backup = path_in(cluster.dir(), "backup");
         let admin = cluster.nodes()[0].admin().await.expect("connects");
         let mut manifest = graven::backup::create(&admin, &backup).await.expect("complete");
-        let has_note = || run(["backup", "--verify", &backup]).expect(0).stderr.contains("cannot restore an embedded");
-        assert!(!has_note());
+        assert!(!run(["backup", "--verify", &backup]).expect(0).stderr.contains("cannot restore an embedded"));
+
+        let node = format!("n1=127.0.0.1:{}", free_base_port(1));
+        let told = run(["restore", &backup, "--dir", &path_in(cluster.dir(), "whole"), "--node", &node]).expect(0);
+        assert!(told.stderr.contains("start the embedding program"), "{told:?}");
 
         manifest.bytes -= manifest.state.take().expect("a state").bytes;
         std::fs::write(Path::new(&backup).join("manifest.toml"), manifest.encode().expect("valid")).expect("written");
-        assert!(has_note());
+        let verified = run(["backup", "--verify", &backup]).expect(6);
+        assert!(verified.stderr.contains("lists no state of the machine"), "{verified:?}");
+        restore(Path::new(&backup), &cluster.dir().join("restored"), 1).expect(6);
+    });
+}
 
-        let error = start_restored(cluster.dir()).await.expect_err("no state").to_string();
-        assert!(error.contains("restore a backup that has a state"), "{error}");
+#[test]
+fn daemons_need_the_state_until_it_is_given_up_and_their_backup_starts_no_machine() {
+    runtime().block_on(async {
+        let cluster = trimmed_node().await;
+        let dir = cluster.dir();
+        let _learner = add_daemon(&cluster).await;
+        let refused = command(dir, &["member", "forget-machine"]).expect(4);
+        assert!(refused.stderr.contains("n1 runs a state machine"), "{refused:?}");
+
+        let n1 = dir.join("n1/graven.toml");
+        cluster.stop("n1").await.expect("a node");
+        for state in states_in(&n1) {
+            std::fs::remove_file(state).expect("removed");
+        }
+        let _leader = Server::start(NodeConfig::load(n1).expect("made by init")).await.expect("starts");
+
+        let client = connect(&dir.join("client.toml")).await;
+        let promote = MemberChange::Promote { name: "daemon".to_owned() };
+        eventually(async || {
+            let error = client.change_members(&promote).await.expect_err("nobody has the state").to_string();
+            if error.contains("the state of the embedded machine") { Ok(()) } else { Err(error) }
+        })
+        .await;
+        until("doctor misses the state", || command(dir, &["doctor"]).code() == 6).await;
+        let backup = path_in(dir, "backup");
+        assert!(command(dir, &["backup", &backup]).expect(3).stderr.contains("forget-machine"));
+
+        command(dir, &["member", "forget-machine"]).expect(0);
+        command(dir, &["backup", &backup]).expect(0);
+        eventually(async || client.change_members(&promote).await).await;
+        assert!(run(["backup", "--verify", &backup]).expect(0).stderr.contains("cannot restore an embedded"));
+
+        for nodes in [1, 3] {
+            let restored = dir.join(format!("restored-{nodes}"));
+            restore(Path::new(&backup), &restored, nodes).expect(0);
+            let config = NodeConfig::load(restored.join("n1/graven.toml")).expect("restored");
+            let error = Node::start(config, Ledger::default()).await.expect_err("no state").to_string();
+            assert!(error.contains("restore a backup that has a state"), "{error}");
+        }
     });
 }
 

@@ -18,6 +18,7 @@ use crate::codec::Fields;
 use crate::features::expiry::is_expiry;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
+use crate::membership::machine::is_machine_record;
 use crate::offsets::LogOffset;
 use crate::tables::table::Table;
 use crate::trims::table::Trims;
@@ -609,7 +610,9 @@ impl Table for Archive {
     const SECTION: Option<u32> = Some(11);
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| is_expiry(body) || changes_streams(body) || changes_transactional_ids(body);
+        let is_other = |body: &[u8]| {
+            is_expiry(body) || is_machine_record(body) || changes_streams(body) || changes_transactional_ids(body)
+        };
         frame.header().kind == Kind::RESERVE_COMMAND && !is_other(&frame.body().concat())
     }
 

@@ -18,6 +18,7 @@ use crate::features::streams::entry::{changes_streams, excluded_ms};
 use crate::features::streams::table::stream_of;
 use crate::features::transactions::entry::{Stamp, table_commands};
 use crate::hooks::{KeptFiles, TableHooks};
+use crate::membership::machine::is_machine_record;
 use crate::offsets::{LogOffset, StreamOffset};
 
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
@@ -47,6 +48,7 @@ impl TableHooks for Tables {
 
     fn is_feature_command(body: &[u8]) -> bool {
         is_expiry(body)
+            || is_machine_record(body)
             || changes_streams(body)
             || changes_transactional_ids(body)
             || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())

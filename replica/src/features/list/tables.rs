@@ -14,6 +14,7 @@ use crate::features::streams::table::Streams;
 use crate::features::tokens::table::Tokens;
 use crate::features::work::table::StreamCursors;
 use crate::histories::Histories;
+use crate::membership::machine::MachineRecord;
 use crate::tables::table::{LogTable, Replicated};
 use crate::trims::table::Trims;
 
@@ -34,11 +35,12 @@ pub(crate) struct Tables {
     pub(crate) histories: Replicated<Histories>,
     pub(crate) expiry: Replicated<Expiry>,
     pub(crate) outages: Replicated<Outages>,
+    pub(crate) machine: Replicated<MachineRecord>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    pub(crate) fn all(&self) -> [&dyn LogTable; 15] {
+    pub(crate) fn all(&self) -> [&dyn LogTable; 16] {
         [
             &self.trims,
             &self.cursors,
@@ -55,10 +57,11 @@ impl Tables {
             &self.histories,
             &self.expiry,
             &self.outages,
+            &self.machine,
         ]
     }
 
-    pub(crate) fn all_mut(&mut self) -> [&mut dyn LogTable; 15] {
+    pub(crate) fn all_mut(&mut self) -> [&mut dyn LogTable; 16] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -75,6 +78,7 @@ impl Tables {
             &mut self.histories,
             &mut self.expiry,
             &mut self.outages,
+            &mut self.machine,
         ]
     }
 
@@ -96,6 +100,7 @@ impl Tables {
             histories: self.histories.share(),
             expiry: self.expiry.share(),
             outages: self.outages.share(),
+            machine: self.machine.share(),
         }
     }
 }
@@ -144,6 +149,7 @@ mod tests {
             HISTORIES_MAX * 8,
             size_of::<Expiry>(),
             OUTAGES_BYTES_MAX,
+            size_of::<MachineRecord>(),
             // Add `OPEN_BYTES_MAX`, because open transactions can push the cursor table beyond its
             // limit: their consumer offsets become cursors on commit, even if that table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,

@@ -6,6 +6,7 @@ mod undone;
 use std::collections::BTreeSet;
 
 use graven_frame::{Frame, FrameError};
+use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_raft::Index;
 use graven_snapshot::Checkpoint;
@@ -91,6 +92,19 @@ impl ReplayedState {
     #[must_use]
     pub fn first_offset(&self) -> u64 {
         self.tables.trims.visible().first_offset.0
+    }
+
+    /// Whether the log records that its cluster has an embedded state machine.
+    #[must_use]
+    pub fn has_machine(&self) -> bool {
+        self.tables.machine.visible().is_present()
+    }
+
+    /// Whether a copy of this log cannot rebuild the cluster's state machine; `false` if the log
+    /// records no machine. The arguments are those of [`rebuilds_machine`].
+    #[must_use]
+    pub fn lacks_state(&self, state_offset: Option<u64>, log_front: u64) -> bool {
+        self.has_machine() && !rebuilds_machine(state_offset, log_front)
     }
 
     /// The members according to the newest membership entry; `None` if none was applied yet.

@@ -636,10 +636,17 @@ fn key_of(group: &Group) -> Option<(u64, u64)> {
     Some((group.header().session?, group.header().sequence?))
 }
 
-/// Whether an entry trims the whole log. Entries of this kind also trim streams on a full disk, and
-/// change the archive.
+/// Whether an entry trims the whole log. Entries of this kind also trim streams on a full disk,
+/// change the archive, and record a state machine.
 pub(crate) fn trims_log(frame: &Frame) -> bool {
-    frame.header().kind == Kind::Trim && frame.body().concat().starts_with(&1u32.to_le_bytes())
+    frame.header().kind == Kind::Trim
+        && frame.body().concat().starts_with(&1u32.to_le_bytes())
+        && !records_machine(frame)
+}
+
+/// Whether an entry records that the cluster has a state machine.
+pub(crate) fn records_machine(frame: &Frame) -> bool {
+    frame.header().kind == Kind::Trim && frame.body().concat()[..] == [1, 0, 0, 0, 2, 0, 0, 0, 1]
 }
 
 #[cfg(test)]
