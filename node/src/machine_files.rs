@@ -43,7 +43,7 @@ pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
 /// returned offsets.
 pub(crate) fn with_tail(states: StatesKept, reader: &LogReader, keep_bytes: u64) -> StatesKept {
     let front = LogOffset(reader.base().next_offset);
-    let points = entry_before(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
+    let points = last_entry_at(reader, states.newest).and_then(|entry| reader.waypoints(&entry).ok());
     let points = points.unwrap_or_default();
 
     let end_bytes = points.last().map_or(0, |point| point.bytes);
@@ -61,16 +61,26 @@ pub(crate) struct LogSpan {
     pub(crate) entries: u64,
 }
 
-/// The size of the log between two offsets. Parts that were already deleted do not count.
+/// The size of the log between two offsets, with the entries without records at both ends. Parts
+/// that were already deleted do not count.
 pub(crate) fn span(reader: &LogReader, from: LogOffset, to: LogOffset) -> LogSpan {
-    let before = |offset: LogOffset| {
-        let entry = entry_before(reader, offset.max(LogOffset(reader.base().next_offset)))?;
-        Some(LogSpan { bytes: reader.waypoints(&entry).ok()?.last()?.bytes, entries: entry.index })
-    };
+    let up_to =
+        |entry: LogBase| Some(LogSpan { bytes: reader.waypoints(&entry).ok()?.last()?.bytes, entries: entry.index });
 
-    let start = before(from).unwrap_or_default();
-    let end = before(to).unwrap_or_default();
+    let front = LogOffset(reader.base().next_offset);
+    let start = entry_before(reader, from.max(front)).and_then(up_to).unwrap_or_default();
+    let end = last_entry_at(reader, to).and_then(up_to).unwrap_or_default();
     LogSpan { bytes: end.bytes.saturating_sub(start.bytes), entries: end.entries.saturating_sub(start.entries) }
+}
+
+/// The last entry after which the log's next offset is `offset`. Unlike [`entry_before`], it passes
+/// the entries without records, such as changes of keys.
+fn last_entry_at(reader: &LogReader, offset: LogOffset) -> Option<LogBase> {
+    // The log may grow meanwhile, so its end is read first.
+    let last = reader.last_index();
+    let index = reader.index_of_offset(offset.0).ok()?.map_or(last, |next| next - 1);
+    let entry = reader.header(index).ok().map(|header| LogBase::after(&header));
+    entry.filter(|entry| entry.next_offset == offset.0).or_else(|| entry_before(reader, offset))
 }
 
 /// The entry with the record before `offset`, or the log's base if the log begins at `offset`.

@@ -133,7 +133,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             tokio::select! {
                 command = self.channels.commands.recv() => self.on_command(command.ok_or(Stop::Node)?),
                 item = self.feed.next(APPLY_BYTES) => self.on_item(item).await?,
-                () = self.saving.changed() => {}
+                () = self.saving.changed(self.next) => {}
             }
             // Tell the replica how far the log is applied, even if no item arrived. After a crash,
             // the node may have forgotten that applied entries were committed, and the feed skips

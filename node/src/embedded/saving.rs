@@ -37,6 +37,11 @@ pub(super) struct Saving<M: StateMachine> {
     saver: Saver<M::Snapshot>,
     ticks: Interval,
     since: Since,
+    /// The offset of the last snapshot that was begun, whether or not it was written.
+    attempted: LogOffset,
+    /// Whether `snapshot.bytes` of log without any record follow the newest snapshot. No later
+    /// snapshot can then replace the older one, which would keep a growing log for ever.
+    outgrows_older: bool,
     /// Timestamp of the last applied record.
     timestamp_ms: u64,
     store: Option<Store>,
@@ -106,6 +111,8 @@ impl<M: StateMachine> Saving<M> {
             saver: Saver::start(context)?,
             ticks,
             since: Since { bytes, entries, ..Since::nothing() },
+            attempted: LogOffset::ZERO,
+            outgrows_older: false,
             timestamp_ms: 0,
             store: has_store(machine).then(Store::default),
             files,
@@ -151,16 +158,17 @@ impl<M: StateMachine> Saving<M> {
         self.list_files();
     }
 
-    /// Resolves when [`Saving::maybe_save`] may have work, other than for new records. Cancel-safe.
-    pub(super) async fn changed(&mut self) {
+    /// Resolves when [`Saving::maybe_save`] may have work, other than for new records. `next` is
+    /// the first offset that is not applied. Cancel-safe.
+    pub(super) async fn changed(&mut self, next: LogOffset) {
         tokio::select! {
             result = self.saver.written(), if self.writing.is_some() => self.on_written(result),
             () = self.context.state_requests.wanted.notified() => {}
-            _ = self.ticks.tick() => self.on_tick(),
+            _ = self.ticks.tick() => self.on_tick(next),
         }
     }
 
-    fn on_tick(&mut self) {
+    fn on_tick(&mut self, next: LogOffset) {
         if self.listed_at.elapsed() >= LIST_EVERY {
             self.list_files();
             self.lacks_snapshot = self.files.newest < LogOffset(self.context.storage.reader.base().next_offset);
@@ -168,6 +176,12 @@ impl<M: StateMachine> Saving<M> {
         if let Some(store) = &mut self.store {
             store.is_due = true;
         }
+
+        // Keys, locks and cursors also make the log grow, but the machine never sees their entries.
+        let grown = machine_files::span(&self.context.storage.reader, self.files.newest.max(self.attempted), next);
+        self.since.bytes = self.since.bytes.max(grown.bytes);
+        self.outgrows_older = self.files.newest == next && grown.bytes >= self.context.local.config.snapshot.bytes;
+        self.has_news = true;
     }
 
     fn on_written(&mut self, result: Result<(), String>) {
@@ -213,6 +227,8 @@ impl<M: StateMachine> Saving<M> {
             self.saver.save(next, self.timestamp_ms, machine.snapshot());
             self.writing = Some(Writing { offset: next, requests: std::mem::take(&mut self.requests) });
             self.since = Since::nothing();
+            self.attempted = next;
+            self.outgrows_older = false;
             self.lacks_snapshot = false;
         }
         self.maybe_report();
@@ -263,6 +279,7 @@ impl<M: StateMachine> Saving<M> {
 
         let states = match synced {
             Some(synced) => StatesKept { newest: synced, oldest: state_requests.needed_by_backup().unwrap_or(synced) },
+            None if self.outgrows_older => StatesKept { oldest: self.files.newest, ..self.files },
             None => self.files,
         };
         let states = machine_files::with_tail(states, &storage.reader, local.config.keep_bytes());

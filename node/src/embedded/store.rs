@@ -129,6 +129,8 @@ fn find_mismatch(
         index if index > last_index => false,
         index if index > base.index => reader.header(index)?.chain == mark.chain,
         index if index == base.index => base.chain == mark.chain,
+        // Only entries without records were deleted after the mark, so the store is up to date.
+        _ if applied.0 == base.next_offset => true,
         _ => mark.cluster == cluster,
     };
     Ok((!is_same).then(|| "was made from another log, or from another history of it".to_owned()))

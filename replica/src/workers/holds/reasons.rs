@@ -138,7 +138,7 @@ impl Reason<'_> {
             Reason::Cursor { .. } | Reason::Unread { .. } | Reason::Compacted { .. } if inputs.is_full => {
                 "enlarge the disks, or delete old records with `graven stream trim` or `stream drop`"
             }
-            Reason::Dead | Reason::Log if inputs.has_state_machine => {
+            Reason::Dead | Reason::Log | Reason::Checkpoints if inputs.has_state_machine => {
                 "let the program take snapshots more often, or enlarge the disks"
             }
             Reason::Retention { .. } if stop_cause == Some(StopCause::Snapshot) => {
