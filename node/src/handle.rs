@@ -155,6 +155,12 @@ impl NodeHandle {
         stalled_ms(&view, self.uptime())
     }
 
+    /// Checks that the embedded state machine applies the log; `None` on a node without one.
+    pub fn check_machine(&self) -> Option<Result<(), String>> {
+        let problem = self.context.machine_health.problem();
+        self.context.local.is_embedded.then(|| problem.map_or(Ok(()), |problem| Err(problem.cause)))
+    }
+
     /// The state of the connections to the other nodes.
     pub fn peers(&self) -> Peers {
         self.context.log.peer_status.read()

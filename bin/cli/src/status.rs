@@ -7,10 +7,12 @@ use clap::Args;
 use graven_net::client::Client;
 use graven_node::certificate::RENEW;
 use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES};
-use graven_node::internals::{COMMIT_PROBLEM, STATUS_FIELDS, StatusField, TRANSACTION_FIELDS};
+use graven_node::internals::{
+    COMMIT_PROBLEM, MACHINE_PROBLEM, MACHINE_STATE, STATUS_FIELDS, StatusField, TRANSACTION_FIELDS,
+};
 use graven_protocol::work::{CursorInfo, DescribeCursors};
 use graven_protocol::zones::ZONE;
-use graven_protocol::{ClusterStatus, FollowerLag, NodeStatus, NodeValue};
+use graven_protocol::{ClusterStatus, FollowerLag, NodeState, NodeStatus, NodeValue};
 use serde::Serialize;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -177,6 +179,7 @@ fn warnings(status: &ClusterStatus, leader: &str) -> String {
     let now = OffsetDateTime::now_utc();
     let node_checks = [
         commit_problem,
+        machine_problem,
         no_member,
         unreachable,
         unreachable_peers,
@@ -223,6 +226,10 @@ fn unreachable_peers(node: &NodeStatus) -> Option<String> {
 
 fn commit_problem(node: &NodeStatus) -> Option<String> {
     text_of(node, COMMIT_PROBLEM).map(str::to_owned)
+}
+
+fn machine_problem(node: &NodeStatus) -> Option<String> {
+    Some(format!("{}: {}", node.name, text_of(node, MACHINE_PROBLEM)?))
 }
 
 /// Lists the zones of the nodes that have one.
@@ -324,7 +331,9 @@ fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
         let row = [
             node.name.clone(),
             word(&node.role),
-            if node.reachable {
+            if let Some(state) = text_of(node, MACHINE_STATE).filter(|_| node.state == Some(NodeState::Ok)) {
+                state.to_owned()
+            } else if node.reachable {
                 word(&node.state)
             } else if is_no_member(node) {
                 "no member".to_owned()

@@ -100,6 +100,7 @@ async fn checks(node: &NodeHandle) -> Vec<Check> {
 
     let mut checks =
         vec![("started", Ok(())), ("leader", leader), ("log", log), ("disk", disk), ("certificate", certificate)];
+    checks.extend(node.check_machine().map(|result| ("machine", result)));
     // This check takes seconds if it fails, so it runs only if it decides the result.
     if checks.iter().all(|(_, result)| result.is_ok()) {
         checks.push(("reads", node.check_up_to_date().await.map_err(|failure| failure.message)));

@@ -13,6 +13,7 @@ pub(crate) mod known_streams;
 mod local_node;
 pub(crate) mod log_front;
 pub(crate) mod longest_turn;
+pub(crate) mod machine_health;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod recent_elections;
@@ -47,6 +48,7 @@ use self::known_streams::KnownStreams;
 pub(crate) use self::local_node::{LocalNode, bulk_identity};
 use self::log_front::Front;
 use self::longest_turn::LongestTurn;
+use self::machine_health::MachineHealth;
 use self::pending_events::PendingEvents;
 use self::recent_elections::RecentElections;
 pub(crate) use self::replicated_log::ReplicatedLog;
@@ -81,6 +83,7 @@ pub(crate) struct NodeContext {
     pub(crate) keys: KeysState,
     /// Changes whenever readers of this node can see that a lock has a different holder.
     pub(crate) lock_changes: watch::Receiver<u64>,
+    pub(crate) machine_health: Arc<MachineHealth>,
     pub(crate) pending_events: Arc<PendingEvents>,
     pub(crate) snapshots: SnapshotsState,
     pub(crate) staged: Arc<StagedState>,

@@ -26,6 +26,7 @@ use super::saving::Saving;
 use super::state_machine::{Command, Offset, Query, StateMachine};
 use super::waiting::Waiting;
 use super::{machine_snapshots, store};
+use crate::context::machine_health::Activity;
 use crate::errors::Fatal;
 use crate::input::Input;
 use crate::machine_files;
@@ -62,6 +63,8 @@ struct MachineThread<'a, M: StateMachine> {
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
     out: Vec<M::Response>,
     saving: Saving<M>,
+    /// Why the last of this node's own snapshots could not be restored.
+    unreadable: Option<String>,
 }
 
 enum Stop {
@@ -97,8 +100,11 @@ pub(super) fn run<M: StateMachine>(
     let result = std::panic::catch_unwind(run)
         .unwrap_or_else(|panic| Err(Stop::Failed(format!("it panicked: {}", panic_text(&*panic)))));
     if let Err(Stop::Failed(cause)) = result {
+        context.health.note(Activity::Failed(cause.clone()));
         let _ = fatal.try_send(Fatal::Machine(format!("the state machine failed: {cause}")));
         let _ = context.log.inputs.blocking_send(Input::Stop);
+    } else {
+        context.health.note(Activity::Failed("its node has stopped".to_owned()));
     }
 }
 
@@ -117,6 +123,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             queries: BTreeMap::new(),
             out: Vec::new(),
             saving,
+            unreadable: None,
         })
     }
 
@@ -129,6 +136,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         }
 
         loop {
+            self.context.health.note_progress();
             self.saving.maybe_save(&mut self.machine, self.next).map_err(Stop::Failed)?;
             tokio::select! {
                 command = self.channels.commands.recv() => self.on_command(command.ok_or(Stop::Node)?),
@@ -146,6 +154,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     /// Checks that the state machine's own database was built from this log. First waits until the
     /// node has regained any entries that its log has lost.
     async fn check_store(&mut self) -> Result<(), Stop> {
+        self.context.health.note(Activity::Restoring("waits for the recovery of the log".to_owned()));
         self.context.log.view.clone().wait_for(|view| !view.recovering).await.map_err(|_| Stop::Node)?;
         store::check(&self.machine, &self.context.local, &self.context.storage.reader).map_err(Stop::Failed)
     }
@@ -207,6 +216,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         self.channels.applied.send_replace(self.next.0);
         self.channels.waiting.on_applied(frame, self.out.drain(..));
         self.saving.on_applied(frame);
+        self.context.health.note_progress();
         Ok(())
     }
 
@@ -250,6 +260,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
     /// Restores the snapshot in `file`, and returns whether that has succeeded.
     async fn restore(&mut self, disk: &RealDisk, file: &str, offset: LogOffset, origin: Origin) -> Result<bool, Stop> {
+        self.context.health.note(Activity::Restoring(format!("restores the snapshot {file}")));
+
         // A store must never be ahead of the log.
         if self.saving.has_store() {
             let mut view = self.context.log.view.clone();
@@ -276,6 +288,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             Ok(_) if origin == Origin::Fetched => return Err(Stop::Failed(cause)),
             _ => warn!("{cause}"),
         }
+        self.unreadable = Some(cause);
         Ok(false)
     }
 
@@ -313,6 +326,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
     /// log. Tries this node's snapshots first, then downloads a snapshot from another node.
     async fn restore_later_snapshot(&mut self) -> Result<(), Stop> {
         let context = self.context;
+        context.health.note(Activity::Restoring("fetches a state, because the log is trimmed".to_owned()));
+
         let mut is_first_attempt = true;
         loop {
             if context.log.inputs.is_closed() {
@@ -335,7 +350,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
 
             if context.is_alone() {
-                return Err(Stop::Failed(store::lost_state(&self.machine, first)));
+                let cause = self.unreadable.take().map_or_else(String::new, |cause| format!("{cause}; "));
+                return Err(Stop::Failed(cause + &store::lost_state(&self.machine, first)));
             }
 
             // A machine with a store asks only the leader at first, because every node that is
@@ -355,10 +371,13 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
                         return Ok(());
                     }
                 }
-                Err(cause) => warn!(
-                    "the state machine needs a snapshot at offset {first} or later: {cause}; a node that cannot write \
-                     one logs the cause"
-                ),
+                Err(cause) => {
+                    warn!(
+                        "the state machine needs a snapshot at offset {first} or later: {cause}; a node that cannot \
+                         write one logs the cause"
+                    );
+                    context.health.note(Activity::Restoring(format!("needs a state of {first} records: {cause}")));
+                }
             }
             tokio::time::sleep(RETRY).await;
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::context::machine_health::MachineHealth;
 use crate::context::snapshot_readers::SnapshotReaders;
 use crate::context::state_requests::StateRequests;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
@@ -10,6 +11,7 @@ pub(crate) struct MachineContext {
     pub(super) local: Arc<LocalNode>,
     pub(super) log: Arc<ReplicatedLog>,
     pub(super) storage: Arc<Storage>,
+    pub(super) health: Arc<MachineHealth>,
     pub(super) snapshot_readers: SnapshotReaders,
     pub(super) state_requests: Arc<StateRequests>,
 }
@@ -20,6 +22,7 @@ impl MachineContext {
             local: Arc::clone(&node.local),
             log: Arc::clone(&node.log),
             storage: Arc::clone(&node.storage),
+            health: Arc::clone(&node.machine_health),
             snapshot_readers: node.snapshots.readers.clone(),
             state_requests: Arc::clone(&node.snapshots.state_requests),
         }

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::machine_context::MachineContext;
+use super::program::panic_text;
 use super::state_machine::WriteSnapshot;
 use crate::background_io::{BackgroundPace, LogActivity};
 use crate::context::Storage;
@@ -134,7 +135,7 @@ fn save_and_log<S: WriteSnapshot>(
     let offset = save.offset;
     // This thread must survive a panic of the program's code, or no later snapshot is written.
     let written = catch_unwind(AssertUnwindSafe(|| write(context, disk, save, stop)));
-    let written = written.map_err(|_| "`WriteSnapshot::write` has panicked".to_owned())?;
+    let written = written.map_err(|panic| format!("`WriteSnapshot::write` has panicked: {}", panic_text(&*panic)))?;
     let bytes = written.map_err(|cause| cause.to_string())?;
     info!(offset = offset.0, bytes, "wrote a snapshot of the state machine");
 

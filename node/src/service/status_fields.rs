@@ -48,6 +48,12 @@ pub const RECENT_ELECTIONS: &str = "recent_elections";
 /// The name of the status field with the reason why a leader cannot commit.
 pub const COMMIT_PROBLEM: &str = "commit_problem";
 
+/// The name of the status field that is `restoring`, `stuck` or `failed` while an embedded state
+/// machine does not apply the log.
+pub const MACHINE_STATE: &str = "machine_state";
+/// The name of the status field with the cause of [`MACHINE_STATE`].
+pub const MACHINE_PROBLEM: &str = "machine_problem";
+
 /// The name of the status field that lists the clients that still use the old certificate
 /// authority. This applies while a node trusts both an old and a new authority.
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
@@ -155,6 +161,16 @@ pub const FIELDS: &[StatusField] = &[
             let rtt_us = context.log.peer_status.read().peers.iter().find(|peer| peer.id == leader.0)?.rtt_us?;
             Some(NodeValue::Number(rtt_us.div_ceil(1000)))
         },
+    },
+    StatusField {
+        name: MACHINE_STATE,
+        heading: None,
+        read: |context| Some(NodeValue::Text(context.machine_health.problem()?.state.to_owned())),
+    },
+    StatusField {
+        name: MACHINE_PROBLEM,
+        heading: None,
+        read: |context| Some(NodeValue::Text(context.machine_health.problem()?.cause)),
     },
     StatusField {
         name: COMMIT_PROBLEM,

@@ -129,6 +129,7 @@ impl OpenedNode {
             bucket,
             keys: KeysState { revision: published.keys_revision, last_changes: LastAnswer::default() },
             lock_changes: published.lock_changes,
+            machine_health: Arc::default(),
             pending_events: Arc::default(),
             snapshots: SnapshotsState {
                 names: published.snapshot_names,

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod inventory;
+mod machine;
 mod network;
 mod node;
 mod space;
@@ -54,6 +55,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
         inventory::judge(&cluster.shortfalls, &mut found);
+        machine::judge(&cluster.status.nodes, &mut found);
         tables::judge(&cluster.tables, &mut found);
         space::judge(cluster, &mut found);
     }
@@ -70,7 +72,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     const KINDS: [(u8, &[&str]); 4] = [
         (6, &["damaged", "diverged", "vote_in_doubt", "no_copy"]),
-        (3, &["no_leader", "cannot_commit", "unreachable", "disk_stalled"]),
+        (3, &["no_leader", "cannot_commit", "unreachable", "disk_stalled", "machine_failed", "machine_stuck"]),
         (5, &["certificate", "certificate_refused", "disowned"]),
         (4, &["disk_full", "disk_space", "no_room"]),
     ];

@@ -10,7 +10,7 @@ use graven::testing::Cluster;
 use tokio::time::timeout;
 
 use super::calls::eventually;
-use super::copies::{SETTINGS, trim_beyond};
+use super::copies::{SETTINGS, command, trim_beyond};
 use super::*;
 
 /// A ledger that passes each record to a closure first, and cannot restore snapshots.
@@ -173,5 +173,75 @@ fn a_node_that_cannot_read_the_state_of_the_others_fails() {
         let node = cluster.restart("n2", Careless::new(|_| ())).await.expect("starts");
         let failure = failure_of(&node).await;
         assert!(failure.contains("this state machine cannot restore snapshots"), "{failure}");
+    });
+}
+
+/// The whole answer of n1 to `GET /readyz`.
+fn readiness(dir: &Path) -> String {
+    let address = NodeConfig::load(dir.join("n1/graven.toml")).expect("made").http.listen.expect("a port");
+    let mut http = std::net::TcpStream::connect(address).expect("connects");
+    http.write_all(b"GET /readyz HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").expect("sent");
+    io::read_to_string(http).expect("answered")
+}
+
+/// Waits until `/readyz`, `status` and `doctor` all report the `state` of n1's machine.
+async fn until_reported(dir: &Path, state: &str, cause: &str) {
+    eventually(async || {
+        let answer = readiness(dir);
+        if answer.starts_with("HTTP/1.1 503") && answer.contains(cause) { Ok(()) } else { Err(answer) }
+    })
+    .await;
+
+    for (name, word) in [("status", format!("  {state} ")), ("doctor", format!("machine_{state}"))] {
+        eventually(async || {
+            let text = String::from_utf8_lossy(&command(dir, &[name]).stdout).into_owned();
+            if text.contains(&word) && text.contains(cause) { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+}
+
+#[test]
+fn a_stuck_machine_and_a_failed_one_are_reported() {
+    runtime().block_on(async {
+        let gate = Arc::new(tokio::sync::Mutex::new(()));
+        let closed = Arc::clone(&gate).lock_owned().await;
+        let machine = Careless::new(move |record| {
+            drop(gate.blocking_lock());
+            assert!(record.payload != "bad", "the record is bad");
+        });
+        let cluster = Cluster::start_with(1, &["http.plain=true"], |_| machine.clone()).await.expect("starts");
+        let node = &cluster.nodes()[0];
+
+        let watching = async {
+            until_reported(cluster.dir(), "stuck", "has not returned").await;
+            drop(closed);
+        };
+        assert_eq!(tokio::join!(node.submit("x"), watching).0, Ok(1));
+        until("the node is ready", || readiness(cluster.dir()).starts_with("HTTP/1.1 200")).await;
+
+        assert_eq!(node.submit("bad").await, Err(NodeError::Stopped));
+        until_reported(cluster.dir(), "failed", "the record is bad").await;
+    });
+}
+
+#[test]
+fn machines_that_have_all_lost_their_states_are_reported() {
+    runtime().block_on(async {
+        let settings = [&SETTINGS[..], &["http.plain=true"]].concat();
+        let cluster = Cluster::start_with(2, &settings, |_| Ledger::default()).await.expect("starts");
+        trim_beyond(&cluster.nodes()[0], cluster.dir(), 1).await;
+        trim_beyond(&cluster.nodes()[1], cluster.dir(), 1).await;
+
+        for name in ["n1", "n2"] {
+            cluster.kill(name).await.expect("a node");
+            for state in states_in(&cluster.dir().join(name).join("graven.toml")) {
+                std::fs::remove_file(state).expect("removed");
+            }
+        }
+        for name in ["n1", "n2"] {
+            cluster.restart(name, Ledger::default()).await.expect("starts");
+        }
+        until_reported(cluster.dir(), "restoring", "no other node has it").await;
     });
 }

@@ -39,7 +39,7 @@ fn joining(dir: &Path, name: &str) -> NodeConfig {
 }
 
 /// Runs a command on the cluster in `dir`.
-fn command(dir: &Path, args: &[&str]) -> Done {
+pub(super) fn command(dir: &Path, args: &[&str]) -> Done {
     let client = path_in(dir, "client.toml");
     run(["--client", client.as_str()].iter().chain(args))
 }

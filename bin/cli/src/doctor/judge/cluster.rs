@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
 use graven_net::tls::UnixTime;
 use graven_node::certificate::RENEW;
-use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES};
+use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES, MACHINE_STATE};
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::topic_info::GroupInfo;
 
@@ -252,6 +252,9 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
         }
         _ if up <= all / 2 => {
             "start nodes with their own data until a majority is up; if their disks are lost for good, see \"Majority lost\" in docs/operate/operations.md"
+        }
+        _ if peers.is_empty() && nodes.iter().any(|node| text_of(node, MACHINE_STATE).is_some()) => {
+            "see the findings about state machines: a node is elected only if its machine applies the log"
         }
         _ if peers.is_empty() => "read the logs of these nodes: enough of them run, and they do not agree on a leader",
         _ => {

@@ -1,0 +1,52 @@
+//! Whether the embedded state machine applies the log, for `/readyz`, `status` and `doctor`.
+
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use graven_net::lock::lock;
+
+/// A machine counts as stuck if its thread makes no progress for this long. An idle thread notes
+/// progress once a second.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// What the machine's thread has last noted; `None` on a node without a machine.
+#[derive(Debug, Default)]
+pub(crate) struct MachineHealth(Mutex<Option<Activity>>);
+
+#[derive(Debug)]
+pub(crate) enum Activity {
+    /// The thread was between two calls of the program's code at this time.
+    Applying(Instant),
+    /// The machine has no usable state yet. The text says what it does or waits for.
+    Restoring(String),
+    Failed(String),
+}
+
+/// Why a machine does not apply the log.
+pub(crate) struct MachineProblem {
+    /// `restoring`, `stuck` or `failed`.
+    pub(crate) state: &'static str,
+    pub(crate) cause: String,
+}
+
+impl MachineHealth {
+    pub(crate) fn note(&self, activity: Activity) {
+        *lock(&self.0) = Some(activity);
+    }
+
+    pub(crate) fn note_progress(&self) {
+        self.note(Activity::Applying(Instant::now()));
+    }
+
+    pub(crate) fn problem(&self) -> Option<MachineProblem> {
+        let (state, cause) = match lock(&self.0).as_ref()? {
+            Activity::Applying(at) if at.elapsed() < STUCK_AFTER => return None,
+            Activity::Applying(at) => {
+                ("stuck", format!("has not returned from a call for {} s", at.elapsed().as_secs()))
+            }
+            Activity::Restoring(step) => ("restoring", step.clone()),
+            Activity::Failed(cause) => ("failed", format!("failed: {cause}")),
+        };
+        Some(MachineProblem { state, cause: format!("the state machine {cause}") })
+    }
+}
