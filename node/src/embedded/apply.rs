@@ -34,6 +34,9 @@ use crate::service::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
 const APPLY_BYTES: usize = 256 << 10;
+/// [`StateMachine::applied`] is checked only for the first batches after a start, because each call
+/// may read the machine's store.
+const CHECKED_BATCHES: u32 = 64;
 /// Pause before the state machine's thread tries again, after it has read a damaged log entry or
 /// has found no snapshot to restore.
 const RETRY: Duration = Duration::from_secs(1);
@@ -62,6 +65,8 @@ struct MachineThread<'a, M: StateMachine> {
     reported: Index,
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
     out: Vec<M::Response>,
+    /// How many more batches are followed by a check of [`StateMachine::applied`].
+    checks_left: u32,
     saving: Saving<M>,
     /// Why the last of this node's own snapshots could not be restored.
     unreadable: Option<String>,
@@ -122,6 +127,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             reported: Index::ZERO,
             queries: BTreeMap::new(),
             out: Vec::new(),
+            checks_left: CHECKED_BATCHES,
             saving,
             unreadable: None,
         })
@@ -205,9 +211,15 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
         }
 
+        let before = if self.checks_left > 0 { self.machine.applied() } else { None };
         self.machine.apply(&batch, &mut self.out).map_err(|cause| cause.0)?;
         if self.out.len() != batch.len() {
             return Err(format!("{} records were applied, {} responses returned", batch.len(), self.out.len()));
+        }
+
+        if let Some(before) = before {
+            self.checks_left -= 1;
+            store::check_step(&self.machine, before, frame.next_offset())?;
         }
 
         // Publish the applied offset before the responses, so that `Node::applied` already covers a

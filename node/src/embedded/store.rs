@@ -16,6 +16,7 @@ use super::state_machine::StateMachine;
 use crate::context::LocalNode;
 use crate::machine_files::{self, entry_before};
 
+const APPLIED_RULE: &str = "that must be the offset of the last applied record plus one";
 const MARK_VERSION: u8 = 1;
 /// Number of attempts to check that a state machine's database matches the log. The log is in use
 /// meanwhile, so an entry may vanish between two reads.
@@ -80,6 +81,18 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     }
 }
 
+/// Checks [`StateMachine::applied`] after a batch that ends before the offset `next`. It has
+/// returned `before` ahead of the batch. A store may lag while it buffers records, so only an
+/// offset that is ahead, or has moved to one record short of `next`, is an error.
+pub(super) fn check_step(machine: &impl StateMachine, before: u64, next: u64) -> Result<(), String> {
+    match machine.applied() {
+        Some(applied) if applied > next || (applied != before && applied + 1 == next) => {
+            Err(format!("it has applied {next} records, but `applied` returns {applied}; {APPLIED_RULE}"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Checks that the state can be rebuilt, if no other member has a state to fetch. That is also the
 /// case after several nodes were restored from a backup without a state.
 pub(super) fn check_whole(machine: &impl StateMachine, context: &MachineContext) -> Result<(), String> {
@@ -133,5 +146,14 @@ fn find_mismatch(
         _ if applied.0 == base.next_offset => true,
         _ => mark.cluster == cluster,
     };
-    Ok((!is_same).then(|| "was made from another log, or from another history of it".to_owned()))
+    if !is_same {
+        return Ok(Some("was made from another log, or from another history of it".to_owned()));
+    }
+    if mark.index.0 <= base.index {
+        return Ok(None);
+    }
+
+    let synced = LogOffset(reader.header(mark.index.0)?.next_offset());
+    Ok((applied < synced)
+        .then(|| format!("has synced {synced} records, but `applied` returns {applied}; {APPLIED_RULE}")))
 }

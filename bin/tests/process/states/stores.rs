@@ -1,6 +1,6 @@
 //! Machines with their own store, which is the only copy of the trimmed records.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use graven::MemberChange;
@@ -23,6 +23,8 @@ struct Disk {
     is_broken: AtomicBool,
     /// Whether the next snapshot panics while it is written.
     panics_once: AtomicBool,
+    /// The amount by which `applied` is wrong.
+    miscount: AtomicI64,
 }
 
 #[derive(Debug)]
@@ -59,7 +61,7 @@ impl StateMachine for Stored {
     }
 
     fn applied(&self) -> Option<u64> {
-        Some(self.ledger.records)
+        Some(self.ledger.records.saturating_add_signed(self.disk.miscount.load(Ordering::Relaxed)))
     }
 
     fn sync(&mut self, mark: &[u8]) -> Result<(), ApplyError> {
@@ -372,5 +374,27 @@ fn a_deleted_snapshot_is_written_again() {
         until("there is a snapshot again", || !states_in(&config).is_empty()).await;
         assert_eq!(node.snapshot().await, Ok(records));
         assert_eq!(ledger(&cluster.restart("n1", Ledger::default()).await.expect("starts")).await.records, records);
+    });
+}
+
+#[test]
+fn an_applied_offset_that_is_off_by_one_is_reported() {
+    runtime().block_on(async {
+        for miscount in [-1, 1] {
+            let (cluster, disks) = start_stores(1).await;
+            let n1 = &cluster.nodes()[0];
+            fill(n1, 4, 1).await;
+            assert_eq!(n1.snapshot().await, Ok(4));
+
+            disks[0].miscount.store(miscount, Ordering::Relaxed);
+            assert_eq!(n1.submit("x").await, Err(NodeError::Stopped));
+            let failure = n1.failed().await.to_string();
+            assert!(failure.contains(&format!("5 records, but `applied` returns {}", 5 + miscount)), "{failure}");
+
+            if miscount < 0 {
+                let error = cluster.restart("n1", Stored::open(&disks[0])).await.expect_err("refused").to_string();
+                assert!(error.contains("has synced 4 records, but `applied` returns 3"), "{error}");
+            }
+        }
     });
 }
