@@ -28,6 +28,8 @@ pub struct InProcess {
     pub(crate) node: Arc<str>,
     /// The members that the client has dialled. Each member's made-up port is its index plus one.
     members: Arc<Mutex<Vec<String>>>,
+    /// Tells whether the node has learned of its removal from the cluster.
+    pub(crate) is_removed: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl InProcess {
@@ -38,7 +40,14 @@ impl InProcess {
         let runtime = Arc::new(quinn::TokioRuntime);
         let endpoint =
             quinn::Endpoint::new_with_abstract_socket(quinn::EndpointConfig::default(), Some(config), socket, runtime)?;
-        Ok(InProcess { endpoint, node: node.into(), members: Arc::default() })
+        Ok(InProcess { endpoint, node: node.into(), members: Arc::default(), is_removed: Arc::new(|| false) })
+    }
+
+    /// Lets the client find out that its node was removed from the cluster. The leader's answer
+    /// cannot reach such a node.
+    #[must_use]
+    pub fn with_removal(self, is_removed: impl Fn() -> bool + Send + Sync + 'static) -> InProcess {
+        InProcess { is_removed: Arc::new(is_removed), ..self }
     }
 
     /// The made-up address at which the client dials `member`; `None` if all 65,535 ports are

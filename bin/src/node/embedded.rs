@@ -259,7 +259,7 @@ impl<M: StateMachine> Node<M> {
     /// Sets the handler for clients' calls ([`Client::call`]), which runs while this node is the
     /// leader. The handler receives the node, so that it can make proposals and queries. Set a
     /// handler on every node, because any node may become leader. Only the first `on_call` has an
-    /// effect.
+    /// effect. A call that arrives before it waits for up to 2 seconds.
     ///
     /// ```no_run
     /// # use graven::node::{Node, StateMachine};
@@ -382,6 +382,10 @@ impl<M: StateMachine> Node<M> {
     /// Stops the node at once, as a crash would. [`Node::shutdown`] then only releases its files
     /// and ports.
     pub(crate) fn crash(&self) {
+        // The background threads stop too, or they would report a deleted directory as damage.
+        if let Some(running) = &*lock(&self.0.running) {
+            running.started.threads.abort();
+        }
         self.0.machine.stop_node();
     }
 }

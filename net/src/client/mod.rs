@@ -383,9 +383,32 @@ impl Client {
             }
             change => Request::ChangeMembers(change),
         };
-        match self.inner.pool.ask_leader(&request).await? {
+        let response = tokio::select! {
+            response = self.inner.pool.ask_leader(&request) => response?,
+            () = self.own_removal(change) => Response::MembersChanged,
+        };
+        match response {
             Response::MembersChanged => Ok(()),
             other => Err(unexpected(&other).into()),
+        }
+    }
+
+    /// Resolves when `change` has removed the node that serves this client in its own process.
+    /// Never resolves for other clients or other changes.
+    async fn own_removal(&self, change: &MemberChange) {
+        const POLL: Duration = Duration::from_millis(20);
+
+        if let dial::Route::InProcess(local) = &self.inner.pool.route
+            && let MemberChange::Remove { name } | MemberChange::Replace { old: name, .. } = change
+            && **name == *local.node
+            // An earlier removal says nothing about the new member of a replacement.
+            && (matches!(change, MemberChange::Remove { .. }) || !(local.is_removed)())
+        {
+            while !(local.is_removed)() {
+                tokio::time::sleep(POLL).await;
+            }
+        } else {
+            std::future::pending().await
         }
     }
 

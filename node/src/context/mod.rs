@@ -41,7 +41,7 @@ use graven_net::server::{Caller, CallerLimits, Failure, KeyPage, ListenerHandle,
 use graven_net::task::Supervisor;
 use graven_replica::Stages;
 use graven_replica::snapshots::table::SnapshotCatalogue;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use self::archive_state::ArchiveState;
 use self::known_streams::KnownStreams;
@@ -139,7 +139,7 @@ pub(crate) struct ClientsState {
     pub(crate) listener: ListenerHandle,
     /// The handler for clients' calls to the program that embeds this node. That program sets the
     /// handler.
-    pub(crate) calls: OnceLock<Box<CallHandler>>,
+    pub(crate) calls: SetOnce<Box<CallHandler>>,
 }
 
 impl ClientsState {
@@ -150,7 +150,7 @@ impl ClientsState {
             disk_shares: DiskShares::default(),
             tcp_executor: OnceLock::new(),
             listener: ListenerHandle::default(),
-            calls: OnceLock::new(),
+            calls: SetOnce::new(),
         }
     }
 

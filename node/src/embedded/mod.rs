@@ -177,6 +177,9 @@ impl<M: StateMachine> Machine<M> {
                 .serve_in_process(caller)
                 .map_err(|failure| if self.has_stopped() { NodeError::Stopped } else { failure.into() })?;
 
+            let log = Arc::downgrade(&self.context.log);
+            let endpoint = endpoint.with_removal(move || log.upgrade().is_some_and(|log| log.was_removed()));
+
             let members = self.context.log.members.borrow().clone();
             let others = members.present().map(|member| (member.name.clone(), member.client_address.clone()));
             let nodes = others.chain([(config.name.clone(), config.advertise.client.clone())]).collect();

@@ -58,6 +58,7 @@ pub(crate) mod work;
 pub(crate) mod zones;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use admitted::Admitted;
 pub(crate) use append_rounds::AppendRounds;
@@ -90,6 +91,9 @@ use crate::context::{NodeContext, listener_config};
 use crate::errors::StartError;
 use crate::input::{Input, PendingAppend, ReplyTo};
 use crate::transfer::bulk::NodeBulk;
+
+/// How long a call waits for the program's handler, which is set only after the port has opened.
+const HANDLER_WAIT: Duration = Duration::from_secs(2);
 
 /// Handles the requests of native (non-HTTP) clients on this node.
 #[derive(Debug)]
@@ -220,7 +224,8 @@ impl Service for NodeService {
 
     async fn call(&self, caller: Caller, request: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
         caller.check_unrestricted("call the program in the nodes")?;
-        let Some(answer) = self.context.clients.calls.get() else {
+        let patience = if self.context.local.is_embedded { HANDLER_WAIT } else { Duration::ZERO };
+        let Ok(answer) = tokio::time::timeout(patience, self.context.clients.calls.wait()).await else {
             let message = "the nodes run no program that answers calls; see `Node::on_call`";
             return Err(Failure::refused(ErrorCode::Usage, message));
         };

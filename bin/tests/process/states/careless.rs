@@ -245,3 +245,16 @@ fn machines_that_have_all_lost_their_states_are_reported() {
         until_reported(cluster.dir(), "restoring", "no other node has it").await;
     });
 }
+
+#[test]
+fn a_follower_that_removes_itself_learns_that_it_has_worked() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(3).await;
+        let follower = follower_of(&cluster).await;
+        let admin = follower.admin().await.expect("connects");
+
+        let remove = MemberChange::Remove { name: follower.name().to_owned() };
+        eventually(async || admin.change_members(&remove).await).await;
+        assert!(failure_of(&follower).await.contains("was removed"));
+    });
+}
