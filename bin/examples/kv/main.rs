@@ -13,9 +13,19 @@ mod service;
 mod store;
 
 use graven::config::NodeConfig;
+use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let file = std::env::args().nth(1).ok_or("usage: kv DIR/NODE/graven.toml")?;
-    service::run(NodeConfig::load(file)?).await
+
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    };
+    service::run(NodeConfig::load(file)?, stop).await
 }

@@ -16,25 +16,40 @@ use graven::config::NodeConfig;
 use graven::{Client, ErrorCode, Failure, MemberChange, NewMember, Node, Outcome, RequestError};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 
 use super::store::{Reader, Store};
 
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Runs a node until it fails. The service's port is three above the node's port for peers.
-pub(crate) async fn run(config: NodeConfig) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// Runs a node until it fails or `stop` resolves. The service's port is three above the node's port
+/// for peers.
+pub(crate) async fn run(
+    config: NodeConfig,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, config.listen.peer.port() + 3)).await?;
     // In the data directory, the store is copied and deleted together with the log.
     let store = Store::open(&config.data_dir.join("kv.redb"))?;
     let reader = store.reader();
     let service = Service { node: Node::start(config, store).await?, reader };
 
+    let mut stop = std::pin::pin!(stop);
+    let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => drop(tokio::spawn(service.clone().serve(accepted?.0))),
-            fatal = service.node.failed() => return Err(fatal.to_string().into()),
+            accepted = listener.accept() => drop(connections.spawn(service.clone().serve(accepted?.0))),
+            Some(_) = connections.join_next() => {}
+            fatal = service.node.failed() => return Err(fatal.into()),
+            () = &mut stop => break,
         }
     }
+
+    // The store closes when the machine and the last reader are dropped.
+    drop(listener);
+    service.node.shutdown().await?;
+    connections.shutdown().await;
+    Ok(())
 }
 
 #[derive(Clone)]

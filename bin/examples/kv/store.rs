@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use graven::{ApplyError, Offset, Record, StateMachine, WriteSnapshot};
-use redb::{Database, Durability, ReadTransaction, ReadableTable, TableDefinition};
+use redb::{Database, Durability, ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 
 /// For each key, how often it was written, and its value.
 const VALUES: TableDefinition<'_, &str, (u64, &str)> = TableDefinition::new("values");
@@ -37,7 +37,7 @@ impl Reader {
 impl Store {
     pub(crate) fn open(file: &Path) -> Result<Store, Error> {
         let db = Arc::new(Database::create(file)?);
-        let transaction = db.begin_write()?;
+        let transaction = begin_durable(&db)?;
         transaction.open_table(VALUES)?;
         let progress = transaction.open_table(PROGRESS)?.get(())?.map(|row| (row.value().0, row.value().1.to_vec()));
         transaction.commit()?;
@@ -76,7 +76,7 @@ impl Store {
 
     /// A durable commit also makes all earlier commits durable.
     fn write_mark(&self) -> Result<(), Error> {
-        let transaction = self.db.begin_write()?;
+        let transaction = begin_durable(&self.db)?;
         transaction.open_table(PROGRESS)?.insert((), (self.next, &self.mark[..]))?;
         Ok(transaction.commit()?)
     }
@@ -86,7 +86,7 @@ impl Store {
         let mut lines = BufReader::new(state).lines();
         let next = lines.next().ok_or("the state is empty")??.parse()?;
 
-        let transaction = self.db.begin_write()?;
+        let transaction = begin_durable(&self.db)?;
         transaction.delete_table(VALUES)?;
         let mut values = transaction.open_table(VALUES)?;
         for line in lines {
@@ -99,6 +99,14 @@ impl Store {
         transaction.commit()?;
         Ok(Store { db: Arc::clone(&self.db), next, mark: Vec::new() })
     }
+}
+
+/// Begins a transaction that is synced. It also saves which pages are free, or else `redb` would
+/// read the whole file after a crash.
+fn begin_durable(db: &Database) -> Result<WriteTransaction, Error> {
+    let mut transaction = db.begin_write()?;
+    transaction.set_quick_repair(true);
+    Ok(transaction)
 }
 
 fn parse(payload: &[u8]) -> Option<(&str, &str)> {

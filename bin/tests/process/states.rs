@@ -16,6 +16,7 @@ mod backup;
 mod calls;
 mod careless;
 mod copies;
+mod kv;
 mod seeded;
 mod stores;
 

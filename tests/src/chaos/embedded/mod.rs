@@ -101,7 +101,7 @@ pub fn run(settings: &Settings, asked: &AtomicBool) -> Result<Option<Report>, St
 pub fn serve(config: &Path, parent: u32) -> Result<(), String> {
     let config = nodes::prepare_process(config, parent)?;
     let runtime = tokio::runtime::Runtime::new().map_err(|cause| cause.to_string())?;
-    runtime.block_on(service::run(config)).map_err(|cause| cause.to_string())
+    runtime.block_on(service::run(config, std::future::pending())).map_err(|cause| cause.to_string())
 }
 
 struct Run<'a> {
