@@ -16,4 +16,4 @@ mod store;
 pub use client::{Bucket, BucketError, Object};
 pub use endpoint::{ENDPOINT_VARIABLES, REGION_VARIABLES};
 
-pub use crate::service::status_fields::BUCKET_LISTS;
+pub use crate::internals::BUCKET_LISTS;
