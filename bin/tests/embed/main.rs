@@ -4,8 +4,9 @@
 
 use std::io::{self, Write};
 
-use graven::testing::Cluster;
-use graven::{ApplyError, Record, StateMachine, WriteSnapshot};
+use graven::config::NodeConfig;
+use graven::init::{NewCluster, NewNode, Setting};
+use graven::{ApplyError, Node, Record, StateMachine, WriteSnapshot};
 
 /// The manual's first program, with its test.
 #[path = "../../examples/counter.rs"]
@@ -38,12 +39,15 @@ impl WriteSnapshot for Stateless {
 #[tokio::test]
 async fn a_setting_of_a_missing_part_is_refused_by_name() {
     // The node is refused before it opens any port.
-    for (setting, name) in [
-        ("listen.http=127.0.0.1:1", "listen.http"),
-        ("listen.kafka=127.0.0.1:1", "listen.kafka"),
-        ("bucket.url=s3://logs/test", "[bucket]"),
-    ] {
-        let error = Cluster::start_with(1, &[setting], |_| Stateless).await.expect_err("refused").to_string();
-        assert!(error.contains(&format!("remove {name}, or")), "{error}");
-    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let nodes = vec![NewNode::parse("n1=127.0.0.1:5470").expect("good")];
+    let settings =
+        ["bucket.url=s3://logs/test", "wal.segment_bytes=1M"].map(|text| Setting::parse(text).expect("good"));
+    let made = NewCluster { dir: dir.path().to_owned(), nodes, settings: settings.into() }.create().expect("made");
+
+    let mut config = NodeConfig::load(&made.node_files[0]).expect("made by init");
+    config.http.listen = Some(config.listen.peer);
+    config.kafka.listen = Some(config.listen.peer);
+    let error = Node::start(config, Stateless).await.expect_err("refused").to_string();
+    assert!(error.contains("remove listen.http and listen.kafka and [bucket], or"), "{error}");
 }
