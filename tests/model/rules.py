@@ -20,6 +20,7 @@ class Rule(enum.Enum):
     ONCE = "an idempotent producer can continue, and each of its batches is stored once"
     SEQUENCE = "a used sequence number gives a retry its first answer, refuses another write, and changes nothing"
     RESUMES = "a reader that has missed nothing can resume"
+    OPTIONS = "a read's options give the same records and the same end by every way in, also across reconnections"
     NO_SKIP = "a position never skips records silently, also after a drop or a restore"
     TABLE = "a replay of a compacted topic that is told of no loss ends in a table that existed during it"
     CURSOR = "a cursor is where its consumers left it"

@@ -27,6 +27,7 @@ import advice
 import features
 import full_tables
 import log_retention
+import read_options
 import readers
 import replays
 import s3
@@ -50,6 +51,7 @@ EPISODES: dict[str, Part] = {
     "retention": log_retention.play,
     "advice": advice.play,
     "sequences": sequences.play,
+    "reads": read_options.play,
 }
 PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
