@@ -576,11 +576,7 @@ impl Cluster {
         self.checkers.committed(node, view.term.0, view.commit_index)?;
         for frame in &self.checkers.log()[known..] {
             if self.profile.retention {
-                let led = self.leader().is_some_and(|leader| {
-                    let leads = self.replica(leader).is_some_and(|it| it.view().term.0 == frame.header().term);
-                    leads && self.node(leader).life == 1
-                });
-                self.retention.committed(frame, self.now_us, !led)?;
+                self.retention.committed(frame, self.now_us)?;
             }
             if let Some(before) = trimmed_by(frame) {
                 self.states_reach(frame.header().index, before)?;

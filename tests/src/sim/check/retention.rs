@@ -11,10 +11,6 @@ use super::{Checked, violated};
 use crate::clock::WALL_START_MS;
 
 const KEEP_BYTES: u64 = 48 << 10;
-/// Bytes that a restarted leader counts in addition to entries: terms and votes, superseded
-/// entries, and 64 bytes after each sync. Simulated entries have some hundred bytes, and many are
-/// synced alone. A leader in its first process counts entries only.
-const BESIDE_BYTES: u64 = KEEP_BYTES / 2;
 const KEEP_MS: u64 = 6_000;
 /// Tolerance for a record's age: clocks are up to a second off, both when a record is written and
 /// when it is trimmed.
@@ -38,23 +34,23 @@ pub struct RetentionCheck {
 
 impl RetentionCheck {
     /// Checks `frame`, the next committed entry, at the simulated time `now_us`. All trims must be
-    /// by retention. `restarted` is true if the leader had been restarted, or is unknown.
+    /// by retention.
     ///
     /// # Errors
     /// The entry trims a record within both limits.
-    pub fn committed(&mut self, frame: &Frame, now_us: u64, restarted: bool) -> Checked {
+    pub fn committed(&mut self, frame: &Frame, now_us: u64) -> Checked {
         let bytes = self.entries.last().map_or(0, |(_, bytes, _)| *bytes);
         if super::trims_log(frame) {
             let body = frame.body().concat();
             let before = body.get(8..16).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
-            self.trims(before, bytes, now_us, restarted)?;
+            self.trims(before, bytes, now_us)?;
         }
         let timestamp_ms = frame.header().timestamp_ms;
         self.entries.push((frame.next_offset(), bytes + FreeSpace::record_bytes(frame.encoded_len()), timestamp_ms));
         Ok(())
     }
 
-    fn trims(&mut self, before: u64, bytes: u64, now_us: u64, restarted: bool) -> Checked {
+    fn trims(&mut self, before: u64, bytes: u64, now_us: u64) -> Checked {
         if before <= self.first_offset {
             return Ok(());
         }
@@ -63,7 +59,7 @@ impl RetentionCheck {
         let at = self.entries.partition_point(|(next, _, _)| *next < before);
         let Some((_, upto, since_ms)) = self.entries.get(at).copied() else { return Ok(()) };
         let (stay, age_ms) = (bytes - upto, (WALL_START_MS + now_us / 1000).saturating_sub(since_ms));
-        let too_much = stay + if restarted { BESIDE_BYTES } else { 0 } >= KEEP_BYTES;
+        let too_much = stay >= KEEP_BYTES;
         self.by_age += u64::from(!too_much);
         if !too_much && age_ms + SLACK_MS < KEEP_MS {
             let kept = format!("{stay} of {KEEP_BYTES} bytes stay, and it is {age_ms} of {KEEP_MS} ms old");
