@@ -26,6 +26,7 @@ mod limits;
 mod log;
 mod map;
 mod open;
+mod overhead;
 mod pool;
 mod probe;
 mod quota;

@@ -489,7 +489,7 @@ impl LogReader {
 
     /// Finds where to start scanning for entry `wanted`: the preceding point of the sparse index,
     /// or a closer record found by interpolation search.
-    fn locate_near(&self, wanted: u64) -> Result<Located, ReadError> {
+    pub(crate) fn locate_near(&self, wanted: u64) -> Result<Located, ReadError> {
         Ok(nearer(self.locate(wanted)?, wanted))
     }
 

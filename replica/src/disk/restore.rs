@@ -116,7 +116,7 @@ pub fn restore<D: Disk>(
     kept.reverse();
     let mut restored = Restored::of(recovered, checkpoint, kept);
     let start = restored.checkpoint.as_ref().map_or(recovered.base, |checkpoint| checkpoint.base);
-    restored.waypoints = reader.waypoints(&start)?;
+    restored.waypoints = reader.entry_waypoints(&start, recovered.hard_state.term)?;
     restored.snapshots = snapshots(disk, recovered, &mut aside)?;
     Ok((restored, aside))
 }

@@ -8,6 +8,7 @@ mod apart;
 mod bad_sectors;
 mod damage;
 mod find;
+mod overhead;
 mod recycle;
 mod repair;
 mod running;

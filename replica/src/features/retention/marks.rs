@@ -3,7 +3,7 @@
 //! The leader decides what to trim and proposes a regular trim entry, so all nodes agree. Every
 //! node keeps waypoints of its readable log ([`Waypoint`]: offset, bytes before it, latest
 //! timestamp before it), so that a new leader can decide without reading the log. There are at most
-//! `PLACES_MAX`; a restart loads them from the segments' indexes.
+//! `PLACES_MAX`; a restart estimates them from the segments' indexes, and errs towards keeping.
 //!
 //! **By size.** Trims up to the newest waypoint that leaves at least the configured number of bytes
 //! in the log and the archive. This does not depend on clocks. Some records do not count towards
