@@ -9,7 +9,7 @@ use graven_node::handle::{Partition, StreamReads};
 use graven_protocol::record_time::Clock;
 use graven_replica::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
 use graven_replica::{LogOffset, StreamOffset};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::errors::{Code, Error};
 use super::settings::clock;
@@ -19,10 +19,6 @@ const STEP_BYTES: usize = 4 << 20;
 /// Time limit for all scans of one request. Java clients time out after this long, and the scans of
 /// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long one request may scan records written before graven 0.1.3. Those need a scan because
-/// their appends do not store the highest timestamp so far. This time counts towards
-/// [`SCAN_TIME_MAX`].
-const SURVEY_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of streams in the cache `Surveys`. At this limit, the cache is cleared.
 const SURVEYS_MAX: usize = 1 << 17;
 
@@ -33,18 +29,24 @@ pub(crate) struct Surveys(Mutex<HashMap<u64, OldRecords>>);
 
 impl Surveys {
     /// Continues to scan the timestamps of a partition's records from before graven 0.1.3, and
-    /// returns the summary so far. `deadline` is the request's deadline for all scans. An
-    /// incomplete scan is logged but does not fail the request, so that large old partitions remain
-    /// searchable.
-    pub(crate) async fn advance(&self, reads: &StreamReads, partition: &Partition, deadline: Instant) -> OldRecords {
+    /// returns their summary. Fails if the partition has such records and the scan is incomplete,
+    /// because a search could miss one. The client's retry continues the scan.
+    pub(crate) async fn advance(
+        &self,
+        reads: &StreamReads,
+        partition: &Partition,
+        deadline: Instant,
+    ) -> Result<OldRecords, Code> {
         let stream = &partition.stream;
         let mut old = self.lock().get(&stream.info.id).copied().unwrap_or_default();
         if clock(partition.topic.settings()) == Clock::Append || old.is_complete(stream) {
-            return old;
+            return Ok(old);
         }
 
+        let id = stream.info.id;
+        let is_first = !self.lock().contains_key(&id);
         let mut can_read = true;
-        while can_read && !old.is_complete(stream) && Instant::now() + SCAN_TIME_MAX < deadline + SURVEY_TIME_MAX {
+        while can_read && !old.is_complete(stream) && Instant::now() < deadline {
             let stream = Arc::clone(stream);
             let mut reading = reads.spawn(LogOffset::ZERO, move |reads| {
                 // The scan may need data from the bucket. Wait for it only if this stream is known
@@ -56,19 +58,23 @@ impl Surveys {
                 (old, has_read)
             });
             (old, can_read) = reading.result().await.unwrap_or((old, false));
+            // Stored after each step, because the client may give up before the deadline.
+            self.lock().insert(id, old);
         }
 
-        let is_first = self.lock().insert(stream.info.id, old).is_none();
-        if !old.is_complete(stream) {
-            let message = "a search by time may have missed records from before 0.1.3 whose timestamps are later \
-                           than their append: each search checks more of the stream, so repeat it";
-            if old.exist() {
-                warn!(stream = stream.info.name, "{message}");
-            } else if is_first {
-                info!(stream = stream.info.name, "{message}");
-            }
+        if old.is_complete(stream) {
+            return Ok(old);
         }
-        old
+        if old.exist() {
+            return Err(Code::RequestTimedOut);
+        }
+
+        if is_first {
+            let message = "a search by time could not check whether the oldest records are from before 0.1.3; if so, \
+                           it may have missed those whose timestamps are later than their append";
+            info!(stream = stream.info.name, "{message}");
+        }
+        Ok(old)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, OldRecords>> {

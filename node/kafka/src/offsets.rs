@@ -108,7 +108,7 @@ async fn offset_at(
     };
 
     let reads = session.port.node.stream_reads();
-    let old = session.port.inspections.surveys.advance(&reads, partition, deadline).await;
+    let old = session.port.inspections.surveys.advance(&reads, partition, deadline).await?;
     by_time::find(&reads, partition, query, old, deadline).await
 }
 
