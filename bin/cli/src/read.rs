@@ -125,6 +125,11 @@ impl Read {
         self.topic.is_some() || self.prefix.is_some()
     }
 
+    /// Whether the read ends with the records that exist when it begins.
+    fn ends_at_present(&self) -> bool {
+        self.until.map_or(!self.follow, |until| until == Until::End)
+    }
+
     fn until_time(&self) -> Option<u64> {
         if let Some(Until::Time(time)) = self.until { Some(time) } else { None }
     }
@@ -291,31 +296,38 @@ async fn follow(
     }
 
     let Some(plan) = plan(args, source.offsets.clone())? else { return Ok(()) };
-    if let From::Time(time) = args.from {
-        printer.from_time = time;
-    }
-
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
     // For a single stream, only the first gap in the offsets is reported: gaps come from
-    // compaction, and there may be many gaps.
-    printer.notes_gap = source.stream.is_some() && !args.is_set();
+    // compaction, and there may be many gaps. The records before a future start are no gap.
+    let may_start_later = args.follow && matches!(args.from, From::Time(_));
+    printer.notes_gap = source.stream.is_some() && !args.is_set() && !may_start_later;
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
+
     if let From::Last(count) = args.from
         && !source.knows_first
     {
         options.start = Start::Last(count);
+        // The node counts back from the end that it has then, which may be beyond `plan.until`.
+        if args.ends_at_present() {
+            printer.tail_end = options.until.take();
+            printer.left = printer.left.min(count);
+        }
     }
+
     let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
     options.check_tombstones = source.can_check_compaction();
-    options.moving_end = options.check_tombstones && !args.follow && args.until.is_none();
-    let fixed_end = plan.until.filter(|_| !options.moving_end);
+    options.moving_end = options.check_tombstones && !args.follow && args.until.is_none() && options.until.is_some();
+    let fixed_end = options.until.filter(|_| !options.moving_end);
 
     let mut subscription = source.subscribe(options, offsets, global).await.map_err(advise_skipping)?;
     printer.next = subscription.from();
     if let Some(tombstones_end) = subscription.tombstones_end() {
         check_compacted_start(args, printer.next, tombstones_end, global)?;
+    }
+    if let From::Time(_) = args.from {
+        source.note_trimmed_before(printer.next, global).await;
     }
 
     if !args.follow {
@@ -326,7 +338,7 @@ async fn follow(
         return Ok(());
     }
 
-    let followed = stream(&mut subscription, printer, plan.until, None, watch, global);
+    let followed = stream(&mut subscription, printer, fixed_end, None, watch, global);
     tokio::select! {
         followed = followed => return followed,
         () = passed(args.until_time()) => {}
@@ -498,7 +510,7 @@ impl Stall {
 async fn stream(
     subscription: &mut Subscription,
     printer: &mut Printer,
-    until: Option<u64>,
+    mut until: Option<u64>,
     patience: Option<Duration>,
     watch: Option<&ClosedWatch>,
     global: &Global,
@@ -519,6 +531,10 @@ async fn stream(
                 item
             }
         };
+
+        if matches!(item, Some(Ok(Item::CaughtUp { .. }))) {
+            until = until.or(printer.tail_end);
+        }
 
         match item {
             None => {

@@ -36,7 +36,7 @@ export type Trimmed = { to: number; partition?: number };
 interface Item {
   id?: string;
   log_offset?: number;
-  trimmed?: Trimmed;
+  trimmed?: Trimmed & { gap?: boolean };
 }
 
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
@@ -45,6 +45,8 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
   const tombstones = new TombstoneCheck(nodes, query, strict);
   const attempts = new Attempts(nodes, { method: "GET", path, query, signal });
   const hasEvents = query.live !== undefined || "watch" in query;
+  // A read from the start skips the gaps that dead records leave in the log, also once resumed.
+  const skipsGaps = (query.from ?? "start") === "start" && !query.after;
   let silenceMs = SILENCE_MS;
   let source: string | undefined;
   let isConfirmingEnd = false;
@@ -74,6 +76,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
           }
 
           const item = parseItem(data);
+          if (skipsGaps && item.trimmed?.gap) continue;
           if (item.trimmed) {
             checkMaySkip(query, item.trimmed);
             options.onSkipped?.(item.trimmed);

@@ -603,7 +603,14 @@ impl SubscriptionTask {
         frame.verify(None).and_then(|()| frame.check_groups()).map_err(|cause| damage(&cause.to_string()))?;
 
         let range = self.position.frame(&frame).map_err(|sentence| damage(&sentence))?;
-        Ok(range.map(|range| Item::Records(Records { frame, from: range.start, to: range.end })))
+        let Some(range) = range else { return Ok(None) };
+
+        // A start in the future resolves to the present end. Only the client can skip the records
+        // in between, because it resumes at another node with an offset alone.
+        if matches!(self.options.start, Start::Time(since_ms) if header.timestamp_ms < since_ms) {
+            return Ok(Some(Item::Progress { next_offset: range.end }));
+        }
+        Ok(Some(Item::Records(Records { frame, from: range.start, to: range.end })))
     }
 
     /// Whether the subscription started from a snapshot, and its next record is below the log's

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::body::{Body, BodyError, ChunkSource};
 use super::events::position;
-use super::read::{READ_BYTES, each_record, event, trimmed_event};
+use super::read::{Gaps, READ_BYTES, each_record, event, trimmed, trimmed_event};
 
 /// Capacity of the buffer of recently encoded events, which serves slightly lagging HTTP clients
 /// without a read of the log.
@@ -132,7 +132,7 @@ impl LiveEvents {
                     }
                 }
                 FeedItem::Trimmed { from, to } => {
-                    events = trimmed_event(from, to);
+                    events = trimmed_event(&trimmed(from, to), to);
                     next = to;
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
@@ -200,7 +200,7 @@ pub(crate) struct Follower {
     catch_up: Option<NodeFeed>,
     /// Whether this client has been sent an event id, from which it can resume after a reconnect.
     has_id: bool,
-    tells_gaps: bool,
+    gaps: Gaps,
 }
 
 impl Follower {
@@ -220,13 +220,11 @@ impl Follower {
 
         let live = Arc::clone(live);
         let node = node.clone();
-        Follower { live, node, changed, next, catch_up: None, has_id: false, tells_gaps: true }
+        Follower { live, node, changed, next, catch_up: None, has_id: false, gaps: Gaps::Reported }
     }
 
-    /// Sets whether the client gets events about gaps in the log. Such gaps appear where streams
-    /// have trimmed their records.
-    pub(crate) fn telling_gaps(mut self, tells_gaps: bool) -> Follower {
-        self.tells_gaps = tells_gaps;
+    pub(crate) fn with_gaps(mut self, gaps: Gaps) -> Follower {
+        self.gaps = gaps;
         self
     }
 
@@ -253,11 +251,12 @@ impl ChunkSource for Follower {
                         self.has_id = true;
                         return Some(Ok(events.into()));
                     }
-                    FeedItem::Trimmed { from, to } if !self.tells_gaps && feed.is_gap(from) => self.next = to,
                     FeedItem::Trimmed { from, to } => {
                         self.next = to;
-                        self.has_id = true;
-                        return Some(Ok(trimmed_event(from, to).into()));
+                        if let Some(report) = self.gaps.report(&*feed, from, to) {
+                            self.has_id = true;
+                            return Some(Ok(trimmed_event(&report, to).into()));
+                        }
                     }
                     FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                     FeedItem::Done => self.catch_up = None,

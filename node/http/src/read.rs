@@ -5,7 +5,8 @@
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Records;
-use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
+use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_net::wall_clock::now_ms;
 use graven_node::handle::{Admitted, ClientFeed, NodeHandle, ReadPosition};
 use graven_node::range::{From, Until, parse_from, parse_until};
 use graven_node::render::sets::{Place, Selection};
@@ -14,6 +15,7 @@ use graven_protocol::positions::ReadSource;
 use graven_protocol::streams::StreamStart;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::HttpPort;
@@ -33,6 +35,11 @@ pub(crate) const READ_BYTES: usize = 64 << 10;
 /// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,
+    /// Records with earlier timestamps are left out. This matters if `from` is in the future.
+    since_ms: u64,
+    gaps: Gaps,
+    /// Whether `until` is a time that had passed when the request arrived.
+    is_until_past: bool,
     /// The id of the record before `from`. The read fails if that offset now holds a different
     /// record.
     after: Option<RecordId>,
@@ -54,7 +61,14 @@ struct Range {
 impl Range {
     fn of(parts: &Parts) -> Result<Range, HttpError> {
         let mut query = Query::of(parts)?;
-        let from = query.parsed("from", parse_from)?;
+        let start = query.parsed("from", |text| Ok((parse_from(text)?, text.starts_with("@-"))))?;
+        let from = start.map(|(from, _)| from);
+        // A time ago is later at each reconnection, and would hide records that the reader lacks.
+        let since_ms = start.map_or(0, |(from, is_ago)| match from {
+            From::Time(ms) if !is_ago => ms,
+            _ => 0,
+        });
+
         let after = query.parsed("after", RecordId::parse)?;
         if from.is_some() && after.is_some() {
             return Err(HttpError::usage("the parameters from and after exclude each other"));
@@ -75,6 +89,12 @@ impl Range {
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
 
+        let gaps = match from {
+            From::Start => Gaps::Skipped,
+            _ if after.is_some() && source == Source::Log => Gaps::Marked,
+            _ => Gaps::Reported,
+        };
+
         let mut resumed = None;
         if let Some(last) = last {
             let position = Position::after_event(&last).filter(|position| position.stream == 0 || source.is_stream());
@@ -85,6 +105,9 @@ impl Range {
 
         Ok(Range {
             from,
+            since_ms,
+            gaps,
+            is_until_past: matches!(until, Some(Until::Time(ms)) if ms <= now_ms()),
             after: after.filter(|_| resumed.is_none()),
             until,
             count,
@@ -98,14 +121,55 @@ impl Range {
     }
 
     /// The limits of this read, in a log or stream that currently ends at `next`.
-    fn limits(&self, next: u64, tells_gaps: bool) -> ReadBounds {
+    fn limits(&self, next: u64) -> ReadBounds {
         let until = match self.until {
             Some(Until::Offset(until)) => Some(if self.is_live { until } else { until.min(next) }),
             Some(Until::End) => Some(next),
-            Some(Until::Time(_)) | None => (!self.is_live).then_some(next),
+            Some(Until::Time(_)) | None => (!self.is_live || self.is_until_past).then_some(next),
         };
         let until_ms = if let Some(Until::Time(ms)) = self.until { Some(ms) } else { None };
-        ReadBounds { until, until_ms, is_at_end: false, left: self.count.unwrap_or(u64::MAX), tells_gaps }
+        let left = self.count.unwrap_or(u64::MAX);
+        ReadBounds { since_ms: self.since_ms, until, until_ms, is_at_end: false, left, gaps: self.gaps }
+    }
+
+    /// The number of records, if this read asks for the last ones of some streams and no later
+    /// ones.
+    fn tail(&self) -> Option<u64> {
+        let ends_at_present = self.until.map_or(!self.is_live, |until| until == Until::End);
+        match self.from {
+            From::Last(count) if ends_at_present && self.source != Source::Log => Some(count),
+            _ => None,
+        }
+    }
+
+    /// Opens the read of `source`, which ends at `next`.
+    async fn open(
+        &self,
+        by: &Admitted,
+        source: &ReadSource,
+        next: u64,
+    ) -> Result<(Opened<ClientFeed>, ReadBounds), HttpError> {
+        let mut limits = self.limits(next);
+        // A resumed read reports trimmed records in an event instead of failing, because a
+        // reconnecting browser gives up after an error.
+        let resume = self.resumed.is_some();
+        let mut request =
+            SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: self.skips_trimmed, resume };
+
+        // A live read is complete only at an answer without events, so it needs its end in advance.
+        if let Some(ms) = limits.until_ms.filter(|_| self.is_live && self.is_until_past) {
+            let end = by.read(source, ReadPosition::At(StreamStart::Time(ms)), &request).await?.from;
+            limits.until = Some(end.min(next));
+        }
+
+        request.until = limits.until.filter(|_| self.tail().is_none());
+        let opened = by.read(source, self.position(&by.node, next), &request).await?;
+        if let Some(count) = self.tail() {
+            // The feed has counted back from its own end, which may be beyond `next`.
+            limits.until = Some(self.source.find(by).await?.next);
+            limits.left = limits.left.min(count);
+        }
+        Ok((opened, limits))
     }
 
     /// Where the read begins. `next` is the end of the source.
@@ -137,8 +201,6 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         check_not_beyond(position.next, next)?;
     }
 
-    let tells_gaps = range.from != From::Start;
-    let mut limits = range.limits(next, tells_gaps);
     let source_id = set.as_ref().and_then(|set| source_id(by, set));
     let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.clone().map(Streams::Set));
     let source = match (&stream, set) {
@@ -155,12 +217,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         }
     }
 
-    // A resumed read reports trimmed records in an event instead of failing, because a reconnecting
-    // browser gives up after an error.
-    let resume = range.resumed.is_some();
-    let request =
-        SubscribeRequest { start: Start::Beginning, until: limits.until, skip_trimmed: range.skips_trimmed, resume };
-    let Opened { from, mut feed } = by.read(&source, range.position(node, next), &request).await?;
+    let (Opened { from, mut feed }, mut limits) = range.open(by, &source, next).await?;
     if let ClientFeed::Set(feed) = &mut feed {
         // Let the feed report its position only once per keep-alive interval. The report also
         // serves as the keep-alive, so an idle reader wakes up only once per interval.
@@ -191,25 +248,27 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     // Without `until`, the read goes further if compaction has replaced records by newer ones
     // beyond its end (see `Replay`). Prepare for that even if the streams are not compacted,
     // because compaction may be turned on during the read.
-    let has_open_end = range.until.is_none();
+    let has_open_end = range.until.is_none() && range.tail().is_none();
     let replay =
         streams.filter(|_| has_open_end).map(|streams| Replay { by: by.clone(), streams, end: next, moves: 0 });
 
     // Report compaction only in the response header: clients treat a `trimmed` line as data loss,
     // and stop.
-    limits.tells_gaps &= !may_have_gaps;
-    let selection = range.source.selection();
+    if may_have_gaps {
+        limits.gaps = Gaps::Skipped;
+    }
+
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, Position::bare(from), limits, Format::Lines(range.preview), selection, replay))
-    } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
+        (LINES, body(by, feed, Position::bare(from), limits, Format::Lines(range.preview), &range.source, replay))
+    } else if limits.is_unbounded() && range.source == Source::Log && range.preview == Preview::WHOLE {
         // Use the buffer of encoded events that all live readers share. Its events contain whole
         // records, so it cannot serve a client that asked for shortened ones (a preview).
-        (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
+        (EVENTS, Follower::new(&port.live, node, from).with_gaps(limits.gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
-        (EVENTS, body(node, feed, position, limits, Format::Events(range.preview), selection, None))
+        (EVENTS, body(by, feed, position, limits, Format::Events(range.preview), &range.source, None))
     };
 
     let mut response = typed(kind, body);
@@ -234,6 +293,7 @@ fn check_not_beyond(offset: u64, next: u64) -> Result<(), Failure> {
 
 #[derive(Debug, Clone, Copy)]
 struct ReadBounds {
+    since_ms: u64,
     /// The offset before which the read ends.
     until: Option<u64>,
     /// The read ends before the first record with this timestamp or a later one.
@@ -241,22 +301,44 @@ struct ReadBounds {
     /// Whether the read has reached `until` or `until_ms`.
     is_at_end: bool,
     left: u64,
-    /// Whether the response reports gaps in the log. Such gaps appear where streams have trimmed
-    /// their records.
-    tells_gaps: bool,
+    gaps: Gaps,
+}
+
+/// How a response shows the gaps that dead records of streams leave in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gaps {
+    Skipped,
+    /// Like records that a trim of the log has taken.
+    Reported,
+    /// Likewise, but with the field `gap`. A request with `after` does not say whether its read
+    /// began at the start, so the client decides whether to skip them.
+    Marked,
+}
+
+impl Gaps {
+    /// The JSON that reports the missing offsets `from..to` of `feed`; `None` if they are skipped.
+    pub(crate) fn report(self, feed: &impl Feed, from: u64, to: u64) -> Option<String> {
+        match self {
+            Gaps::Skipped if feed.is_gap(from) => None,
+            Gaps::Marked if feed.is_gap(from) => {
+                Some(json!({"trimmed": {"from": from, "to": to, "gap": true}}).to_string())
+            }
+            _ => Some(trimmed(from, to)),
+        }
+    }
 }
 
 impl ReadBounds {
-    fn is_endless(&self) -> bool {
-        self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
+    fn is_unbounded(&self) -> bool {
+        self.since_ms == 0 && self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
     }
 
     /// Returns whether a record is within the read's limits, and if so, counts the record against
-    /// the limits. The first record outside the limits ends the read.
+    /// the limits. The first record beyond the limits ends the read.
     fn take(&mut self, offset: u64, timestamp_ms: u64) -> bool {
         self.is_at_end |=
             self.until.is_some_and(|until| offset >= until) || self.until_ms.is_some_and(|until| timestamp_ms >= until);
-        let is_within = self.left > 0 && !self.is_at_end;
+        let is_within = self.left > 0 && !self.is_at_end && timestamp_ms >= self.since_ms;
         self.left -= u64::from(is_within);
         is_within
     }
@@ -284,10 +366,10 @@ impl Format {
     }
 
     /// Encodes a marker for records that were trimmed before the reader received them.
-    fn trimmed(self, from: u64, to: u64) -> Vec<u8> {
+    fn trimmed(self, report: String, to: u64) -> Vec<u8> {
         match self {
-            Format::Lines(_) => (trimmed(from, to) + "\n").into_bytes(),
-            Format::Events(_) => trimmed_event(from, to),
+            Format::Lines(_) => (report + "\n").into_bytes(),
+            Format::Events(_) => trimmed_event(&report, to),
         }
     }
 }
@@ -348,17 +430,18 @@ pub(crate) fn each_record(
 
 /// An event that reports a trimmed range. Its id is the last trimmed offset, so a reader that
 /// reconnects continues after the range.
-pub(crate) fn trimmed_event(from: u64, to: u64) -> Vec<u8> {
-    format!("id: {}\ndata: {}\n\n", to.saturating_sub(1), trimmed(from, to)).into_bytes()
+pub(crate) fn trimmed_event(report: &str, to: u64) -> Vec<u8> {
+    format!("id: {}\ndata: {report}\n\n", to.saturating_sub(1)).into_bytes()
 }
 
-fn trimmed(from: u64, to: u64) -> String {
-    serde_json::json!({"trimmed": {"from": from, "to": to}}).to_string()
+pub(crate) fn trimmed(from: u64, to: u64) -> String {
+    json!({"trimmed": {"from": from, "to": to}}).to_string()
 }
 
 /// A response body that reads its records lazily, while the response is being sent.
 struct RangeBody {
-    node: NodeHandle,
+    by: Admitted,
+    source: Source,
     feed: ClientFeed,
     position: Position,
     limits: ReadBounds,
@@ -372,19 +455,51 @@ struct RangeBody {
 }
 
 fn body(
-    node: &NodeHandle,
+    by: &Admitted,
     feed: ClientFeed,
     position: Position,
     limits: ReadBounds,
     format: Format,
-    selection: Selection,
+    source: &Source,
     replay: Option<Replay>,
 ) -> Body {
-    let node = node.clone();
     let begin = matches!(format, Format::Events(_)).then(|| Bytes::from_static(BEGIN));
-    let records =
-        RangeBody { node, feed, position, limits, format, selection, sent: Instant::now(), has_id: false, replay };
+    let records = RangeBody {
+        by: by.clone(),
+        source: source.clone(),
+        feed,
+        position,
+        limits,
+        format,
+        selection: source.selection(),
+        sent: Instant::now(),
+        has_id: false,
+        replay,
+    };
     records.into_body_after(begin)
+}
+
+impl RangeBody {
+    /// Whether the read is complete, given that the feed has no more records before `next`.
+    async fn ends_at(&mut self, next: u64) -> bool {
+        // No later record need ever come to end a live read whose time is up.
+        if self.limits.until.is_none()
+            && self.limits.until_ms.is_some_and(|until_ms| until_ms <= now_ms())
+            && let Ok(found) = self.source.find(&self.by).await
+        {
+            self.limits.until = Some(found.next);
+        }
+        self.limits.until.is_some_and(|until| next >= until)
+    }
+
+    /// An event that moves the reader to the end, if a live read has ended without any other. The
+    /// last offsets may belong to no record of the read, and the reader would reconnect for ever.
+    fn last_event(&mut self) -> Option<Bytes> {
+        let is_needed = matches!(self.format, Format::Events(_)) && !self.has_id;
+        self.position.next = self.limits.until.filter(|_| is_needed)?;
+        self.has_id = true;
+        Some(self.position.event().into())
+    }
 }
 
 impl ChunkSource for RangeBody {
@@ -395,7 +510,7 @@ impl ChunkSource for RangeBody {
                 return None;
             }
             if self.limits.is_at_end {
-                let replay = self.replay.as_mut()?;
+                let Some(replay) = &mut self.replay else { return self.last_event().map(Ok) };
                 self.position.next = replay.end;
                 self.feed = match replay.extend().await {
                     Ok(feed) => feed?,
@@ -415,6 +530,10 @@ impl ChunkSource for RangeBody {
                 self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
             }
 
+            if let FeedItem::Progress { next_offset } | FeedItem::CaughtUp { next_offset } = item {
+                self.limits.is_at_end |= self.ends_at(next_offset).await;
+            }
+
             match item {
                 FeedItem::Frames(frames) => {
                     let limits = &mut self.limits;
@@ -423,10 +542,18 @@ impl ChunkSource for RangeBody {
                         if limits.take(record.offset, record.timestamp) {
                             format.write(record, &self.selection, &mut out);
                             self.position.next = record.offset + 1;
+                        } else if record.timestamp < limits.since_ms {
+                            self.position.next = record.offset + 1;
                         }
                     });
                     if let Err(cause) = written {
                         return Some(Err(cause));
+                    }
+
+                    // Records before a future start keep the feed from reporting progress.
+                    if out.is_empty() && matches!(format, Format::Events(_)) && self.sent.elapsed() > KEEP_ALIVE {
+                        self.sent = Instant::now();
+                        return Some(Ok(self.position.event().into()));
                     }
 
                     // Yield to other tasks explicitly. Shortened previews of large records never
@@ -436,12 +563,11 @@ impl ChunkSource for RangeBody {
                         tokio::task::yield_now().await;
                     }
                 }
-                FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => {
-                    self.position.next = to
-                }
                 FeedItem::Trimmed { from, to } => match (self.feed.trimmed_stream(), self.format) {
                     (None, format) => {
-                        out = format.trimmed(from, to);
+                        if let Some(report) = self.limits.gaps.report(&self.feed, from, to) {
+                            out = format.trimmed(report, to);
+                        }
                         self.position.next = to;
                     }
                     (Some(name), Format::Lines(_)) => out = (self.selection.json_trimmed(name, to) + "\n").into(),
@@ -459,7 +585,7 @@ impl ChunkSource for RangeBody {
                     return Some(Ok(self.position.event().into()));
                 }
                 FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
-                    self.node.check_up_to_date().await.ok()?;
+                    self.by.node.check_up_to_date().await.ok()?;
                     if self.sent.elapsed() > KEEP_ALIVE {
                         self.sent = Instant::now();
                         return Some(Ok(Bytes::from_static(COMMENT)));

@@ -13,7 +13,7 @@ use super::query::Query;
 use super::streams::existing;
 
 /// The selection of records that a read asks for: the whole log, or certain streams.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
     Log,
     Stream(String),

@@ -25,6 +25,9 @@ pub(super) struct Printer {
     pub(super) left: u64,
     /// The offset after the last received record.
     pub(super) next: u64,
+    /// In a read of the last records of streams: their end when the command began. It applies only
+    /// once the read has caught up.
+    pub(super) tail_end: Option<u64>,
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
     /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
@@ -32,8 +35,6 @@ pub(super) struct Printer {
     fails_on_trim: bool,
     /// Whether the read begins at the oldest existing record (`--from start`).
     is_from_start: bool,
-    /// Records are skipped until the first record whose timestamp is at least this value.
-    pub(super) from_time: u64,
     /// The output ends at the first record whose timestamp is at least this value.
     until_time: u64,
 }
@@ -51,10 +52,10 @@ impl Printer {
             printed: 0,
             left: args.count.unwrap_or(u64::MAX),
             next: 0,
+            tail_end: None,
             notes_gap: false,
             fails_on_trim: !args.skip_trimmed && (args.stream.is_some() || args.partition.is_some()),
             is_from_start: args.from == From::Start && args.after.is_none() && args.cursor.is_none(),
-            from_time: 0,
             until_time: args.until_time().unwrap_or(u64::MAX),
         })
     }
@@ -66,15 +67,11 @@ impl Printer {
             if record.offset >= until || self.left == 0 {
                 break;
             }
-            if record.timestamp < self.from_time {
-                continue;
-            }
             if record.timestamp >= self.until_time {
                 self.left = 0;
                 break;
             }
 
-            self.from_time = 0;
             self.left -= 1;
             self.printed += 1;
             let buffer = self.out.buffer();

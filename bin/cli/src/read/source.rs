@@ -102,6 +102,28 @@ impl<'a> Source<'a> {
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
+    /// Warns if a read from a time begins at the offset `from`, right after trimmed records. Their
+    /// times are gone with them, so it is unknown whether the read has missed any. Best effort.
+    pub(super) async fn note_trimmed_before(&self, from: u64, global: &Global) {
+        let first = match &self.stream {
+            _ if from == 0 || self.args.is_set() => return,
+            Some((stream, _)) if !self.knows_first => {
+                let Ok(Ok(Some(details))) = tokio::time::timeout(LEADER_PATIENCE, stream.details()).await else {
+                    return;
+                };
+                details.first_offset
+            }
+            _ => self.offsets.start,
+        };
+
+        if from <= first {
+            note(
+                global,
+                format_args!("the records before offset {first} were trimmed, and some may be later than --from"),
+            );
+        }
+    }
+
     /// Whether streams are read rather than the whole log. Nodes report compaction only for
     /// streams.
     pub(super) fn can_check_compaction(&self) -> bool {

@@ -29,6 +29,8 @@ class Feed(Generic[T]):
         self.query = query
         self._request = Request("GET", path, query, lambda _: None)
         self._has_events = query.get("live") is not None or "watch" in query
+        # A read from the start skips the gaps that dead records leave in the log, also after it has resumed.
+        self._skips_gaps = query.get("from") in (None, "start") and query.get("after") is None
         self.attempts = Attempts(nodes, self._request)
         self.is_complete = False
         # By partition: the offset after the trimmed records that the read has skipped.
@@ -97,6 +99,8 @@ class Feed(Generic[T]):
             return
 
         trimmed = line["trimmed"]
+        if self._skips_gaps and trimmed.get("gap"):
+            return
         if "skip_trimmed" not in self.query:
             raise Error("trimmed", "records were trimmed before they were read", details=trimmed)
         self.skipped[trimmed.get("partition", self.query.get("partition") or 0)] = trimmed["to"]
