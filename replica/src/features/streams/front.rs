@@ -31,9 +31,9 @@ pub struct Mark {
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
     /// An upper bound of the log offset at which the stream's trimmed records end; 0 if it is
-    /// unknown. It tells whether a reader that resumes at a log offset has missed records. Only
-    /// compacted streams store it. In other streams, the first kept append is always present, and
-    /// links to the last trimmed append.
+    /// unknown. It tells whether a reader that resumes at a log offset has missed records. A stream
+    /// that is not compacted stores it only if the link from its first kept append to the last
+    /// trimmed one lacks the number of records.
     pub(crate) trimmed_end: LogOffset,
 }
 

@@ -165,6 +165,12 @@ impl RowPart {
         let at = pieces.iter().position(is_found).unwrap_or(pieces.len());
         let gap_begins = pieces[..at].last().map_or(part.offsets.start, ArchivedBatch::end).max(least);
 
+        let previous_end = |next: StreamOffset| {
+            pieces[..at]
+                .last()
+                .filter(|previous| previous.end() == next)
+                .map(|previous| reach_of(previous, next).log_end)
+        };
         let Some(piece) = pieces.get(at) else {
             return Ok(Found {
                 next: gap_begins,
@@ -173,6 +179,7 @@ impl RowPart {
                 part_first: part.first,
                 reach: part.reach,
                 before: Before::Record(part.reach.log_end.saturating_sub(1)),
+                previous_end: previous_end(gap_begins),
             });
         };
 
@@ -187,7 +194,15 @@ impl RowPart {
 
         let log_offset = piece.log_offset + next.since(piece.number);
         let reach = reach_of(piece, part.offsets.end);
-        Ok(Found { next, place: piece.place(), log_offset, part_first: part.first, reach, before })
+        Ok(Found {
+            next,
+            place: piece.place(),
+            log_offset,
+            part_first: part.first,
+            reach,
+            before,
+            previous_end: previous_end(next),
+        })
     }
 
     /// Decompresses these archived appends, for reading from the stream offset `next` on.

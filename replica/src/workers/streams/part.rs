@@ -101,7 +101,20 @@ pub(super) struct Found {
     /// in one log entry, or in one row of an archive file's index.
     pub(super) part_first: LogPosition,
     pub(super) reach: Reach,
+    /// After a gap that compaction has left, this is the last record of the gap.
     pub(super) before: Before,
+    /// The log offset after the record that precedes `next`, if an archived append ends with it.
+    pub(super) previous_end: Option<LogOffset>,
+}
+
+impl Found {
+    /// An upper bound of the log offset at which the stream's records before `next` end.
+    pub(super) fn earlier_records_end(&self) -> LogOffset {
+        self.previous_end.unwrap_or(match self.before {
+            Before::Record(log_offset) => log_offset.next().min(self.log_offset),
+            Before::Append(_) => self.log_offset,
+        })
+    }
 }
 
 /// The location of the record that precedes [`Found::next`].
@@ -204,7 +217,15 @@ impl Part {
         };
 
         let log_offset = entry.log_offset_of(next);
-        Ok(Found { next, place: entry.place_of(next), log_offset, part_first: self.first, reach: self.reach, before })
+        Ok(Found {
+            next,
+            place: entry.place_of(next),
+            log_offset,
+            part_first: self.first,
+            reach: self.reach,
+            before,
+            previous_end: None,
+        })
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also

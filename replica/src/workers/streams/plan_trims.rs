@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use graven_protocol::streams::StreamStart;
 
 use super::directory::Entries;
-use super::part::Start;
+use super::part::{Before, Start};
 use super::reader::{StreamCursor, StreamStep};
 use crate::features::streams::front::{Mark, Reading, age_ms};
 use crate::features::streams::table::Stream;
@@ -176,23 +176,29 @@ impl DueStreams {
     /// Best effort: a read error returns `None`, so that it does not block the trim. A reader may
     /// then be told that it lost records although it lost none.
     fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: StreamOffset) -> Option<LogOffset> {
-        if !stream.may_have_gaps() || first == stream.mark().offset {
+        if first == stream.mark().offset {
             return Some(stream.mark().trimmed_end);
         }
-        if first == stream.next_offset() {
-            return stream.log_end();
+
+        let entries = &mut Entries::new(reader, self.log_first);
+        if !stream.may_have_gaps() && links_to_end(entries, stream, first).ok()? {
+            return None;
+        }
+        if first == stream.next_offset()
+            && let Some(end) = stream.log_end()
+        {
+            return Some(end);
         }
 
         let last = Start::at(first.checked_sub(1)?);
-        let entries = &mut Entries::new(reader, self.log_first);
         let (_, found) = StreamCursor::open_at(entries, stream, last, LogOffset::ZERO).ok()?;
         let found = found?;
         if found.next == last.offset {
             return Some(found.log_offset.next());
         }
-        // The last record to trim is already gone, so the search returned a later record. The
-        // trimmed records end at or before that record's log offset.
-        Some(found.log_offset)
+
+        // The last record to trim is already gone, so the search returned a later record.
+        Some(found.earlier_records_end())
     }
 
     /// Calls `visit` for each record from `cursor` onwards, until `visit` returns `Break`. Returns
@@ -232,6 +238,16 @@ impl DueStreams {
         }
         Ok(true)
     }
+}
+
+/// Whether the append at the stream offset `first` tells where the record before that offset lies
+/// in the log, or will tell once it is written.
+fn links_to_end(entries: &mut Entries<'_>, stream: &Stream, first: StreamOffset) -> Result<bool, RecordReadError> {
+    let (_, found) = StreamCursor::open_at(entries, stream, Start::at(first), LogOffset::ZERO)?;
+    Ok(match found {
+        Some(found) => matches!(found.before, Before::Record(_)),
+        None => (1..=u32::from(u16::MAX)).contains(&stream.newest_count),
+    })
 }
 
 struct Record {

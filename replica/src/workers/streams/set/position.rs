@@ -13,9 +13,10 @@
 //!
 //! In a compacted stream, a missing previous append proves no trim: compaction may have removed it.
 //!
-//! An append's size is unknown if it was written before feature level 14, or has more than 65,535
-//! records. Such an append counts as unread unless the log shows that it ends before the reader's
-//! offset.
+//! An append's size is unknown if it was written before feature level 14, has more than 65,535
+//! records, or ends what a fork inherits. A trim of the stream then stores the end in the table as
+//! well. Without that, the append counts as unread unless the log shows that it ends before the
+//! reader's offset.
 
 use std::sync::Arc;
 
@@ -85,6 +86,7 @@ impl Position {
             _ if to <= *floor => false,
             Misses::Nothing => false,
             Misses::FromFloor => true,
+            Misses::FromPosition if found.is_some_and(|found| found.earlier_records_end() <= self.log_offset) => false,
             Misses::FromPosition => {
                 // The log offset at which the trimmed records end. A trim of the stream removes
                 // only records before the stream's first offset. So if the cursor is beyond that
