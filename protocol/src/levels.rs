@@ -254,6 +254,11 @@ pub const LAST_GENERATION_LEVEL: u32 = 14;
 /// embedded state machine.
 pub const MACHINE_LEVEL: u32 = 15;
 
+// The manual calls this feature: streams that record their creation
+/// The lowest feature level at which a new stream stores when, and by which request, it was
+/// created.
+pub const STAMP_LEVEL: u32 = 15;
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

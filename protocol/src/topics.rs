@@ -1,6 +1,7 @@
 //! Topics, which are streams with partitions, and Kafka's idempotent producers.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,25 @@ impl Operation for CreateTopic {
     const ROLE: Role = Role::Append;
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = (u64, bool);
+}
+
+/// Creates a stream or a topic, so that a retry can tell its own first attempt from another
+/// client's request. The reply says whether a request with this nonce has created the stream. Below
+/// [`STAMP_LEVEL`](crate::levels::STAMP_LEVEL) it is refused like an unknown operation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct CreateOnce {
+    pub topic: CreateTopic,
+    pub is_compacted: bool,
+    /// A random number, which is the same in all attempts.
+    pub nonce: NonZeroU64,
+}
+
+impl Operation for CreateOnce {
+    const NAME: &'static str = "topics.create_once";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = bool;
 }
 
 /// Changes a topic; `None` leaves a property as it is.

@@ -77,7 +77,7 @@ pub mod streams {
 /// Topics, which are streams with partitions, and Kafka's idempotent producers.
 pub mod topics {
     pub use crate::features::producers;
-    pub use crate::features::topics::commands;
+    pub use crate::features::topics::{commands, stamps};
 }
 
 /// Work queues: the cursors of streams, with their leases, retries and dead letters.

@@ -1,5 +1,6 @@
 //! `graven stream`: named parts of the log. Their records are appended and read with `--stream`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,8 +11,9 @@ use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
 use graven_protocol::Outcome;
 use graven_protocol::archive::IsCompacted;
+use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::topic_work::CountPartitions;
-use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
+use graven_protocol::topics::{CreateOnce, CreateTopic, PARTITIONS_MAX, split_partition};
 use serde::Serialize;
 use serde_json::json;
 
@@ -257,6 +259,13 @@ impl Action {
                 let cursors = client.stream_cursors(Some(name)).await?;
                 let topic = TopicDetails::of(client, name).await?;
                 let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
+                if compact && !global.json {
+                    out::note(
+                        global,
+                        "`records` is a difference of offsets, and includes those that compaction has removed",
+                    );
+                }
+
                 let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, topic.as_ref()) };
                 out::print_result(global, &details, || {
                     details.table() + &topic.as_ref().map(TopicDetails::tables).unwrap_or_default()
@@ -297,6 +306,19 @@ impl Settings {
 
 /// Creates a stream, and fails if it exists.
 async fn create(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult {
+    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
+    let stream = CreateStream { name: name.to_owned(), attributes, is_closed: false, source: None, retention };
+    let topic = CreateTopic { stream, partitions, settings: BTreeMap::new() };
+
+    let is_own = match if_known(client.run(&CreateOnce { topic, is_compacted, nonce: rand::random() }).await)? {
+        Some(is_own) => is_own,
+        None => create_without_nonce(client, name, settings, global).await?,
+    };
+    if is_own { Ok(()) } else { Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already"))) }
+}
+
+/// Creates a stream below feature level 15. Returns whether the stream seems to be this command's.
+async fn create_without_nonce(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult<bool> {
     let stream = client.stream(name);
     let was_missing = match stream.info().await {
         // Ignore a forbidden lookup. If the creation is forbidden too, its error names the
@@ -313,19 +335,19 @@ async fn create(client: &Client, name: &str, settings: Settings, global: &Global
         _ => stream.create_partitioned(attributes, retention, partitions).await?,
     };
     if is_new {
-        return Ok(());
+        return Ok(true);
     }
 
     // After a lost answer, the retry finds the stream of its own first attempt, or that of another
-    // client. A stream does not record the request that created it, so only its settings can tell.
+    // client. Only the stream's settings can tell.
     if was_missing && client.repeated_requests() != repeated_before {
         let found = Settings::of(client, name).await.map_err(|failure| failure.with_outcome(Outcome::Unknown))?;
         if found == settings {
             out::note(global, format_args!("an answer was lost, so another client may have created the same stream"));
-            return Ok(());
+            return Ok(true);
         }
     }
-    Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")))
+    Ok(false)
 }
 
 /// The JSON form of one stream in the output of `graven stream list`.

@@ -1,10 +1,16 @@
 //! Streams on real processes: several applications in one cluster, and clients whose leader is
 //! killed.
 
+use std::num::NonZeroU64;
+
 use graven::{AppendOptions, ErrorCode, Item, Outcome, Start};
+use graven_protocol::stream_retention::{CreateStream, StreamRetention};
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::topics::{CreateOnce, CreateTopic, Settings};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::{Dev, connect, wait_for};
+use crate::common::{Dev, connect, signal, wait_for};
 
 #[test]
 fn applications_share_a_cluster_and_see_nothing_of_each_other() {
@@ -124,4 +130,69 @@ fn a_stream_goes_on_when_the_leader_is_killed() {
         }
         assert_eq!(next, RECORDS, "each record came once, and the stream ended");
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_leader_tells_the_retry_of_a_creation_from_an_equal_request() {
+    let dev = Dev::start(3, &[]);
+    let client = connect(&dev.client).await;
+    let create = async |partitions: u32, nonce: NonZeroU64| {
+        let stream = CreateStream {
+            name: format!("jobs-{partitions}"),
+            attributes: StreamAttributes::default(),
+            is_closed: false,
+            source: None,
+            retention: StreamRetention::default(),
+        };
+        let topic = CreateTopic { stream, partitions, settings: Settings::new() };
+        client.run(&CreateOnce { topic, is_compacted: false, nonce }).await.expect("answered")
+    };
+    let race =
+        async |partitions| tokio::join!(create(partitions, NonZeroU64::MIN), create(partitions, NonZeroU64::MAX));
+
+    let first = [race(1).await, race(3).await];
+    assert!(first.iter().all(|(one, other)| one != other), "{first:?}");
+
+    dev.kill(&dev.leader());
+    assert_eq!([race(1).await, race(3).await], first);
+}
+
+#[test]
+fn one_of_several_creations_succeeds_although_the_leader_steps_down() {
+    let dev = &Dev::start(3, &["raft.election_ms=1500"]);
+    let leader = dev.leader();
+    let followers = ["n1", "n2", "n3"].into_iter().filter(|name| *name != leader);
+    let followers: Vec<i32> = followers.map(|name| dev.node_pid(name).expect("running")).collect();
+    let signal_followers = |which| {
+        for pid in &followers {
+            signal(*pid, which);
+        }
+    };
+
+    signal_followers(Signal::STOP);
+    let mut codes = std::thread::scope(|scope| {
+        let creators = ["1h", "1h", "forever", "forever"]
+            .map(|keep| scope.spawn(move || dev.run(&["stream", "create", "jobs", "--keep", keep]).code()));
+        wait_for("the leader to step down", || (dev.run(&["status", "--timeout", "1s"]).code() != 0).then_some(()));
+        signal_followers(Signal::CONT);
+        creators.map(|creator| creator.join().expect("no panic"))
+    });
+
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 4, 4, 4]);
+}
+
+#[test]
+fn notes_say_what_trims_and_compaction_may_have_taken() {
+    let dev = Dev::start(1, &[]);
+    let notes = |args: &[&str]| dev.run(args).expect(0).stderr;
+    let read = ["read", "--stream", "users", "--from", "@-1h"];
+    let info = ["stream", "info", "users"];
+    dev.run_with(&["append", "--stream", "users", "--key", "ann"], b"a\nb\n").expect(0);
+    assert!(!notes(&read).contains("trimmed") && !notes(&info).contains("compaction"));
+
+    dev.run(&["stream", "trim", "users", "--before", "1"]).expect(0);
+    assert!(notes(&read).contains("before offset 1 were trimmed"));
+    dev.run(&["stream", "set", "users", "--compact"]).expect(0);
+    assert!(notes(&info).contains("compaction has removed"));
 }

@@ -10,6 +10,7 @@ use graven_protocol::archive::{
     ArchiveGoal, ArchiveNow, ArchiveProgress, CLEANUP_POLICY, CreateCompacted, IsCompacted, ListUncompacted,
     PACKED_LEVEL, SetCompacted, asks_for_compaction, cleanup_policy,
 };
+use graven_protocol::topics::CreateTopic;
 use graven_replica::archive::Demand;
 use graven_replica::topics::commands::TopicCommand;
 use graven_replica::{LogOffset, Rejection, Replica, TableView};
@@ -80,10 +81,14 @@ impl Execute for CreateCompacted {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
         check_level(context.log.members.borrow().feature_level, PACKED_LEVEL)?;
-        let CreateCompacted(mut create) = self;
-        create.settings.insert(CLEANUP_POLICY.to_owned(), cleanup_policy(create.stream.retention).to_owned());
-        create.execute(context, caller).await
+        compacted(self.0).execute(context, caller).await
     }
+}
+
+/// Adds the setting that turns compaction on.
+pub(super) fn compacted(mut create: CreateTopic) -> CreateTopic {
+    create.settings.insert(CLEANUP_POLICY.to_owned(), cleanup_policy(create.stream.retention).to_owned());
+    create
 }
 
 impl Execute for SetCompacted {

@@ -39,6 +39,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<graven_protocol::inventory::ForgetMachine>(),
     entry::<graven_protocol::inventory::ListShortfalls>(),
     entry::<topics::ChangeTopic>(),
+    entry::<topics::CreateOnce>(),
     entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
     entry::<graven_protocol::positions::CheckPosition>(),

@@ -234,8 +234,9 @@ impl Read<'_> {
         }
 
         match feed {
-            ClientFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset)).await,
-            ClientFeed::Log(_) | ClientFeed::Stream(_) => Ok(true),
+            ClientFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp()).await,
+            ClientFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp())),
+            ClientFeed::Log(_) => Ok(true),
         }
     }
 

@@ -5,21 +5,25 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
+use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::partitioner::{FindPartitions, FoundPartitions};
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
-use graven_protocol::topics::{ChangeTopic, CreateTopic};
-use graven_replica::streams::table::{NewStream, Stream};
+use graven_protocol::topics::{ChangeTopic, CreateOnce, CreateTopic};
+use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::topics::commands::TopicCommand;
+use graven_replica::topics::stamps::WithNonce;
 use graven_replica::{Answer, Replica, StreamOffset};
 
 use super::Admitted;
+use super::archive::compacted;
 use super::audit::describe_retention;
 use super::execute::{Change, Execute, Target};
+use super::operations::unknown_request;
 use super::rights::{check_stream_id, streams_of};
 use super::space::check_compaction_lag;
-use super::streams::check;
 use super::streams::feed::{first_offset, follow};
+use super::streams::{check, new_stream};
 use crate::ask::{confirm_commits, look, read_index, submit};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, ReplicatedLog};
@@ -32,17 +36,53 @@ impl Execute for CreateTopic {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        let CreateStream { name, attributes, is_closed, source, retention } = self.stream;
-        caller.check_stream(&name, Access::Write)?;
-        check_partitions(caller, &name, self.partitions)?;
-        check_compaction_lag(&context.local, caller, &Default::default(), &self.settings)?;
-        check(&attributes, retention)?;
-
-        let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
-        match submit(&context.log, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
+        match submit(&context.log, caller, new_topic(context, caller, self)?).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
+    }
+}
+
+/// Checks the caller's rights and the settings of a topic that is to be created.
+fn new_topic(context: &NodeContext, caller: &Caller, request: CreateTopic) -> Result<TopicCommand, Failure> {
+    let CreateStream { name, attributes, is_closed, source, retention } = request.stream;
+    caller.check_stream(&name, Access::Write)?;
+    check_partitions(caller, &name, request.partitions)?;
+    check_compaction_lag(&context.local, caller, &Default::default(), &request.settings)?;
+    check(&attributes, retention)?;
+
+    let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
+    Ok(TopicCommand::Create(new, request.partitions, request.settings))
+}
+
+impl Execute for CreateOnce {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<bool, Refused> {
+        let log = &context.log;
+        if log.members.borrow().feature_level < STAMP_LEVEL {
+            return Err(unknown_request().into());
+        }
+
+        let CreateOnce { topic, is_compacted, nonce } = self;
+        let topic = if is_compacted { compacted(topic) } else { topic };
+        let answer = if topic.partitions == 1 && topic.settings.is_empty() {
+            let command = StreamCommand::Create(new_stream(log, caller, topic.stream).await?);
+            submit(log, caller, WithNonce { command, nonce }).await?
+        } else {
+            let command = new_topic(context, caller, topic)?;
+            submit(log, caller, WithNonce { command, nonce }).await?
+        };
+
+        let Answer::StreamOpened { id, is_new } = answer else { return Err(Failure::unexpected(&answer).into()) };
+        if is_new {
+            return Ok(true);
+        }
+
+        // The creation is committed, but may not be readable on this node yet.
+        read_index(log).await?;
+        let is_own = move |replica: &Replica| replica.streams().get(id).is_some_and(|found| found.is_created_by(nonce));
+        Ok(look(log, is_own).await?)
     }
 }
 

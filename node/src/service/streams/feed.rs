@@ -175,6 +175,11 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
     }
 
+    /// See [`Stream::may_have_had`].
+    pub(crate) fn may_have_had(&self, offset: StreamOffset, timestamp_ms: u64) -> bool {
+        self.followed.stream.borrow().as_ref().is_none_or(|stream| stream.may_have_had(offset, timestamp_ms))
+    }
+
     /// Makes the feed skip records removed by compaction, without emitting an item for the gap. The
     /// caller of this method must then inform its own client about the compaction.
     pub fn skip_gaps(&mut self) {

@@ -59,7 +59,11 @@ pub(super) fn check(attributes: &StreamAttributes, retention: StreamRetention) -
 }
 
 /// Checks the caller's rights and the settings of a stream that is to be created.
-async fn new_stream(log: &ReplicatedLog, caller: &Caller, request: CreateStream) -> Result<NewStream, Failure> {
+pub(super) async fn new_stream(
+    log: &ReplicatedLog,
+    caller: &Caller,
+    request: CreateStream,
+) -> Result<NewStream, Failure> {
     let CreateStream { name, attributes, is_closed, source, retention } = request;
     check_create(log, caller, &name, source.map(|source| source.id)).await?;
     check(&attributes, retention)?;

@@ -253,16 +253,19 @@ impl SetFeed {
         Ok(self.cursor.first_loss().cloned())
     }
 
-    /// Whether one of the subscribed streams may have had a record at `log_offset` that has since
-    /// been removed. Always true for a prefix subscription, because dropped streams leave no trace.
-    pub(crate) async fn may_have_had(&self, log_offset: LogOffset) -> Result<bool, Failure> {
+    /// Whether one of the subscribed streams may have had a record with this offset and timestamp
+    /// that has since been removed. Always true for a prefix subscription, because dropped streams
+    /// leave no trace.
+    pub(crate) async fn may_have_had(&self, log_offset: LogOffset, timestamp_ms: u64) -> Result<bool, Failure> {
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             return Ok(true);
         }
 
         let horizon = LogOffset(self.context.log.view.borrow().next_offset);
         let partitions = self.members.list(&self.context, Misses::Nothing).await?;
-        let streams: Vec<_> = partitions.into_iter().map(|joined| joined.stream).collect();
+        let mut streams: Vec<_> = partitions.into_iter().map(|joined| joined.stream).collect();
+        streams.retain(|stream| stream.may_have_had(StreamOffset::ZERO, timestamp_ms));
+
         let search = move |reads: &StreamReads| {
             Waiter::Opening.run(|| may_have_had_record(&mut reads.entries(), &streams, log_offset, horizon))
         };

@@ -131,9 +131,9 @@ mod tests {
     fn all_tables_together_fit_into_a_checkpoint() {
         const VARINT: usize = 10;
         // Bytes that each stream takes in a checkpoint but that do not count towards the stream
-        // table's size limit: its owner, highest timestamp, compaction state, trim state and skip
-        // list.
-        let uncounted = 4 + 9 + 17 + 14 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
+        // table's size limit: its owner, stamp, highest timestamp, compaction state, trim state and
+        // skip list.
+        let uncounted = 4 + 9 + 17 + 16 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SHARED_SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),

@@ -24,6 +24,7 @@
 //! 13. Compact, from feature level 11 on: the name, and whether compaction is on (1).
 //! 14. Removed, from feature level 13 on: the id (8), and the five varints of [`Removals`].
 //! 15. Advance as in 9, from feature level 14 on, followed by the mark's `trimmed_end` (8).
+//! 16. Stamp, from feature level 15 on: the nonce (8).
 //!
 //! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
 //! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
@@ -114,6 +115,9 @@ pub enum StreamCommand {
     Compact(String, bool),
     /// Record how far the stream with this id is about to be compacted.
     Removed(u64, Removals),
+    /// Make the streams that the rest of this entry creates store the entry's time. The next
+    /// `Create` also stores this nonce. Only the leader proposes this command.
+    Stamp(u64),
 }
 
 /// The partition count and settings of a topic. They are stored with the stream of partition 0.
@@ -184,6 +188,7 @@ impl StreamCommand {
             StreamCommand::Advance { id, mark } => (if mark.trimmed_end > LogOffset::ZERO { 15 } else { 9 }, id),
             StreamCommand::Read { id, .. } => (10, id),
             StreamCommand::Schedule { id, .. } => (12, id),
+            StreamCommand::Stamp(nonce) => (16, nonce),
         };
 
         out.push(tag);
@@ -233,6 +238,7 @@ impl StreamCommand {
                 let trimmed_end = LogOffset(from.u64().filter(|end| *end > 0)?);
                 StreamCommand::Advance { id, mark: Mark { trimmed_end, ..mark } }
             }
+            16 => StreamCommand::Stamp(from.u64()?),
             _ => return None,
         })
     }

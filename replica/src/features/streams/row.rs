@@ -5,6 +5,7 @@
 mod encoding;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use graven_protocol::record_time::NO_TIMESTAMP;
@@ -60,6 +61,14 @@ struct Compaction {
     removals: Option<Removals>,
 }
 
+/// When, and by which request, a stream was created. All zero if that was below feature level 15.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Stamp {
+    pub(super) created_ms: u64,
+    /// The random number that the creator has sent; 0 if it has sent none.
+    pub(super) nonce: u64,
+}
+
 /// The last epoch and sequence number of each producer, by its id.
 type Producers = BTreeMap<String, (u64, u64)>;
 
@@ -93,6 +102,7 @@ pub struct Stream {
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
     pub(super) forks: u32,
+    pub(super) stamp: Stamp,
     rare: Option<Box<Rare>>,
     /// Retention settings and trim position. `None` until the stream is trimmed or given a
     /// retention.
@@ -153,6 +163,7 @@ impl Stream {
             highest_ms: None,
             owner: Owner::default(),
             forks: 0,
+            stamp: Stamp::default(),
             rare: None,
             front: None,
         }
@@ -168,6 +179,20 @@ impl Stream {
     #[must_use]
     pub fn next_offset(&self) -> StreamOffset {
         StreamOffset(self.info.next_offset)
+    }
+
+    /// Whether a request with this nonce has created the stream.
+    #[must_use]
+    pub fn is_created_by(&self, nonce: NonZeroU64) -> bool {
+        self.stamp.nonce == nonce.get()
+    }
+
+    /// Whether the record at `offset` can have had this timestamp. Only the records that a fork
+    /// inherits are older than their stream.
+    #[must_use]
+    pub fn may_have_had(&self, offset: StreamOffset, timestamp_ms: u64) -> bool {
+        let is_inherited = self.info.source.is_some_and(|source| offset.0 < source.next_offset());
+        is_inherited || timestamp_ms >= self.stamp.created_ms
     }
 
     fn rare(&self) -> &Rare {
@@ -385,7 +410,11 @@ impl Stream {
     pub(crate) fn trim(&mut self, offset: StreamOffset) {
         if offset > self.first_offset() && offset <= self.next_offset() {
             self.front.get_or_insert_default().trim(offset, &self.info);
-            if offset == self.next_offset() && self.may_have_gaps() {
+
+            // Older versions store the end only for compacted streams, and all nodes must have the
+            // same table. A stream with a stamp exists on none of those versions.
+            let is_too_long_for_link = self.newest_count > u32::from(u16::MAX) && self.stamp != Stamp::default();
+            if offset == self.next_offset() && (self.may_have_gaps() || is_too_long_for_link) {
                 self.front.get_or_insert_default().mark.trimmed_end = self.log_end().unwrap_or(LogOffset::ZERO);
             }
         }
@@ -546,8 +575,9 @@ impl Stream {
     }
 
     /// Approximate size in a checkpoint, charged against the stream table's limit. The size omits
-    /// the owner, the highest timestamp, compaction and the trim state. So it does not grow with a
-    /// trim, or with an append that only adds records, and those cannot fail on a full table.
+    /// the owner, the stamp, the highest timestamp, compaction and the trim state. So it does not
+    /// grow with a trim, or with an append that only adds records, and those cannot fail on a full
+    /// table.
     pub(crate) fn cost(&self) -> usize {
         let info = &self.info;
         let Rare { order, sources, producer_bytes, closed_by, .. } = self.rare();

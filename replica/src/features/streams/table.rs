@@ -33,6 +33,7 @@ pub(crate) use self::append::{StreamAppend, each_append};
 use super::entry::commands_of;
 pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use super::entry::{changes_streams, encode_commands};
+use super::row::Stamp;
 pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream};
 use crate::background::Background;
 use crate::codec::Fields;
@@ -537,9 +538,14 @@ impl Streams {
         self.summary.bytes + bytes <= STREAMS_BYTES_MAX
     }
 
-    fn run(&mut self, index: Index, command: &StreamCommand, now_ms: u64) {
+    /// Applies one command of an entry. `stamp` is for the next stream that the entry creates.
+    fn run(&mut self, index: Index, command: &StreamCommand, stamp: &mut Stamp, now_ms: u64) {
         match command {
-            StreamCommand::Create(new) => self.create(index, new, now_ms),
+            StreamCommand::Stamp(nonce) => *stamp = Stamp { created_ms: now_ms, nonce: *nonce },
+            StreamCommand::Create(new) => {
+                self.create(index, new, *stamp, now_ms);
+                stamp.nonce = 0;
+            }
             StreamCommand::Drop(id) => {
                 if let Some(hidden) = self.hidden_of(*id).map(|hidden| hidden.info.id) {
                     self.remove(index, hidden);
@@ -575,7 +581,7 @@ impl Streams {
         }
     }
 
-    fn create(&mut self, index: Index, new: &NewStream, now_ms: u64) {
+    fn create(&mut self, index: Index, new: &NewStream, stamp: Stamp, now_ms: u64) {
         if self.latest_named(&new.name).is_some() || self.latest_len() >= STREAMS_MAX {
             return;
         }
@@ -583,6 +589,7 @@ impl Streams {
         let id = self.latest.last_id + 1;
         let mut row = Stream::new(id, &new.name, &new.attributes, new.is_closed, now_ms);
         row.owner = new.owner;
+        row.stamp = stamp;
         row.set_retention(new.retention);
 
         if let Some(source) = &new.source {
@@ -675,8 +682,9 @@ impl LogTable for Streams {
         self.noted = index;
 
         if let Some(commands) = commands_of(frame)? {
+            let mut stamp = Stamp::default();
             for command in &commands {
-                self.run(index, command, now_ms);
+                self.run(index, command, &mut stamp, now_ms);
             }
         }
 

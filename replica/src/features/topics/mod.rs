@@ -4,11 +4,13 @@
 //! # Where the code is
 //!
 //! - **Requests**: `stream_commands.rs` (the queue), `commands.rs` (all partitions at once),
-//!   `first_append.rs` (creation by an append), `compaction.rs` (on and off).
+//!   `first_append.rs` (creation by an append), `stamps.rs` (who has created a stream, and when),
+//!   `compaction.rs` (on and off).
 //! - **Kafka's producers and groups**: `features/producers.rs`, `features/groups`. Elsewhere:
 //!   `node/kafka/src/`; rebalances in `groups.rs`.
 
 pub mod commands;
 pub(crate) mod compaction;
 pub mod first_append;
+pub mod stamps;
 pub mod stream_commands;

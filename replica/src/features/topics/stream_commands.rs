@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 
 use graven_protocol::archive::PACKED_LEVEL;
+use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::scheduled::SCHEDULED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
@@ -31,6 +32,7 @@ use crate::features::streams::table::{
 use crate::features::streams::trim::{PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
+use crate::features::topics::stamps::Nonces;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
 use crate::offsets::{LogOffset, StreamOffset};
@@ -53,6 +55,7 @@ pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
     topics: Waiting<(Submitter, TopicCommand)>,
+    pub(super) nonces: Nonces,
 
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
@@ -301,10 +304,13 @@ impl Queue for StreamQueue {
     }
 
     fn drain(&mut self) -> Vec<RequestId> {
+        self.nonces = Nonces::default();
         [self.waiting.drain(), self.planned.drain(), self.topics.drain()].concat()
     }
 
     fn drain_without_room(&mut self) -> Vec<RequestId> {
+        // No creation frees space.
+        self.nonces = Nonces::default();
         let streams = self.waiting.drain_except(|(_, command)| command.frees_space());
         [streams, self.topics.drain_except(|(_, command)| command.frees_space())].concat()
     }
@@ -345,6 +351,11 @@ impl Queue for StreamQueue {
         } else {
             self.draft_topics(ctx, &mut validator, &mut draft, &mut commands);
         }
+
+        if ctx.feature_level() >= STAMP_LEVEL {
+            commands = self.nonces.stamp(commands, &self.creating);
+        }
+        self.nonces.forget_drafted(&draft);
 
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
         draft
@@ -618,6 +629,7 @@ impl Validator<'_> {
             | StreamCommand::Schedule { .. }
             | StreamCommand::Compact(..)
             | StreamCommand::Removed(..)
+            | StreamCommand::Stamp(_)
             | StreamCommand::Topic(..) => {
                 return Err(malformed());
             }
@@ -661,6 +673,7 @@ fn is_valid(command: &StreamCommand) -> bool {
         | StreamCommand::Schedule { .. }
         | StreamCommand::Compact(..)
         | StreamCommand::Removed(..)
+        | StreamCommand::Stamp(_)
         | StreamCommand::Topic(..) => false,
     }
 }

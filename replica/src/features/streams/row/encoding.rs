@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource};
 
-use super::{Compaction, Limit, PRODUCER_BYTES, PRODUCERS_MAX, Rare, SOURCES_MAX, Stream, UNUSED};
+use super::{Compaction, Limit, PRODUCER_BYTES, PRODUCERS_MAX, Rare, SOURCES_MAX, Stamp, Stream, UNUSED};
 use crate::codec::{Fields, put_varint};
 use crate::features::streams::entry::{Topic, put_text, read_name, read_text};
 use crate::features::streams::front::Front;
@@ -24,7 +24,10 @@ const HAS_REMOVALS: u8 = 8;
 const HAS_NEWEST_COUNT: u8 = 16;
 /// Checkpoint flag: the encoding includes the log offset at which the stream's trimmed records end.
 const HAS_TRIMMED_END: u8 = 32;
-const KNOWN_EXTENSIONS: u8 = HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS | HAS_NEWEST_COUNT | HAS_TRIMMED_END;
+/// Checkpoint flag: the encoding includes the time and the nonce of the stream's creation.
+const HAS_STAMP: u8 = 64;
+const KNOWN_EXTENSIONS: u8 =
+    HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS | HAS_NEWEST_COUNT | HAS_TRIMMED_END | HAS_STAMP;
 
 impl Stream {
     /// Encodes the stream for a checkpoint.
@@ -33,11 +36,13 @@ impl Stream {
         let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
         let newest_count = Some(self.newest_count).filter(|count| *count > 0);
         let trimmed_end = Some(self.mark().trimmed_end.0).filter(|end| *end > 0);
+        let stamp = Some(self.stamp).filter(|stamp| *stamp != Stamp::default());
         let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
             | compaction.map_or(0, |_| HAS_COMPACTION)
             | self.removals().map_or(0, |_| HAS_REMOVALS)
             | newest_count.map_or(0, |_| HAS_NEWEST_COUNT)
-            | trimmed_end.map_or(0, |_| HAS_TRIMMED_END);
+            | trimmed_end.map_or(0, |_| HAS_TRIMMED_END)
+            | stamp.map_or(0, |_| HAS_STAMP);
 
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
@@ -115,6 +120,10 @@ impl Stream {
         for number in newest_count.map(u64::from).into_iter().chain(trimmed_end) {
             put_varint(out, number);
         }
+        if let Some(Stamp { created_ms, nonce }) = stamp {
+            put_varint(out, created_ms);
+            put_varint(out, nonce);
+        }
     }
 
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
@@ -183,12 +192,17 @@ impl Stream {
         if extensions & HAS_TRIMMED_END > 0 {
             front.as_mut()?.mark.trimmed_end = LogOffset(read_positive(from)?);
         }
+        let stamp = if extensions & HAS_STAMP > 0 { read_stamp(from)? } else { Stamp::default() };
 
         let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
             .filter(|rare| *rare != UNUSED);
         let rare = rare.map(Box::new);
-        Some(Stream { name, info, groups, places, newest_count, highest_ms, owner, forks, rare, front })
+        Some(Stream { name, info, groups, places, newest_count, highest_ms, owner, forks, stamp, rare, front })
     }
+}
+
+fn read_stamp(from: &mut Fields<'_>) -> Option<Stamp> {
+    Some(Stamp { created_ms: from.varint_u64()?, nonce: from.varint_u64()? }).filter(|stamp| *stamp != Stamp::default())
 }
 
 fn read_positive(from: &mut Fields<'_>) -> Option<u64> {

@@ -137,3 +137,21 @@ fn a_dropped_source_lasts_as_long_as_its_forks() {
     streams.note(&control(6, &[create("a")])).expect("the name is free");
     assert_eq!(streams.latest_named("a").map(|row| row.info.id), Some(4));
 }
+
+#[test]
+fn a_stamp_has_fixed_bytes_and_gives_its_nonce_to_one_stream() {
+    assert_eq!(encode_commands(&[StreamCommand::Stamp(7)])[8..], [16, 7, 0, 0, 0, 0, 0, 0, 0]);
+
+    let mut streams = Streams::default();
+    streams.note(&control(5, &[StreamCommand::Stamp(7), create("own"), create("own/1")])).expect("good");
+    streams.note(&control(6, &[create("older")])).expect("good");
+    let row = |name| streams.latest_named(name).expect("created");
+    assert_eq!(row("older").stamp, Stamp::default());
+
+    for (name, golden) in [("own", [64, 5, 7]), ("own/1", [64, 5, 0])] {
+        let mut bytes = Vec::new();
+        row(name).encode(&mut bytes);
+        assert!(bytes.ends_with(&golden), "{bytes:?}");
+        assert_eq!(Stream::decode(&mut Fields::new(&bytes)).as_ref(), Some(&**row(name)));
+    }
+}
