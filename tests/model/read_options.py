@@ -26,6 +26,8 @@ REFUSALS = ("trimmed", "conflict")
 RECORD_BYTES = 3000
 # More records than the head of the next append can count.
 LARGE_COUNT = 66_000
+# More records than the log has without the large append.
+LOG_RECORDS_MAX = 500
 # The archive keeps dead records that are younger than three seconds.
 DEAD_AFTER_S = 3.1
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -183,9 +185,10 @@ class History:
                 world.http(ADMIN, "PUT /v1/keys/filler", b"f" * (SEGMENT_BYTES // 2))
             world.cli(ADMIN, "archive", "now")
 
-            reads = [partial(world.http, ADMIN, "GET /v1/log?preview=1&count=1000", node=node) for node in NODES]
+            request = f"GET /v1/log?preview=1&count={LOG_RECORDS_MAX}"
+            reads = [partial(world.http, ADMIN, request, node=node) for node in NODES]
             logs = [set(Result.of(world.read(read), {}).offsets) for read in reads]
-            if logs.count(logs[0]) == len(logs) and not logs[0] & dead:
+            if logs.count(logs[0]) == len(logs) and len(logs[0]) < LOG_RECORDS_MAX and not logs[0] & dead:
                 break
 
         self.in_log = logs[0]
