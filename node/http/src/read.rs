@@ -442,6 +442,8 @@ pub(crate) fn trimmed(from: u64, to: u64) -> String {
 struct RangeBody {
     by: Admitted,
     source: Source,
+    /// The offset at which the response began.
+    from: u64,
     feed: ClientFeed,
     position: Position,
     limits: ReadBounds,
@@ -467,6 +469,7 @@ fn body(
     let records = RangeBody {
         by: by.clone(),
         source: source.clone(),
+        from: position.next,
         feed,
         position,
         limits,
@@ -492,10 +495,11 @@ impl RangeBody {
         self.limits.until.is_some_and(|until| next >= until)
     }
 
-    /// An event that moves the reader to the end, if a live read has ended without any other. The
+    /// An event that moves the reader to the end, if a live read has ended without progress. The
     /// last offsets may belong to no record of the read, and the reader would reconnect for ever.
     fn last_event(&mut self) -> Option<Bytes> {
-        let is_needed = matches!(self.format, Format::Events(_)) && !self.has_id;
+        let has_advanced = self.has_id && self.position.next > self.from;
+        let is_needed = matches!(self.format, Format::Events(_)) && !has_advanced;
         self.position.next = self.limits.until.filter(|_| is_needed)?;
         self.has_id = true;
         Some(self.position.event().into())
