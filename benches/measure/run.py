@@ -74,6 +74,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "embedding": (embedding.measure, [Peers.raft_libraries]),
     "zones": (zones.measure, [Peers.nats_server]),
+    "pauses": (zones.measure_pauses, [Peers.nats_server]),
     "regions": (regions.measure, [Peers.nats_server]),
     "compaction": (archive.measure_compaction, []),
     "bucket": (bucket.measure, []),
@@ -170,7 +171,8 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
         "embedding": embedding.render(figures_of(results, "embedding")),
         "curve": zones.render_curve(figures_of(results, "zones")),
-        "zones": zones.render_ratios(figures_of(results, "zones")),
+        "zones": zones.render_ratios(figures_of(results, "zones"), zones.RATIOS),
+        "pauses": zones.render_ratios(figures_of(results, "pauses"), zones.PAUSE_RATIOS),
         "regions": regions.render(figures_of(results, "regions")),
         "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
         "archive": table(["", "graven", "against", "ratio"], cells("archive", archive.ROWS) + optional),
@@ -230,6 +232,8 @@ def main() -> None:
     if options.render:
         return
     names = options.sections or [name for name in SECTIONS if name not in OPTIONAL]
+    if "zones" in names and "pauses" not in names:
+        names.append("pauses")
     measured = {name: program_of(name, options.programs) for name in names}
     options.work.mkdir(parents=True, exist_ok=True)
     peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)

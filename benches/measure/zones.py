@@ -65,14 +65,16 @@ BULK = "--clients 1 --connections 1 --in-flight 64 --size 1000 --batch 64"
 RATIOS = [
     Ratio("p50 at 500 appends a second, to one caller's; 2 ms, syncs of 1 ms", "graven 500 p50", "near caller"),
     Ratio("the same at 8 ms with a fast disk", "far steady", "far caller"),
-    Ratio("p99 while the leader's disk pauses, to a follower's", "graven leader pauses", "graven follower pauses"),
-    Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
-    Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
     Ratio("a load beside a light client of another name, to the load alone; syncs of 3 ms", "beside", "alone"),
     Ratio("two such loads together, to one alone", "together", "alone"),
     Ratio("that light client's p50 meanwhile, to a sync", "light client", "network sync"),
     Ratio("a load with syncs of 10 ms, to the same with a fast disk", "slow disk", "fast disk"),
     Ratio("a load at an MTU of 1,500, to the same on loopback", "small mtu", "fast disk"),
+]
+PAUSE_RATIOS = [
+    Ratio("p99 while the leader's disk pauses, to a follower's", "graven leader pauses", "graven follower pauses"),
+    Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
+    Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
 ]
 HEADLINE_ROW = Row("bulk at an MTU of 1,500, records of 1 kB in memory", "MB/s", "small mtu")
 UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
@@ -174,6 +176,11 @@ def pausing_disk(server: "subprocess.Popen[str]") -> Iterator[None]:
 
 
 def measure_pauses(bench: Bench, peers: Peers, figures: Figures) -> None:
+    for _round in range(bench.size(ROUNDS)):
+        measure_pauses_once(bench, peers, figures)
+
+
+def measure_pauses_once(bench: Bench, peers: Peers, figures: Figures) -> None:
     seconds = bench.size(PAUSED_SECONDS)
     with figures.attempt("graven leader pauses", "graven follower pauses"), graven_in_zones(bench, NEAR) as cluster:
         # The nodes prepare their segments meanwhile.
@@ -263,9 +270,6 @@ def measure_bulk(bench: Bench, figures: Figures) -> None:
 
 
 def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
-    for _round in range(bench.size(ROUNDS)):
-        measure_pauses(bench, peers, figures)
-
     for _round in range(bench.rounds):
         measure_graven_curve(bench, figures)
         measure_nats_curve(bench, peers, figures)
@@ -295,11 +299,11 @@ def render_curve(figures: Figures) -> str:
     return table(["appends a second", *(f"{system}, {percentile}, ms" for system, percentile in columns)], rows)
 
 
-def render_ratios(figures: Figures) -> str:
+def render_ratios(figures: Figures, rows: list[Ratio]) -> str:
     def cells(row: Ratio) -> list[str]:
         figure = figures.median(row.figure)
         reference = figures.median(row.reference)
         ratio = "" if isinstance(figure, str) or isinstance(reference, str) else figure / reference
         return [row.what, UNITS.get(row.reference, "ms"), show(figure), show(reference), show(ratio)]
 
-    return table(["", "unit", "measured", "against", "quotient"], [cells(row) for row in RATIOS])
+    return table(["", "unit", "measured", "against", "quotient"], [cells(row) for row in rows])
