@@ -115,10 +115,10 @@ def add_threads(figures: Figures, name: str, nodes: list[ThreadTimes]) -> None:
 
 def measure_ceilings(bench: Bench, figures: Figures, layout: Layout, prefix: str, *options: str) -> None:
     names = {load: prefix + layout.name(load) for load in layout.loads}
-    with figures.attempt(*(f"{name} leader protocol" for name in names.values())):
-        with started(bench, layout, *options) as nodes:
-            for load, name in names.items():
-                add_threads(figures, name, nodes.run(load))
+    expected = [f"{name} leader protocol" for name in names.values()]
+    with figures.attempt(*expected), started(bench, layout, *options) as nodes:
+        for load, name in names.items():
+            add_threads(figures, name, nodes.run(load))
 
 
 def measure_defaults(bench: Bench, figures: Figures, prefix: str) -> None:

@@ -191,7 +191,7 @@ fn catch_up(log: &ReplicatedLog, read: fn(&mut Replica, Now, RequestId)) -> BoxF
 
 /// How long a linearizable read waits for this node to catch up. The node may lag because its disk
 /// is full or it has just restarted.
-const BEHIND_MAX: Duration = Duration::from_secs(3);
+pub(crate) const BEHIND_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if this node lacks records that were acknowledged a second ago. The failure makes this
 /// node's subscribers switch to another node.

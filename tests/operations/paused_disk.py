@@ -1,23 +1,27 @@
-"""What callers can do while a sync of the leader's disk does not return."""
+"""What callers can do while a sync of one node's disk does not return."""
 
 import contextlib
 import json
 import ssl
 import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 
-from nodes import HTTP, Cluster, port, wait_for
+from nodes import HTTP, MIB, Cluster, port, wait_for
 
 # Longer than the scenario. The pause ends when the tracer does.
 PAUSE_S = 600
+# The time within which the manual promises a revocation.
+REVOCATION_S = 1
 KEYED = b"".join(b'{"key":"k%d","text":"v"}\n' % number for number in range(40))
 TO_TOPIC = "POST /v1/log?topic=orders&format=json"
 
 
-def append_with_token(cluster: Cluster, token: str) -> int:
+def append_with_token(cluster: Cluster, token: str, node: str = "n1") -> int:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cluster.credentials("admin")["ca"])
-    with contextlib.closing(HTTPSConnection("127.0.0.1", port("n1", HTTP), context=tls)) as connection:
+    with contextlib.closing(HTTPSConnection("127.0.0.1", port(node, HTTP), context=tls)) as connection:
         connection.request("POST", "/v1/log", b"record", {"authorization": f"Bearer {token}"})
         return connection.getresponse().status
 
@@ -56,3 +60,32 @@ def paused_leader(cluster: Cluster) -> None:
         assert answer.status == 503, f"the leader used the old partitions, or its disk did not pause: {answer}"
 
     assert len(json.loads(cluster.request("n1", TO_TOPIC, KEYED).body)["partitions"]) == 3
+
+
+def outdated_answers(cluster: Cluster) -> None:
+    """A node that has not synced a change does not answer as if that change had not happened."""
+    cluster.launch("raft.disk_stall_ms=30000")
+    cluster.must("stream create retyped --type application/json")
+    cluster.must("stream create orders --partitions 2")
+    token = cluster.must("certs token writer --role append").decode().strip()
+
+    with cluster.slow_disk("n2", PAUSE_S):
+        assert append_with_token(cluster, token, "n2") == 200
+        # This fills the follower's window, so the revocation does not reach it.
+        cluster.must("append --chunk=500K", bytes(6 * MIB))
+        cluster.must("certs token revoke writer")
+        time.sleep(REVOCATION_S)
+        assert append_with_token(cluster, token, "n2") == 503
+
+    with cluster.slow_disk("n1", PAUSE_S), ThreadPoolExecutor() as pool:
+        assert cluster.request("n3", "DELETE /v1/stream/retyped").status == 204
+        cluster.must("stream create retyped")
+        cluster.must("stream set orders --partitions 3")
+
+        creation = pool.submit(cluster.request, "n1", "PUT /v1/stream/new")
+        text = pool.submit(cluster.request, "n1", "POST /v1/log?stream=retyped", b"not JSON")
+        metadata = subprocess.check_output([*cluster.kcat(), "-L", "-torders"])
+
+        assert b"with 3 partitions" in metadata or b"leader -1" in metadata, metadata
+        assert b'"unknown"' in creation.result().body, creation.result()
+        assert text.result().status == 503, text.result()

@@ -25,6 +25,7 @@ LONG = (
     reserves.lagging_node,
     reserves.lock_waiters,
     reserves.slow_disks,
+    paused_disk.outdated_answers,
     crowds.crowded_leader,
     crowds.crowded_follower,
     *findings.ALL,

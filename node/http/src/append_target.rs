@@ -121,6 +121,12 @@ impl Target {
             };
             match self.append_to(by, &streams, request, body).await {
                 Err(error) if error.is_not_found() && error.is_refused() => {}
+                // This node checks JSON itself, so the leader cannot notice an outdated stream.
+                Err(error) if error.is_conflict() && error.is_refused() && streams.is_json => {
+                    if self.find(by).await?.is_some_and(|current| current.partitions[0].stream_id == info.id) {
+                        return Err(error);
+                    }
+                }
                 answered => return answered,
             }
         }

@@ -279,7 +279,7 @@ impl StreamRequest<'_> {
         }
 
         let first_offset = source.map_or(0, |source| source.next_offset());
-        let mut info = self.existing().await?;
+        let mut info = if is_new { self.after_write().await? } else { self.existing().await? };
         // Append the request's initial messages if the stream is new, and also if it exists but is
         // still empty. An earlier attempt may have created the stream and then failed.
         let is_fresh = is_new || info.next_offset == first_offset && !info.is_closed;
@@ -302,7 +302,7 @@ impl StreamRequest<'_> {
         if is_fresh && !messages.is_empty() {
             let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
             self.send(id, &head, messages, spec).await?;
-            info = self.existing().await?;
+            info = self.after_write().await?;
         }
 
         let mut response = empty(if is_new { StatusCode::CREATED } else { StatusCode::OK });
@@ -438,6 +438,11 @@ impl StreamRequest<'_> {
         }
     }
 
+    /// Looks up the stream for the answer to a stored write. A failure is then no refusal.
+    async fn after_write(&self) -> Result<StreamInfo, HttpError> {
+        self.existing().await.map_err(|error| error.after("the request has changed the stream"))
+    }
+
     /// Whether the stream is open and has the content type of the request.
     fn suits(&self, info: &StreamInfo) -> bool {
         let is_alike =
@@ -465,7 +470,7 @@ impl StreamRequest<'_> {
             return match self.by.request(&close).await {
                 Ok(answer) => {
                     changed(&answer)?;
-                    self.appended(self.end_of(&self.existing().await?), producer.as_ref(), true, false)
+                    self.appended(self.end_of(&self.after_write().await?), producer.as_ref(), true, false)
                 }
                 Err(failure) => self.answer_refusal(info.id, failure, producer.as_ref()).await,
             };
@@ -628,7 +633,7 @@ impl StreamRequest<'_> {
 
         match (reason, producer) {
             (Reason::Duplicate { last_sequence }, Some(sent)) => {
-                let info = self.existing().await?;
+                let info = self.after_write().await?;
                 let last = Producer { sequence: last_sequence, ..sent.clone() };
                 self.appended(self.end_of(&info), Some(&last), info.is_closed, false)
             }

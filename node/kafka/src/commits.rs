@@ -203,6 +203,10 @@ async fn write_offsets(
 ) {
     // Access to offsets depends only on the rights to their topics, not on who is in the group.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();
+    if asked.is_none() && failed.is_none() {
+        failed = session.catch_up_on_groups().await.err();
+    }
+
     let mut all = BTreeMap::new();
     if asked.is_none() && failed.is_none() {
         match partitions_of(session, name).await {

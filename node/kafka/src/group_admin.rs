@@ -31,6 +31,7 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
             }
             active => active.map_err(|_| Code::CoordinatorLoadInProgress)?,
         };
+        session.catch_up_on_groups().await?;
         for (name, protocol_type) in session.port.node.groups().await.map_err(|failure| Code::of_group(&failure))? {
             if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.topics.is_empty() {
                 groups.entry(name).or_insert(GroupSummary { protocol_type, state: "Empty" });
@@ -65,6 +66,7 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     let mut seen = HashSet::new();
     names.retain(|name| seen.insert(*name));
 
+    let caught_up = session.catch_up_on_groups().await;
     let mut stored = Vec::new();
     for name in &names {
         stored.push(session.port.node.group_type((*name).to_owned()).await.unwrap_or_default());
@@ -72,6 +74,7 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
 
     to.throttle_since(1).array(names.into_iter().zip(stored), |to, (name, stored)| {
         let written = session.with_teams(name, |teams, _| {
+            caught_up?;
             let groups: Vec<&Group> =
                 teams.groups().filter(|group| is_visible(group, &session.service.caller)).collect();
             if groups.is_empty() {
@@ -110,9 +113,10 @@ fn write_groups(to: &mut Writer, groups: &[&Group]) {
 }
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let caught_up = session.catch_up_on_groups().await;
     let mut results = Vec::new();
     for name in from.values(Reader::string)? {
-        results.push((name, delete_one(session, name).await));
+        results.push((name, if caught_up.is_ok() { delete_one(session, name).await } else { caught_up }));
     }
     to.throttle_since(0).array(results, |to, (name, result)| to.string(name).code(&result));
     Ok(())

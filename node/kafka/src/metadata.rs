@@ -56,11 +56,14 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
 
     let node = &session.port.node;
     let mut lookup = session.lookup();
-    let cluster = session.port.brokers.cluster(node).await;
+    let mut cluster = session.port.brokers.cluster(node).await;
     if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
-        // Best effort: if this node cannot catch up, it answers with the topics that it knows.
         let names = asked.as_ref().and_then(|asked| asked.iter().map(Asked::name).collect());
-        lookup.catch_up_on_routing(names).await;
+        // A node that cannot catch up answers with the topics that it knows. A leader then names no
+        // broker for them, because it would accept keys in their outdated partitions.
+        if lookup.catch_up_on_routing(names).await.is_err() && node.confirm_leadership().await {
+            cluster.serving = None;
+        }
     }
     let topics = match asked {
         Some(asked) => find_all(session, &mut lookup, asked, may_create).await,

@@ -94,6 +94,14 @@ struct RepeatedLookup {
 }
 
 impl Session {
+    /// Waits until the stored groups include all acknowledged changes. A leader may acknowledge a
+    /// change before it has synced it. Other nodes do not answer requests about groups.
+    pub(crate) async fn catch_up_on_groups(&self) -> Result<(), Code> {
+        let node = &self.port.node;
+        let leads = node.view().borrow().leader.is_some_and(|leader| leader.0 == node.identity().node);
+        if leads { self.service.catch_up().await.map_err(|failure| Code::of_group(&failure)) } else { Ok(()) }
+    }
+
     pub(crate) fn lookup(&self) -> Lookup<'_> {
         let unfit = || Err(Code::NotLeaderOrFollower.because("this node lags or has no leader"));
         Lookup {
@@ -148,10 +156,11 @@ impl Lookup<'_> {
 
     /// Catches up on the ids and partitions of `topics`, or of all topics for `None`. The request
     /// must read nothing else, because later lookups do not catch up again.
-    pub(crate) async fn catch_up_on_routing(&mut self, topics: Option<Vec<String>>) {
+    pub(crate) async fn catch_up_on_routing(&mut self, topics: Option<Vec<String>>) -> Result<(), Error> {
         if self.caught_up.is_none() {
             self.caught_up = Some(self.service.catch_up_on_routing(topics).await.map_err(Error::of_read));
         }
+        self.caught_up.clone().unwrap_or(Ok(()))
     }
 
     pub(crate) async fn catch_up(&mut self) -> Result<(), Error> {

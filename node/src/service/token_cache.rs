@@ -20,7 +20,7 @@ use graven_replica::Replica;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::ask::{confirm_commits, look};
+use crate::ask::{BEHIND_MAX, confirm_commits, look};
 use crate::handle::NodeHandle;
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
@@ -77,7 +77,8 @@ impl TokenCache {
         }
 
         if resource == Resource::Data && cached.confirmed.is_none_or(|at| at.elapsed() > LEADERLESS_MAX) {
-            let message = "without a leader this node cannot tell whether the token was revoked; ask another node";
+            let message = "this node lags or is without a leader, and cannot tell whether the token was revoked; \
+                ask another node";
             return Err(Failure::refused(ErrorCode::Unavailable, message));
         }
         let unknown = "the token is unknown or was revoked; `graven certs token` makes a new one";
@@ -140,7 +141,9 @@ impl TokenCache {
             };
             let callers = Arc::new(look(&node.context.log, all).await?);
 
-            let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
+            // Only an election has a grace period. Beside a node that lags, revocations go on.
+            let lags = began.elapsed() >= BEHIND_MAX && node.view().borrow().leader.is_some();
+            let confirmed = if is_confirmed { Some(began) } else { before.confirmed.filter(|_| !lags) };
             let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
             *self.cached() = cached.clone();
             if before.callers.keys().any(|token| !cached.callers.contains_key(token)) {

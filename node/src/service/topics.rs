@@ -24,7 +24,7 @@ use super::rights::{check_stream_id, streams_of};
 use super::space::check_compaction_lag;
 use super::streams::feed::{first_offset, follow};
 use super::streams::{check, new_stream};
-use crate::ask::{confirm_commits, look, read_index, submit};
+use crate::ask::{confirm_commits, look, look_linearizable, read_index, submit};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
@@ -98,7 +98,12 @@ impl Execute for ChangeTopic {
         let id = self.id;
         let StreamChanges { keep, keep_bytes, ttl_seconds } = self.changes;
         check_stream_id(&context.log, caller, id, Access::Write).await?;
-        if let Some(stream) = look(&context.log, move |replica| replica.streams().get(id).cloned()).await? {
+        let find = move |replica: &Replica| replica.streams().get(id).cloned();
+        let found = match look(&context.log, find).await? {
+            Some(stream) => Some(stream),
+            None => look_linearizable(&context.log, find).await?,
+        };
+        if let Some(stream) = found {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
             if let Some(settings) = &self.settings {
                 check_compaction_lag(&context.local, caller, stream.settings(), settings)?;
@@ -130,14 +135,15 @@ impl Execute for FindPartitions {
 }
 
 /// Waits until this node shows the current ids and partitions of `topics`, or of all topics for
-/// `None`. Waits for the disk only if one of them is missing, or is changed by an unsynced entry.
+/// `None`. Waits for the disk only if an unsynced entry may change one of them.
 async fn catch_up_on_routing(log: &ReplicatedLog, topics: Option<Vec<String>>) -> Result<(), Failure> {
     confirm_commits(log).await?;
 
     let topics = topics.filter(|names| names.len() <= PAGE_STREAMS);
-    let is_settled = move |replica: &Replica| match topics {
-        Some(names) => names.iter().all(|name| replica.streams().is_routing_settled(name)),
-        None => replica.streams().is_all_routing_settled(),
+    let is_settled = move |replica: &Replica| {
+        let streams = replica.streams();
+        topics.is_some_and(|names| names.iter().all(|name| streams.is_routing_settled(name)))
+            || streams.is_all_routing_settled()
     };
     if !look(log, is_settled).await? {
         read_index(log).await?;

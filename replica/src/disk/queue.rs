@@ -20,7 +20,7 @@ use graven_wal::FreeSpace;
 use crate::disk::found::Kept;
 use crate::log_view::LogView;
 
-/// With this many disk jobs in flight, a follower accepts no more log entries. The limit is twice the
+/// With this many disk jobs in flight, a follower accepts no more entries. The limit is twice the
 /// number of append messages that a leader may have in flight. Disk jobs for votes may still be
 /// queued, at most one per election timeout.
 pub(crate) const JOBS_MAX: usize = 256;

@@ -3,13 +3,13 @@
 use super::{Stream, Streams};
 
 impl Streams {
-    /// Whether readers see the topic `name`, and no later entry drops it or adds partitions.
+    /// Whether readers see the topic `name`, and no later entry drops, grows or reconfigures it.
     #[must_use]
     pub fn is_routing_settled(&self, name: &str) -> bool {
         self.named(name).zip(self.latest_named(name)).is_some_and(|(visible, latest)| routes_alike(visible, latest))
     }
 
-    /// Whether no entry that readers cannot see yet creates, drops or grows any topic.
+    /// Whether no entry that readers cannot see yet creates, drops, grows or reconfigures a topic.
     #[must_use]
     pub fn is_all_routing_settled(&self) -> bool {
         self.pending.iter().all(|change| match (self.visible.by_id.get(&change.id), &change.row) {
@@ -23,4 +23,5 @@ fn routes_alike(before: &Stream, after: &Stream) -> bool {
     before.info.id == after.info.id
         && before.info.is_dropped == after.info.is_dropped
         && before.partitions() == after.partitions()
+        && before.settings() == after.settings()
 }
