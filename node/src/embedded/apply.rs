@@ -219,7 +219,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
 
         if let Some(before) = before {
             self.checks_left -= 1;
-            store::check_step(&self.machine, before, frame.next_offset())?;
+            self.check_applied(before, frame.next_offset())?;
         }
 
         // Publish the applied offset before the responses, so that `Node::applied` already covers a
@@ -230,6 +230,19 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         self.saving.on_applied(frame);
         self.context.health.note_progress();
         Ok(())
+    }
+
+    /// Checks [`StateMachine::applied`], with the arguments of [`store::check_step`]. A store that
+    /// buffers records can be one short by chance, but not after a sync.
+    fn check_applied(&mut self, before: u64, next: u64) -> Result<(), String> {
+        if store::check_step(&self.machine, before, next).is_ok() {
+            return Ok(());
+        }
+
+        if self.machine.applied() < Some(next) {
+            self.saving.maybe_sync(&mut self.machine, LogOffset(next), true)?;
+        }
+        store::check_step(&self.machine, before, next)
     }
 
     fn answer_queries(&mut self) {

@@ -240,7 +240,8 @@ impl<M: StateMachine> Saving<M> {
         self.lacks_snapshot || !self.requests.is_empty() || is_periodic()
     }
 
-    fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
+    /// Syncs the machine's store, if it has one and a sync is due or urgent.
+    pub(super) fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
         let Some(store) = self.store.as_mut().filter(|store| store.is_due || is_urgent) else { return Ok(()) };
         store.is_due = false;
         if store.synced == next {

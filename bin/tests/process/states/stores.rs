@@ -25,6 +25,8 @@ struct Disk {
     panics_once: AtomicBool,
     /// The amount by which `applied` is wrong.
     miscount: AtomicI64,
+    /// Whether `applied` moves only with every tenth record, and with a sync.
+    is_buffered: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -61,6 +63,10 @@ impl StateMachine for Stored {
     }
 
     fn applied(&self) -> Option<u64> {
+        if self.disk.is_buffered.load(Ordering::Relaxed) {
+            let synced = self.disk.synced.lock().expect("no panic").0.records;
+            return Some(synced.max(self.ledger.records / 10 * 10));
+        }
         Some(self.ledger.records.saturating_add_signed(self.disk.miscount.load(Ordering::Relaxed)))
     }
 
@@ -393,8 +399,17 @@ fn an_applied_offset_that_is_off_by_one_is_reported() {
 
             if miscount < 0 {
                 let error = cluster.restart("n1", Stored::open(&disks[0])).await.expect_err("refused").to_string();
-                assert!(error.contains("has synced 4 records, but `applied` returns 3"), "{error}");
+                assert!(error.contains("has synced 5 records, but `applied` returns 4"), "{error}");
             }
         }
+    });
+}
+
+#[test]
+fn a_store_that_buffers_exactly_one_record_keeps_running() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(1).await;
+        disks[0].is_buffered.store(true, Ordering::Relaxed);
+        assert_eq!(cluster.nodes()[0].submit_batch(["x"; 11]).await, Ok(Vec::from_iter(1..=11)));
     });
 }
