@@ -18,7 +18,7 @@ use tracing::warn;
 use super::machine_context::MachineContext;
 use super::machine_snapshots::Saver;
 use super::state_machine::{Saved, StateMachine};
-use super::store::{Mark, has_store};
+use super::store::{Mark, check_synced, has_store};
 use crate::config::SnapshotSection;
 use crate::input::Input;
 use crate::machine_files::{self, LogSpan};
@@ -220,6 +220,13 @@ impl<M: StateMachine> Saving<M> {
             for reply in self.requests.drain(..) {
                 let _ = reply.send(Ok(next));
             }
+        }
+
+        // No node could restore such a snapshot, so a backup must not get it.
+        if is_wanted && let Err(cause) = check_synced(machine, next) {
+            warn!("cannot write a snapshot of the state machine: {cause}");
+            self.context.state_requests.on_written(Err(cause));
+            return Ok(());
         }
 
         let is_due = if self.synced().is_some() { is_wanted } else { durable < next && self.is_snapshot_due() };

@@ -16,7 +16,7 @@ use super::state_machine::StateMachine;
 use crate::context::LocalNode;
 use crate::machine_files::{self, entry_before};
 
-const APPLIED_RULE: &str = "that must be the offset of the last applied record plus one";
+const APPLIED_RULE: &str = "that must be the offset of the last applied record plus one, even if it had no effect";
 const MARK_VERSION: u8 = 1;
 /// Number of attempts to check that a state machine's database matches the log. The log is in use
 /// meanwhile, so an entry may vanish between two reads.
@@ -69,7 +69,7 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     match (0..CHECK_ATTEMPTS).find_map(compare) {
         Some(Some(why)) => Err(format!(
             "the machine's store {why}; put back the store that was copied together with this directory, or move the \
-            store away, and the node builds a new one"
+            store away, and the node builds a new one; keep the old one, which may be the only copy of trimmed records"
         )),
         Some(None) => Ok(()),
         // The log is unreadable at the store's position. Start anyway, because the scrubber can
@@ -88,6 +88,16 @@ pub(super) fn check_step(machine: &impl StateMachine, before: u64, next: u64) ->
     match machine.applied() {
         Some(applied) if applied > next || (applied != before && applied + 1 == next) => {
             Err(format!("it has applied {next} records, but `applied` returns {applied}; {APPLIED_RULE}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks [`StateMachine::applied`] of a store that has synced all records before `next`.
+pub(super) fn check_synced(machine: &impl StateMachine, next: LogOffset) -> Result<(), String> {
+    match machine.applied() {
+        Some(applied) if applied != next.0 => {
+            Err(format!("it has synced {next} records, but `applied` returns {applied}; {APPLIED_RULE}"))
         }
         _ => Ok(()),
     }

@@ -413,3 +413,19 @@ fn a_store_that_buffers_exactly_one_record_keeps_running() {
         assert_eq!(cluster.nodes()[0].submit_batch(["x"; 11]).await, Ok(Vec::from_iter(1..=11)));
     });
 }
+
+#[test]
+fn a_backup_fails_if_no_node_could_restore_its_state() {
+    runtime().block_on(async {
+        let (cluster, disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 100, 1).await;
+        until_trimmed(n1, 1).await;
+
+        disks[0].miscount.store(-1, Ordering::Relaxed);
+        let admin = n1.admin().await.expect("connects");
+        let made = graven::backup::create(&admin, cluster.dir().join("backup")).await;
+        let error = made.expect_err("the offset is wrong").to_string();
+        assert!(error.contains("100 records, but `applied` returns 99"), "{error}");
+    });
+}
