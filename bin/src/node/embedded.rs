@@ -370,7 +370,9 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// [`NodeError::Stopped`] if the node had already stopped, because of an earlier shutdown or a
-    /// failure ([`Node::failed`]). A removal from the cluster is no error here.
+    /// failure ([`Node::failed`]). A removal from the cluster is no error here. Also if the
+    /// machine is still busy 10 seconds after the log was closed. Its store is then still open, so
+    /// end the process.
     ///
     /// # Cancel safety
     /// After the future was polled, the node stops even if the future is dropped.
@@ -406,7 +408,7 @@ impl<M: StateMachine> Inner<M> {
         let _ = tokio::time::timeout(DRAIN_MAX, self.machine.drain()).await;
 
         started.stop().await;
-        let joined = task::spawn_blocking(move || applying.join()).await;
+        let joined = tokio::time::timeout(JOIN_MAX, join(applying)).await;
         self.lifecycle.enter(Phase::Stopped);
         if is_orderly && matches!(joined, Ok(Ok(()))) { Ok(()) } else { Err(NodeError::Stopped) }
     }
@@ -415,6 +417,19 @@ impl<M: StateMachine> Inner<M> {
 /// How long a shutdown waits for responses. It covers an election, and is well below the 30 seconds
 /// after which Kubernetes kills a process.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
+
+/// How long a shutdown then waits for the machine's thread, which the program's code may block.
+const JOIN_MAX: Duration = Duration::from_secs(10);
+const JOIN_POLL: Duration = Duration::from_millis(2);
+
+/// Waits for the end of `thread`. It polls, because a blocking task cannot be cancelled, and would
+/// keep the program's runtime from ending.
+async fn join(thread: std::thread::JoinHandle<()>) -> std::thread::Result<()> {
+    while !thread.is_finished() {
+        tokio::time::sleep(JOIN_POLL).await;
+    }
+    thread.join()
+}
 
 /// Stops the node after a fatal error or its removal, which ends all waiting calls.
 async fn supervise<M: StateMachine>(

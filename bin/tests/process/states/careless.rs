@@ -258,3 +258,21 @@ fn a_follower_that_removes_itself_learns_that_it_has_worked() {
         assert!(failure_of(&follower).await.contains("was removed"));
     });
 }
+
+#[test]
+fn a_shutdown_ends_while_the_machine_is_stuck() {
+    runtime().block_on(async {
+        let cluster = Careless::new(|_| ()).start(1).await;
+        let node = &cluster.nodes()[0];
+
+        let (enter, entered) = tokio::sync::oneshot::channel();
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let block = move |_: &Careless| enter.send(()).is_ok() && released.recv().is_ok();
+        tokio::select! {
+            answer = node.query(Consistency::Local, block) => panic!("the query has ended: {answer:?}"),
+            _ = entered => {}
+        }
+
+        assert_eq!(timeout(PATIENCE, node.shutdown()).await, Ok(Err(NodeError::Stopped)));
+    });
+}
