@@ -42,6 +42,8 @@ pub(crate) struct Context {
     /// serves no requests, because it would reissue fencing tokens and ids from the lost end of the
     /// log. Cleared once the entries that record the restore are committed and readable here.
     pub(crate) cold_copy: Option<ColdCopy>,
+    /// Whether the log records a state machine, but this node knows of none that runs.
+    pub(crate) awaits_machine: bool,
     pub(crate) effects: VecDeque<Effect>,
     pub(crate) background: Background,
     /// The last id given to an `Effect::Load` or `Effect::Fetch`. The id matches each such effect
@@ -74,6 +76,12 @@ impl Context {
 
     pub(crate) fn leads(&self) -> bool {
         self.core.role() == Role::Leader
+    }
+
+    /// Whether the log must stay until a state machine has saved it, so that neither retention nor
+    /// the archive may take it.
+    pub(crate) fn keeps_log_for_machine(&self) -> bool {
+        self.config.state_machine || self.awaits_machine
     }
 
     /// The cluster's current feature level, taken from the newest membership entry.

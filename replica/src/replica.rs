@@ -311,6 +311,7 @@ impl Replica {
         let mut has_proposed = false;
         loop {
             self.drain_core(now);
+            self.note_machines(now.tick);
             let inventory = Inventory::new(&self.reports, &self.tables);
             if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, inventory, now) {
                 self.begin_change(now, request, &members);

@@ -67,7 +67,7 @@ struct MachineThread<'a, M: StateMachine> {
     out: Vec<M::Response>,
     /// How many more batches are followed by a check of [`StateMachine::applied`].
     checks_left: u32,
-    saving: Saving<M>,
+    saving: &'a mut Saving<M>,
     /// Why the last of this node's own snapshots could not be restored.
     unreadable: Option<String>,
 }
@@ -90,12 +90,17 @@ pub(super) fn run<M: StateMachine>(
     channels: Channels<M>,
     fatal: &mpsc::Sender<Fatal>,
 ) {
+    // Dropping this waits for a snapshot that is being written, so a failure is reported first.
+    let mut saving = None;
     let run = std::panic::AssertUnwindSafe(|| {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let built = builder.worker_threads(1).thread_name("graven-apply-io").enable_all().build();
         let runtime = built.map_err(|cause| Stop::Failed(cause.to_string()))?;
 
-        let result = block_on(runtime.handle(), async { MachineThread::new(machine, context, channels)?.run().await });
+        let result = block_on(runtime.handle(), async {
+            let started = Saving::start(context, &machine).map_err(|cause| Stop::Failed(cause.to_string()))?;
+            MachineThread::new(machine, context, channels, saving.insert(started)).run().await
+        });
         // Do not wait for the runtime's threads. One of them may be stuck reading a hung disk, and
         // waiting would delay the report of the state machine's failure.
         runtime.shutdown_background();
@@ -114,11 +119,10 @@ pub(super) fn run<M: StateMachine>(
 }
 
 impl<'a, M: StateMachine> MachineThread<'a, M> {
-    fn new(machine: M, context: &'a Arc<MachineContext>, channels: Channels<M>) -> Result<Self, Stop> {
-        let saving = Saving::start(context, &machine).map_err(|cause| Stop::Failed(cause.to_string()))?;
+    fn new(machine: M, context: &'a Arc<MachineContext>, channels: Channels<M>, saving: &'a mut Saving<M>) -> Self {
         let next = LogOffset(*channels.applied.borrow());
         let feed = NodeFeed::of_machine(&context.log, &context.storage, next);
-        Ok(MachineThread {
+        MachineThread {
             machine,
             context,
             channels,
@@ -130,7 +134,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             checks_left: CHECKED_BATCHES,
             saving,
             unreadable: None,
-        })
+        }
     }
 
     async fn run(mut self) -> Result<(), Stop> {

@@ -36,6 +36,8 @@ impl Execute for ArchiveNow {
             return Err(Failure::refused(ErrorCode::Usage, message).into());
         }
 
+        look(&context.log, Replica::check_machine_runs).await??;
+
         let goal = match self.0 {
             Some(goal) => goal,
             None => ArchiveGoal { until: read_index(&context.log).await?.0, since_ms: now_ms() },

@@ -10,13 +10,13 @@ use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::cursors::table::Move;
 use graven_replica::locks::table::LockCommand;
 use graven_replica::streams::table::StreamCommand;
-use graven_replica::{Answer, LogOffset, Rejection};
+use graven_replica::{Answer, LogOffset, Rejection, Replica};
 use tracing::info;
 
 use super::execute::Execute as _;
 use super::operations::unknown_request;
 use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
-use crate::ask::{ask, response, submit};
+use crate::ask::{ask, look, response, submit};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
@@ -90,7 +90,10 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
 
-        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await,
+        Request::Trim { before } => {
+            look(log, Replica::check_machine_runs).await??;
+            ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await
+        }
         Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
         Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,

@@ -364,6 +364,11 @@ fn request_state_if_outdated(context: &NodeContext, newest: Option<&Info>) -> Re
         }
         Requested::NoStore | Requested::Behind => Ok(()),
         Requested::Writing => {
+            if let Some(problem) = context.machine_health.problem() {
+                let message = format!("node {node} cannot write a state: {}; ask another node", problem.cause);
+                return Err(Failure::refused(ErrorCode::Unavailable, message));
+            }
+
             let message = format!("node {node} is writing the state of its machine; try again when it is done");
             Err(Failure::refused(ErrorCode::Conflict, message).with(WRITING_STATE, 1))
         }

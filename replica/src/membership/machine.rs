@@ -74,6 +74,25 @@ impl Replica {
         (self.ctx.feature_level() >= MACHINE_LEVEL).then(|| self.tables.machine.latest().is_present())
     }
 
+    /// Fails on a leader whose cluster has a state machine that no member runs. Only a running
+    /// machine keeps the records that it has not saved, so the log must not be shortened meanwhile.
+    ///
+    /// # Errors
+    /// Only plain daemons run.
+    pub fn check_machine_runs(&self) -> Result<(), Rejection> {
+        if self.ctx.leads() && self.ctx.awaits_machine {
+            let message = "the cluster's state machine may need these records, and no member runs it; start the \
+                embedding program, or give its state up with `graven member forget-machine`";
+            return Err(Rejection::refused(ErrorCode::Conflict, message));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn note_machines(&mut self, now: Tick) {
+        let is_recorded = self.tables.machine.latest().is_present();
+        self.ctx.awaits_machine = is_recorded && self.reports.running_machine(&self.ctx, now).is_none();
+    }
+
     /// Requests to clear the record that the cluster has a state machine. Is refused while a member
     /// runs a machine.
     pub fn forget_machine(&mut self, now: Now, request: RequestId) {
@@ -140,8 +159,11 @@ mod tests {
 
         let mut leader = TestNode::open(&disk, START);
         assert_eq!(leader.replica.records_machine(), Some(true));
+        assert!(leader.replica.ctx.keeps_log_for_machine());
+
         leader.replica.forget_machine(leader.now, RequestId(1));
         leader.settle();
+        assert!(!leader.replica.ctx.keeps_log_for_machine());
         assert_eq!(leader.replica.records_machine(), Some(false));
     }
 

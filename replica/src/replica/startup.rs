@@ -123,6 +123,7 @@ impl Replica {
                 committed: commit,
                 applied,
                 diverged: false,
+                awaits_machine: false,
                 cold_copy: None,
                 effects: VecDeque::new(),
                 background: Background::default(),

@@ -276,3 +276,52 @@ fn a_shutdown_ends_while_the_machine_is_stuck() {
         assert_eq!(timeout(PATIENCE, node.shutdown()).await, Ok(Err(NodeError::Stopped)));
     });
 }
+
+/// A machine whose snapshots wait for a lock, and whose `apply` fails at the second record.
+#[derive(Clone, Default)]
+struct SlowSaver {
+    began: Arc<tokio::sync::Notify>,
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl WriteSnapshot for SlowSaver {
+    fn write(self, _: &mut dyn Write) -> io::Result<()> {
+        self.began.notify_one();
+        drop(self.lock.blocking_lock());
+        Ok(())
+    }
+}
+
+impl StateMachine for SlowSaver {
+    type Response = ();
+    type Snapshot = SlowSaver;
+
+    fn apply(&mut self, batch: &[Record], out: &mut Vec<()>) -> Result<(), ApplyError> {
+        out.push(());
+        if batch[0].offset == 0 { Ok(()) } else { Err(ApplyError("the second record".to_owned())) }
+    }
+
+    fn snapshot(&mut self) -> SlowSaver {
+        self.clone()
+    }
+}
+
+#[test]
+fn a_failure_is_reported_while_a_snapshot_blocks() {
+    runtime().block_on(async {
+        let machine = SlowSaver::default();
+        let cluster = Cluster::start_with(1, &SETTINGS, |_| machine.clone()).await.expect("starts");
+        let node = &cluster.nodes()[0];
+        let _held = machine.lock.lock().await;
+
+        node.submit("first").await.expect("applied");
+        tokio::select! {
+            saved = node.snapshot() => panic!("the snapshot has ended: {saved:?}"),
+            () = machine.began.notified() => {}
+        }
+
+        node.submit("second").await.expect_err("not applied");
+        let cause = timeout(PATIENCE, node.failed()).await.expect("the node fails").to_string();
+        assert!(cause.contains("the second record"), "{cause}");
+    });
+}

@@ -199,6 +199,9 @@ fn daemons_need_the_state_until_it_is_given_up_and_their_backup_starts_no_machin
         until("doctor misses the state", || command(dir, &["doctor"]).code() == 6).await;
         let backup = path_in(dir, "backup");
         assert!(command(dir, &["backup", &backup]).expect(3).stderr.contains("forget-machine"));
+        for shortening in [&["archive", "now"][..], &["trim", "--before", "1"]] {
+            assert!(command(dir, shortening).expect(4).stderr.contains("forget-machine"));
+        }
 
         command(dir, &["member", "forget-machine"]).expect(0);
         command(dir, &["backup", &backup]).expect(0);

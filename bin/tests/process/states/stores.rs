@@ -429,3 +429,26 @@ fn a_backup_fails_if_no_node_could_restore_its_state() {
         assert!(error.contains("100 records, but `applied` returns 99"), "{error}");
     });
 }
+
+#[test]
+fn a_backup_ends_while_the_machine_is_stuck() {
+    runtime().block_on(async {
+        let (cluster, _disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 100, 1).await;
+        until_trimmed(n1, 1).await;
+
+        let (enter, entered) = tokio::sync::oneshot::channel();
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let block = move |_: &Stored| enter.send(()).is_ok() && released.recv().is_ok();
+        tokio::select! {
+            answer = n1.query(Consistency::Local, block) => panic!("the query has ended: {answer:?}"),
+            _ = entered => {}
+        }
+
+        let admin = n1.admin().await.expect("connects");
+        let backup = graven::backup::create(&admin, cluster.dir().join("backup"));
+        let error = tokio::time::timeout(2 * PATIENCE, backup).await.expect("ends").expect_err("no state").to_string();
+        assert!(error.contains("has not returned from a call"), "{error}");
+    });
+}

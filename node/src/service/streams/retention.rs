@@ -19,11 +19,11 @@ use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::streams::table::{StreamCommand, stream_of};
 use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{LogOffset, StreamOffset, TableView, View};
+use graven_replica::{LogOffset, Replica, StreamOffset, TableView, View};
 use tracing::debug;
 
 use super::feed::unread;
-use crate::ask::{ask, report};
+use crate::ask::{ask, look, report};
 use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
@@ -135,6 +135,9 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
 
     let before = report(log, |tables| tables.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > first_offset {
+        if look(log, Replica::check_machine_runs).await?.is_err() {
+            return Ok(false);
+        }
         ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
     }

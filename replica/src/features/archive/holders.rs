@@ -159,7 +159,7 @@ impl ArchiveTask {
 
 fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     let is_settled = tables.archive.pending().next().is_none();
-    ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
+    ctx.not_serving().is_none() && !ctx.keeps_log_for_machine() && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
 /// The highest offset up to which archiving can free space. The log after it must stay on disk,

@@ -343,7 +343,7 @@ impl RetentionMarks {
     /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the
     /// feature level is high enough.
     fn decides(&self, ctx: &Context) -> bool {
-        ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= NAMES_LEVEL
+        ctx.not_serving().is_none() && !ctx.keeps_log_for_machine() && ctx.feature_level() >= NAMES_LEVEL
     }
 
     /// When to check next for records that have become too old; `None` if this node makes no

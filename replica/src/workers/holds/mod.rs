@@ -129,7 +129,7 @@ impl Replica {
             is_full: self.ctx.no_room() == Some(Rejection::DiskFull),
             takes_tombstones: self.ctx.space.takes_tombstones(),
             is_pressed: self.ctx.space.is_pressed(),
-            has_state_machine: self.ctx.config.state_machine,
+            has_state_machine: self.ctx.keeps_log_for_machine(),
             followers: self.pins.iter().filter_map(follower).collect(),
             uploaded: self.checkpoints.hold.map(|hold| hold.after),
             archive_bytes: self.ctx.space.archive_bytes,
