@@ -268,8 +268,9 @@ async fn a_frame_skipped_by_a_node_is_an_error() {
 async fn a_subscription_returns_exactly_the_requested_range() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    client.append(numbered(10)).await.unwrap();
-    for (start, from) in [(Start::Offset(3), 3), (Start::Last(7), 3), (Start::Time(1003), 3), (Start::Beginning, 0)] {
+    client.append(numbered(2)).await.unwrap();
+    client.append(numbered(8)).await.unwrap();
+    for (start, from) in [(Start::Offset(3), 3), (Start::Last(7), 3), (Start::Time(1002), 2), (Start::Beginning, 0)] {
         let mut options = SubscribeOptions::new(start);
         options.until = Some(6);
         let mut stream = client.subscribe_with(options).await.unwrap();

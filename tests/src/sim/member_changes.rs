@@ -4,7 +4,7 @@
 use graven_replica::membership::MemberRole;
 use graven_replica::membership::change::MemberChange;
 
-use crate::check::Checked;
+use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
 use crate::faults::newcomer;
 use crate::profile::Profile;
@@ -14,6 +14,8 @@ use crate::trace::{Trace, TraceTo};
 const BY_HAND: Profile = Profile { name: "by hand", member_us: 1, ..Profile::CALM };
 /// More events than a change of voters takes without faults.
 const STEPS: u64 = 120;
+/// Events after which a run stops repeating its request.
+const STEPS_MAX: u64 = 500_000;
 
 /// Whether a node of this name is a member in this role, and no change of voters is in progress.
 fn has(cluster: &Cluster, name: &str, role: MemberRole) -> bool {
@@ -24,6 +26,11 @@ fn has(cluster: &Cluster, name: &str, role: MemberRole) -> bool {
 /// Requests a change and waits for its result. Repeats the request if it is refused because the
 /// leader's first entry is not committed or the learner has not caught up.
 fn ask(cluster: &mut Cluster, change: &MemberChange, name: &str, role: MemberRole) -> Checked {
+    if cluster.stats.steps > STEPS_MAX {
+        let views: Vec<_> = (1..=4).filter_map(|node| Some(cluster.replica(node)?.view())).collect();
+        return violated("liveness", format!("{change:?} never happens: {:?}, {views:?}", cluster.members()));
+    }
+
     cluster.run_while(|cluster| cluster.leader().is_none())?;
     if let Some(leader) = cluster.leader() {
         cluster.ask_change(leader, change.clone());
@@ -52,6 +59,10 @@ fn crash_within(seed: u64, old: u64, victim: Option<u64>, steps: u64, power: boo
         cluster.crash(victim, power);
     }
     while !has(&cluster, "n4", MemberRole::Voter) {
+        // The crash may have undone the addition too, which need not have been committed.
+        if cluster.members().is_some_and(|members| members.by_name("n4").is_none()) {
+            ask(&mut cluster, &MemberChange::Add(newcomer(4)), "n4", MemberRole::Learner)?;
+        }
         ask(&mut cluster, &replace, "n4", MemberRole::Voter)?;
     }
     cluster.finish_writers();
