@@ -43,8 +43,14 @@ class Layout:
         return f"{load} {self.nodes} {self.mtu}"
 
 
-COMPARED = [Layout(3, 1500, tuple(LOADS)), Layout(5, 1500, ("bulk",))]
-LAYOUTS = [*COMPARED, Layout(3, 9000, tuple(LOADS)), Layout(5, 9000, ("bulk",))]
+LAYOUTS = [
+    Layout(3, 1500, tuple(LOADS)),
+    Layout(5, 1500, ("bulk",)),
+    # At this rate the short retention would overtake Kafka's consumers.
+    Layout(3, 9000, ("bulk", "single")),
+    Layout(5, 9000, ("bulk",)),
+]
+COMPARED = [Layout(nodes, 1500, ("bulk",)) for nodes in (3, 5)]
 
 # The microseconds that each thread of a node has spent on a record, with the thread's name.
 ThreadTimes = list[tuple[str, float]]
@@ -129,11 +135,12 @@ def measure_defaults(bench: Bench, figures: Figures, prefix: str) -> None:
 
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     baseline = replace(bench, programs=bench.baseline) if bench.baseline else None
-    for _round in range(bench.size(ROUNDS)):
-        for layout in LAYOUTS:
+    for number in range(bench.size(ROUNDS) if baseline else bench.rounds):
+        # The comparison may have more rounds than the other figures.
+        for layout in LAYOUTS if number < bench.rounds else COMPARED:
             measure_ceilings(bench, figures, layout, "", SEPARATE_PORTS, SEPARATE_SENDERS)
-            if baseline and layout in COMPARED:
-                measure_ceilings(baseline, figures, replace(layout, loads=("bulk",)), "baseline ", SEPARATE_PORTS)
+            if baseline and (bulk := replace(layout, loads=("bulk",))) in COMPARED:
+                measure_ceilings(baseline, figures, bulk, "baseline ", SEPARATE_PORTS)
 
         if baseline:
             measure_defaults(bench, figures, "")
