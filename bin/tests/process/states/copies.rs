@@ -1,9 +1,12 @@
 //! A trimmed log without the machine's state is no copy: neither as a backup nor on a voter.
 
-use graven::MemberChange;
+use std::cell::Cell;
+use std::time::Instant;
+
 use graven::init::join::JoiningNode;
 use graven::node::{Server, StartError};
 use graven::testing::Cluster;
+use graven::{If, MemberChange};
 
 use super::backup::restore;
 use super::calls::eventually;
@@ -78,6 +81,38 @@ async fn assert_restores_the_state(cluster: &Cluster<Ledger>) {
     let restored = start_restored(cluster.dir()).await.expect("starts");
     assert_eq!(ledger(&restored).await.sum, ledger(&cluster.nodes()[0]).await.sum);
     restored.shutdown().await.expect("it runs");
+}
+
+#[test]
+fn a_log_without_any_entry_is_backed_up() {
+    runtime().block_on(async {
+        let cluster = trimmed_node().await;
+        let admin = cluster.nodes()[0].admin().await.expect("connects");
+        // The first backup of a cluster writes an entry.
+        graven::backup::create(&admin, cluster.dir().join("first")).await.expect("complete");
+
+        // No record keeps the entries of keys, so a checkpoint after the last one frees them all.
+        let data = graven_wal::RealDisk::open(&cluster.dir().join("n1/data"));
+        let written = Cell::new(Instant::now());
+        eventually(async || {
+            let last = admin.node_report("n1").await.expect("answered").status.last_index.expect("reported");
+            let checkpoints = graven_snapshot::stored(&data).expect("listed");
+            if checkpoints == [last] {
+                return Ok(());
+            }
+
+            // A checkpoint at the log's end gets some time to become the only one.
+            if !checkpoints.contains(&last) || written.get().elapsed() > Duration::from_secs(2) {
+                admin.put("key", vec![1; 8000], If::Any).await.expect("stored");
+                written.set(Instant::now());
+            }
+            Err(checkpoints)
+        })
+        .await;
+
+        graven::backup::create(&admin, cluster.dir().join("backup")).await.expect("complete");
+        assert_restores_the_state(&cluster).await;
+    });
 }
 
 #[test]

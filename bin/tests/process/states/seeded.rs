@@ -14,6 +14,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use graven::backup::CopyError;
 use graven::node::{NodeError, Server};
 use graven::testing::Cluster;
 use graven::{Client, If, MemberChange, Start};
@@ -189,7 +190,7 @@ impl Game {
         }
 
         let daemons = join_all(files.iter().map(|file| Server::start(NodeConfig::load(file).expect("made")))).await;
-        self.back_up(&connect(&self.cluster.dir().join("client.toml")).await).await;
+        let _ = self.back_up(&connect(&self.cluster.dir().join("client.toml")).await).await;
         for daemon in daemons {
             daemon.expect("starts").shutdown().await.expect("it runs");
         }
@@ -236,18 +237,16 @@ impl Game {
             Call::Barrier => assert!(node.barrier().await? >= before),
             Call::Snapshot => assert!(node.snapshot().await? >= applied),
             Call::Subscribe => drop(node.subscribe(Start::Beginning).await?.next().await),
-            Call::Backup => {
-                self.back_up(&node.admin().await?).await;
-            }
+            Call::Backup => drop(self.back_up(&node.admin().await?).await),
         }
         Ok(())
     }
 
-    /// Tries a backup, and returns whether it has succeeded. If so, restores it.
-    async fn back_up(&self, client: &Client) -> bool {
+    /// Tries a backup, and restores it if it has succeeded.
+    async fn back_up(&self, client: &Client) -> Result<(), CopyError> {
         let before = self.acknowledged.load(Ordering::Relaxed);
         let dir = tempfile::tempdir_in(self.cluster.dir()).expect("a directory").keep();
-        let Ok(manifest) = graven::backup::create(client, dir.join("backup")).await else { return false };
+        let manifest = graven::backup::create(client, dir.join("backup")).await?;
 
         restore(&dir.join("backup"), &dir.join("restored"), 1).expect(0);
         let config = NodeConfig::load(dir.join("restored/n1/graven.toml")).expect("restored");
@@ -257,7 +256,7 @@ impl Game {
         self.check_state(ledger, before).await;
 
         node.shutdown().await.expect("it runs");
-        true
+        Ok(())
     }
 
     async fn check_state(&self, ledger: Ledger, acknowledged: u64) {
@@ -338,7 +337,7 @@ async fn play(members: usize) {
     }
 
     let admin = game.cluster.nodes()[0].admin().await.expect("connects");
-    eventually(async || game.back_up(&admin).await.then_some(()).ok_or("no backup succeeds")).await;
+    eventually(async || game.back_up(&admin).await).await;
 }
 
 #[test]
