@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
+use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup, Request};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
 use graven_raft::Index;
@@ -20,6 +20,7 @@ use crate::backup;
 use crate::context::NodeContext;
 use crate::damage::intact;
 use crate::disk_calls::with_permit;
+use crate::handle::NodeHandle;
 use crate::refused::{Refused, unreadable};
 use crate::transfer::bulk::read_archive;
 
@@ -36,6 +37,7 @@ const BATCH_BYTES: usize = 256 << 10;
 pub(super) async fn open(
     context: &Arc<NodeContext>,
     backups: &Arc<Semaphore>,
+    caller: Caller,
     request: BackupRequest,
 ) -> Result<OpenedBackup, Failure> {
     let Ok(permit) = Arc::clone(backups).try_acquire_owned() else {
@@ -68,6 +70,13 @@ pub(super) async fn open(
     });
     let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let Extent { first, last, checkpoint } = begun.await.map_err(stopping)??;
+
+    // A backup has at least one entry, and an idle cluster may have deleted them all. Opening a
+    // session writes one. The client repeats its request.
+    if matches!(request, BackupRequest::Begin) && first > last {
+        NodeHandle::new(context).admit(caller).request(&Request::OpenSession).await?;
+        return Err(Failure::refused(ErrorCode::Unavailable, "this node's log had no entry; try again"));
+    }
 
     let (sender, frames) = mpsc::channel(BATCHES);
     let for_thread = Arc::clone(context);
@@ -105,8 +114,8 @@ struct Extent {
     checkpoint: Vec<u8>,
 }
 
-/// Chooses the entries of a new backup. `archived` is the offset up to which the log is archived.
-/// `first_staged` is the oldest log entry that a Kafka transaction still needs.
+/// Chooses the entries of a new backup, which may be none. `archived` is the offset up to which the
+/// log is archived. `first_staged` is the oldest log entry that a Kafka transaction still needs.
 fn begin(
     context: &NodeContext,
     view: &View,
@@ -122,7 +131,7 @@ fn begin(
     let disk = RealDisk::open(&context.local.config.data_dir);
     // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
     // the client retries.
-    let found = backup::beginning(&disk, base, view.first_offset.max(archived.0), last.0).map_err(|cause| {
+    let found = backup::beginning(&disk, base, view.first_offset.max(archived.0), last.next().0).map_err(|cause| {
         let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
         Failure::refused(ErrorCode::Unavailable, message)
     })?;

@@ -212,7 +212,7 @@ impl Service for NodeService {
 
     async fn backup(&self, caller: Caller, request: BackupRequest) -> Result<OpenedBackup, Failure> {
         caller.check_unrestricted("make a backup")?;
-        backup::open(&self.context, &self.backups, request).await
+        backup::open(&self.context, &self.backups, caller, request).await
     }
 
     async fn change_key(&self, caller: Caller, write: KeyWrite) -> KeyReply {
