@@ -1,8 +1,6 @@
 //! A follower that catches up slowly while the cluster trims continuously: the entries that it
 //! needs next are kept.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use graven_tests::check::{Checked, Violation};
 use graven_tests::lab::{Lab, MS, Pace, Setting, run};
 
@@ -13,10 +11,6 @@ const EVERY: u64 = 4;
 const COMMAND_BYTES: usize = 4_000;
 
 const SETTING: Setting = Setting { servers: 3, reliable: true, pace: Pace::TinyWindows, states: EVERY, seeds: 4 };
-
-/// The runs of [`a_slow_one_comes_back`], and those with a second checkpoint.
-static RUNS: AtomicU64 = AtomicU64::new(0);
-static SECOND_INSTALLS: AtomicU64 = AtomicU64::new(0);
 
 fn load(lab: &mut Lab, commands: u64) -> Checked {
     for _ in 0..commands {
@@ -48,9 +42,7 @@ fn a_slow_one_comes_back(lab: &mut Lab) -> Checked {
     lab.agree(3, true)?;
     let (_, releases, installs) = lab.snapshots();
     println!("{releases} releases, {installs} installs");
-    RUNS.fetch_add(1, Ordering::Relaxed);
-    SECOND_INSTALLS.fetch_add(u64::from(installs == 2), Ordering::Relaxed);
-    if !(1..=2).contains(&installs) || releases < 10 {
+    if installs != 1 || releases < 10 {
         let detail = format!("{installs} installs of one follower, {releases} releases");
         return Err(Violation { property: "pins", detail });
     }
@@ -59,13 +51,8 @@ fn a_slow_one_comes_back(lab: &mut Lab) -> Checked {
 
 #[test]
 fn a_slow_follower_that_comes_back_is_given_one_checkpoint() {
+    // Without the pin, only one seed in six needs a second checkpoint.
     run("a_slow_follower_that_comes_back", Setting { seeds: 40, ..SETTING }, a_slow_one_comes_back);
-
-    // A pin ends at the leader's newest checkpoint, which is old if the next one is encoded slowly.
-    // So a rare seed needs a second checkpoint. Without the pin, one seed in six does.
-    let runs = RUNS.load(Ordering::Relaxed);
-    let second_installs = SECOND_INSTALLS.load(Ordering::Relaxed);
-    assert!(20 * second_installs <= runs, "{second_installs} of {runs} runs needed a second checkpoint");
 }
 
 /// More commands than there are between two checkpoints.

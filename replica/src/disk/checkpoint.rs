@@ -172,6 +172,8 @@ pub(crate) struct Checkpoints {
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
     is_encoding: bool,
+    /// The log index of the last checkpoint that was begun.
+    newest_begun: Index,
     /// Whether the newest checkpoint was lost, and none has been saved since.
     lacks_newest: bool,
     /// The last save of a checkpoint, if it failed because the disk was full.
@@ -387,6 +389,7 @@ impl Checkpoints {
         self.day = today;
         self.saving += 1;
         self.is_encoding = true;
+        self.newest_begun = at.index;
     }
 
     /// Queues a disk job that saves an encoded checkpoint. Discards the checkpoint instead if a
@@ -485,6 +488,7 @@ impl Checkpoints {
         };
         let Some(at) = last(&self.kept, max_index) else { return };
 
+        pins.note_newest_begun(self.newest_begun);
         let unpinned = pins.release_up_to(ctx, &self.kept, PIN_CHECKPOINTS_MAX, now, at.index);
         let hold = self.hold.filter(|hold| hold.after >= released && !ctx.is_starved());
         let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));

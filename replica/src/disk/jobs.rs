@@ -167,7 +167,8 @@ pub fn run_with<D: Disk>(
 /// each write is a sync.
 fn joinable_jobs(queue: &VecDeque<DiskJob>) -> usize {
     let continues = |(before, job): &(&DiskJob, &DiskJob)| {
-        let (Some(last), Some(first)) = (before.frames.last(), job.frames.first()) else { return false };
+        let Some(last) = before.frames.last() else { return false };
+        let Some(first) = job.frames.first() else { return false };
         before.chore.is_none() && job.hard_state.is_none() && first.header().index == last.header().index + 1
     };
     1 + queue.iter().zip(queue.iter().skip(1)).take_while(continues).count()

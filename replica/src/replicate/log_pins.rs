@@ -41,6 +41,9 @@ struct Pin {
     /// entries after this index.
     index: Index,
     since: Tick,
+    /// The log index of the last checkpoint that the leader has begun. It may not be stored yet,
+    /// but will soon allow the log before it to be deleted.
+    newest_begun: Index,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +77,7 @@ impl Pin {
         until: Index,
     ) -> Option<Over> {
         let position = self.position(follower);
-        let newest = kept.last().map_or(until, |kept| kept.index);
+        let newest = kept.last().map_or(until, |kept| kept.index).max(self.newest_begun);
         let held = kept.iter().filter(|kept| kept.index > position && kept.index <= until).count();
         if position >= newest || now.since(follower.heard) > PIN_SILENT_US {
             Some(Over::Quietly)
@@ -99,7 +102,7 @@ impl LogPins {
     pub(crate) fn offered(&mut self, to: NodeId, index: Index, now: Tick) -> bool {
         let new = self.0.get(&to).is_none_or(|pin| pin.index != index);
         if new {
-            self.0.insert(to, Pin { index, since: now });
+            self.0.insert(to, Pin { index, since: now, newest_begun: index });
         }
         new
     }
@@ -107,6 +110,12 @@ impl LogPins {
     /// Each follower with a pin, and the last entry of the checkpoint that it was offered.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, Index)> {
         self.0.iter().map(|(node, pin)| (*node, pin.index))
+    }
+
+    pub(crate) fn note_newest_begun(&mut self, index: Index) {
+        for pin in self.0.values_mut() {
+            pin.newest_begun = index;
+        }
     }
 
     pub(crate) fn forget(&mut self) {
@@ -175,7 +184,7 @@ mod tests {
         (1..=count).map(|nth| Kept { index: Index(nth * 10), term: 1, next_offset: LogOffset(nth * 10) }).collect()
     }
 
-    const PIN: Pin = Pin { index: Index(10), since: Tick(0) };
+    const PIN: Pin = Pin { index: Index(10), since: Tick(0), newest_begun: Index(10) };
     const HELD_MAX: usize = 16;
 
     #[test]
