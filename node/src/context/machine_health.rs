@@ -9,9 +9,13 @@ use graven_net::lock::lock;
 /// progress once a second.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// What the machine's thread has last noted; `None` on a node without a machine.
 #[derive(Debug, Default)]
-pub(crate) struct MachineHealth(Mutex<Option<Activity>>);
+pub(crate) struct MachineHealth {
+    /// What the machine's thread has last noted; `None` on a node without a machine.
+    activity: Mutex<Option<Activity>>,
+    /// Why the last snapshot could not be written.
+    snapshot_error: Mutex<Option<String>>,
+}
 
 #[derive(Debug)]
 pub(crate) enum Activity {
@@ -22,24 +26,36 @@ pub(crate) enum Activity {
     Failed(String),
 }
 
-/// Why a machine does not apply the log.
 pub(crate) struct MachineProblem {
-    /// `restoring`, `stuck` or `failed`.
+    /// `restoring`, `stuck`, `failed` or `unsaved`.
     pub(crate) state: &'static str,
     pub(crate) cause: String,
 }
 
 impl MachineHealth {
     pub(crate) fn note(&self, activity: Activity) {
-        *lock(&self.0) = Some(activity);
+        *lock(&self.activity) = Some(activity);
     }
 
     pub(crate) fn note_progress(&self) {
         self.note(Activity::Applying(Instant::now()));
     }
 
+    pub(crate) fn note_snapshot(&self, result: &Result<(), String>) {
+        *lock(&self.snapshot_error) = result.clone().err();
+    }
+
+    /// Like [`MachineHealth::problem`], but includes a problem that leaves the machine working.
+    pub(crate) fn finding(&self) -> Option<MachineProblem> {
+        self.problem().or_else(|| {
+            let cause = format!("the state machine cannot write a snapshot: {}", lock(&self.snapshot_error).as_ref()?);
+            Some(MachineProblem { state: "unsaved", cause })
+        })
+    }
+
+    /// Why the machine does not apply the log.
     pub(crate) fn problem(&self) -> Option<MachineProblem> {
-        let (state, cause) = match lock(&self.0).as_ref()? {
+        let (state, cause) = match lock(&self.activity).as_ref()? {
             Activity::Applying(at) if at.elapsed() < STUCK_AFTER => return None,
             Activity::Applying(at) => {
                 ("stuck", format!("has not returned from a call for {} s", at.elapsed().as_secs()))

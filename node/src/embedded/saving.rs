@@ -187,7 +187,7 @@ impl<M: StateMachine> Saving<M> {
     fn on_written(&mut self, result: Result<(), String>) {
         let Some(Writing { offset, requests }) = self.writing.take() else { return };
         self.list_files();
-        self.context.state_requests.on_written(result.clone());
+        self.report_snapshot(result.clone());
 
         let result = result.map(|()| offset).map_err(|cause| {
             let message = format!("cannot write a snapshot of the state machine: {cause}");
@@ -197,6 +197,11 @@ impl<M: StateMachine> Saving<M> {
         for reply in requests {
             let _ = reply.send(result.clone());
         }
+    }
+
+    fn report_snapshot(&self, result: Result<(), String>) {
+        self.context.health.note_snapshot(&result);
+        self.context.state_requests.on_written(result);
     }
 
     /// Lists the snapshots on disk again, after a change.
@@ -225,7 +230,7 @@ impl<M: StateMachine> Saving<M> {
         // No node could restore such a snapshot, so a backup must not get it.
         if is_wanted && let Err(cause) = check_synced(machine, next) {
             warn!("cannot write a snapshot of the state machine: {cause}");
-            self.context.state_requests.on_written(Err(cause));
+            self.report_snapshot(Err(cause));
             return Ok(());
         }
 

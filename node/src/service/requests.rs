@@ -90,10 +90,7 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
 
-        Request::Trim { before } => {
-            look(log, Replica::check_machine_runs).await??;
-            ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await
-        }
+        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, LogOffset(before))).await,
         Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
         Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,

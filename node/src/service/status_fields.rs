@@ -165,12 +165,12 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: MACHINE_STATE,
         heading: None,
-        read: |context| Some(NodeValue::Text(context.machine_health.problem()?.state.to_owned())),
+        read: |context| Some(NodeValue::Text(context.machine_health.finding()?.state.to_owned())),
     },
     StatusField {
         name: MACHINE_PROBLEM,
         heading: None,
-        read: |context| Some(NodeValue::Text(context.machine_health.problem()?.cause)),
+        read: |context| Some(NodeValue::Text(context.machine_health.finding()?.cause)),
     },
     StatusField {
         name: COMMIT_PROBLEM,

@@ -259,20 +259,75 @@ fn a_follower_that_removes_itself_learns_that_it_has_worked() {
     });
 }
 
+/// Blocks the machine's thread until the result is dropped.
+pub(super) async fn block_machine<M: StateMachine>(node: &Node<M>) -> std::sync::mpsc::Sender<()> {
+    let (enter, entered) = tokio::sync::oneshot::channel();
+    let (release, released) = std::sync::mpsc::channel();
+    let block = move |_: &M| enter.send(()).is_ok() && released.recv().is_ok();
+    tokio::select! {
+        answer = node.query(Consistency::Local, block) => panic!("the query has ended: {answer:?}"),
+        _ = entered => release,
+    }
+}
+
+/// A machine whose snapshot fails if it has applied exactly one record.
+#[derive(Clone, Default)]
+struct FlakySaver {
+    records: usize,
+}
+
+impl WriteSnapshot for FlakySaver {
+    fn write(self, _: &mut dyn Write) -> io::Result<()> {
+        if self.records == 1 { Err(io::Error::other("a key must be a string")) } else { Ok(()) }
+    }
+}
+
+impl StateMachine for FlakySaver {
+    type Response = ();
+    type Snapshot = FlakySaver;
+
+    fn apply(&mut self, batch: &[Record], out: &mut Vec<()>) -> Result<(), ApplyError> {
+        self.records += batch.len();
+        out.extend(batch.iter().map(|_| ()));
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> FlakySaver {
+        self.clone()
+    }
+
+    fn restore(_: &mut dyn Read) -> io::Result<FlakySaver> {
+        Ok(FlakySaver::default())
+    }
+}
+
+#[test]
+fn a_failed_snapshot_is_reported_until_one_succeeds() {
+    runtime().block_on(async {
+        let cluster = Cluster::start_with(1, &["http.plain=true"], |_| FlakySaver::default()).await.expect("starts");
+        let node = &cluster.nodes()[0];
+
+        for fails in [true, false] {
+            node.submit("x").await.expect("applied");
+            assert_eq!(node.snapshot().await.is_err(), fails);
+            eventually(async || {
+                let text = String::from_utf8_lossy(&command(cluster.dir(), &["doctor"]).stdout).into_owned();
+                let is_reported = text.contains("machine_unsaved") && text.contains("a key must be a string");
+                let is_ready = readiness(cluster.dir()).starts_with("HTTP/1.1 200");
+                if is_reported == fails && is_ready { Ok(()) } else { Err(text) }
+            })
+            .await;
+        }
+    });
+}
+
 #[test]
 fn a_shutdown_ends_while_the_machine_is_stuck() {
     runtime().block_on(async {
         let cluster = Careless::new(|_| ()).start(1).await;
         let node = &cluster.nodes()[0];
 
-        let (enter, entered) = tokio::sync::oneshot::channel();
-        let (_release, released) = std::sync::mpsc::channel::<()>();
-        let block = move |_: &Careless| enter.send(()).is_ok() && released.recv().is_ok();
-        tokio::select! {
-            answer = node.query(Consistency::Local, block) => panic!("the query has ended: {answer:?}"),
-            _ = entered => {}
-        }
-
+        let _stuck = block_machine(node).await;
         assert_eq!(timeout(PATIENCE, node.shutdown()).await, Ok(Err(NodeError::Stopped)));
     });
 }

@@ -234,8 +234,12 @@ fn daemons_need_the_state_until_it_is_given_up_and_their_backup_starts_no_machin
         until("doctor misses the state", || command(dir, &["doctor"]).code() == 6).await;
         let backup = path_in(dir, "backup");
         assert!(command(dir, &["backup", &backup]).expect(3).stderr.contains("forget-machine"));
-        for shortening in [&["archive", "now"][..], &["trim", "--before", "1"]] {
+        let end = client.status().await.nodes.iter().find_map(|node| node.next_offset).expect("reported").to_string();
+        for shortening in [&["archive", "now"][..], &["trim", "--before", &end]] {
             assert!(command(dir, shortening).expect(4).stderr.contains("forget-machine"));
+        }
+        for creation in [&["stream", "create", "s"][..], &["stream", "create", "t", "--partitions", "2"]] {
+            assert!(command(dir, creation).stderr.contains("has no streams"));
         }
 
         command(dir, &["member", "forget-machine"]).expect(0);

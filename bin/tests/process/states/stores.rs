@@ -438,13 +438,7 @@ fn a_backup_ends_while_the_machine_is_stuck() {
         fill(n1, 100, 1).await;
         until_trimmed(n1, 1).await;
 
-        let (enter, entered) = tokio::sync::oneshot::channel();
-        let (_release, released) = std::sync::mpsc::channel::<()>();
-        let block = move |_: &Stored| enter.send(()).is_ok() && released.recv().is_ok();
-        tokio::select! {
-            answer = n1.query(Consistency::Local, block) => panic!("the query has ended: {answer:?}"),
-            _ = entered => {}
-        }
+        let _stuck = careless::block_machine(n1).await;
 
         let admin = n1.admin().await.expect("connects");
         let backup = graven::backup::create(&admin, cluster.dir().join("backup"));

@@ -135,9 +135,6 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
 
     let before = report(log, |tables| tables.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > first_offset {
-        if look(log, Replica::check_machine_runs).await?.is_err() {
-            return Ok(false);
-        }
         ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
     }

@@ -33,6 +33,8 @@ impl Replica {
             self.ctx.hold_one(now, request, Err(Rejection::NeededBySnapshot { name, offset }));
         } else if before <= first_offset {
             self.ctx.hold_one(now, request, Ok(Answer::Trimmed { first_offset }));
+        } else if let Err(rejection) = self.check_machine_runs() {
+            self.ctx.hold_one(now, request, Err(rejection));
         } else if let Some(rejection) = trim_refusal(&self.tables.streams, before) {
             self.ctx.hold_one(now, request, Err(rejection));
         } else {

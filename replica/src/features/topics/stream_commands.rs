@@ -181,9 +181,9 @@ impl StreamQueue {
                 break;
             }
             let Some((request, (by, command))) = self.waiting.pop() else { break };
-            let verdict = if ctx.config.state_machine {
-                // With an embedded state machine, the log is trimmed after each snapshot, which
-                // would delete the streams' records. So streams are refused.
+            // A daemon may still drop the streams from before the machine.
+            let creates = matches!(command, StreamCommand::Create(_));
+            let verdict = if ctx.config.state_machine || (creates && has_machine(ctx, tables)) {
                 Err(embedded())
             } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
                 Err(Rejection::DiskFull)
@@ -346,7 +346,7 @@ impl Queue for StreamQueue {
         self.last_id = streams.last_id();
 
         self.draft_streams(ctx, tables, &mut validator, &mut draft, &mut commands);
-        if ctx.config.state_machine {
+        if has_machine(ctx, tables) {
             draft.unlogged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
         } else {
             self.draft_topics(ctx, &mut validator, &mut draft, &mut commands);
@@ -695,6 +695,12 @@ fn trimmed(source: &Stream) -> Rejection {
 fn kept() -> Rejection {
     let message = "a stream of that name was dropped, but forks of it still exist; the name becomes free when they are dropped too";
     Rejection::refused(ErrorCode::Conflict, message)
+}
+
+/// Whether the cluster has an embedded state machine, even if this leader is a plain daemon. The
+/// log is then trimmed after each snapshot, which would delete the records of streams.
+fn has_machine(ctx: &Context, tables: &Tables) -> bool {
+    ctx.config.state_machine || tables.machine.latest().is_present()
 }
 
 fn embedded() -> Rejection {

@@ -1,4 +1,4 @@
-//! Reports embedded state machines that do not apply the log.
+//! Reports embedded state machines that do not apply the log, or cannot save their state.
 
 use graven_net::client::NodeStatus;
 use graven_node::internals::{MACHINE_PROBLEM, MACHINE_STATE};
@@ -17,6 +17,10 @@ pub(super) fn judge(nodes: &[NodeStatus], found: &mut Found) {
             Some("stuck") => {
                 let advice = "find what blocks the embedding program in `apply`, `sync`, `snapshot` or a query";
                 found.add(Level::Error, "machine_stuck", Some(&node.name), problem, advice);
+            }
+            Some("unsaved") => {
+                let advice = "mend the cause; this finding goes with the node's next snapshot";
+                found.add(Level::Warning, "machine_unsaved", Some(&node.name), problem, advice);
             }
             _ => {
                 let advice = "wait; if no running member has a state, put a store back or restore a backup";
