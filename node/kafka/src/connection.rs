@@ -172,6 +172,7 @@ async fn serve(
     let session = Session { port: Arc::clone(port), service, address: address.ip(), accepted };
     let mut connection = Connection {
         link,
+        login: &login,
         session,
         drain,
         writers: Writers::default(),
@@ -308,6 +309,7 @@ impl Link<'_> {
 
 struct Connection<'a> {
     link: Link<'a>,
+    login: &'a Login<'a>,
     session: Session,
     drain: Drain,
     writers: Writers,
@@ -362,6 +364,7 @@ impl Connection<'_> {
     /// Handles the next request, which has `len` bytes.
     async fn handle(&mut self, len: usize, produced: &mut VecDeque<Produced>) -> io::Result<()> {
         let (frame, charge) = self.receive(len).await?;
+        self.login.check_during_pause().await?;
         let mut request = Request::parse(&frame).map_err(|_| apis::unsupported(&frame))?;
         if request.api == Api::Produce {
             produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);

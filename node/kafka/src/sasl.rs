@@ -17,6 +17,10 @@ use super::session::KafkaPort;
 const PLAIN_CALLER: &str = "local";
 const MECHANISM: &str = "PLAIN";
 
+/// A write that is pending for this long counts as a pause of the disk. It is well below the second
+/// within which a revocation must hold.
+const PAUSE_MS: u64 = 500;
+
 /// The authentication state of one connection.
 #[derive(Debug)]
 pub(crate) struct Login<'a> {
@@ -142,6 +146,14 @@ impl Login<'_> {
             Some(token) => self.port.tokens.revoked(&self.port.node, token).await,
             None => _ = lapsed(self.certificate.as_ref()).await,
         }
+    }
+
+    /// Checks the token again if this node's disk pauses. The node may then have missed a
+    /// revocation, which [`Login::ended`] would find out only seconds later.
+    pub(crate) async fn check_during_pause(&self) -> io::Result<()> {
+        let Some(token) = self.token.filter(|_| self.port.node.stalled_ms() >= PAUSE_MS) else { return Ok(()) };
+        let caller = Box::pin(self.port.tokens.caller(&self.port.node, &token, Resource::Data)).await;
+        caller.map(drop).map_err(|failure| io::Error::other(failure.message))
     }
 
     pub(crate) fn origin(&self, address: SocketAddr) -> Origin {
