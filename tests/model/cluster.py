@@ -22,7 +22,7 @@ SEGMENT_BYTES = 128 << 10
 ROOMY_DISK_BYTES = 512 << 20
 ROOMY_SEGMENT_BYTES = 2 << 20
 HOST = "127.0.0.1"
-HTTP, KAFKA = 2, 3
+NATIVE, HTTP, KAFKA = 1, 2, 3
 BUCKET_PORT = 9000
 RETENTION_BYTES = 6 << 20
 # The settings of regular archiving, by seed. With the defaults, a run archives only to free space or on request.

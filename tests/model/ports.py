@@ -100,10 +100,10 @@ class Ports:
         self.connections: dict[tuple[Port, Caller, str], tuple[Any, float]] = {}
         self.epoch = 0
 
-    def cli(self, caller: Caller, *arguments: object) -> Reply:
+    def cli(self, caller: Caller, *arguments: object, file: str = "client.toml") -> Reply:
         home = self.cluster.dir if caller is ADMIN else self.cluster.dir / f"client-{caller.name}"
         words = [str(argument) for argument in arguments]
-        command = [str(self.cluster.program), "--json", "--quiet", "--client", str(home / "client.toml"), *words]
+        command = [str(self.cluster.program), "--json", "--quiet", "--client", str(home / file), *words]
         try:
             done = subprocess.run(
                 command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PATIENCE_S, check=False

@@ -15,7 +15,7 @@ from cluster import NODES, SEGMENT_BYTES
 from limits import accept
 from model import ADMIN
 from ports import Reply
-from read_ways import Options, Result, by_client, by_command, by_events, by_lines
+from read_ways import Options, Result, by_client, by_command, by_cut_command, by_events, by_lines
 from rules import Rule, equal, patiently, require
 from world import World
 
@@ -308,12 +308,16 @@ def read_at_rest(history: History) -> None:
     flags = []
     if random.random() < 0.6:
         read.draw_until()
-        read.check(by_events, random)
+        is_set = read.source and not is_single(read.source)
+        trimmed = [record.log_offset for record in read.written if record.is_trimmed and is_set]
+        read.check(by_events, random, max(trimmed, default=-1))
         flags = random.choice(([], ["--follow"]))
     if random.random() < 0.3:
         read.draw_count()
     read.check(by_lines)
     read.check(by_command, *flags)
+    if len(read.records) > 8 and random.random() < 0.3:
+        read.check(by_cut_command, random.randrange(len(read.records) * RECORD_BYTES), *flags)
 
 
 def read_future(history: History) -> None:

@@ -15,7 +15,8 @@ from random import Random
 from typing import Any
 from urllib.parse import urlencode
 
-from cluster import HOST, HTTP, NODES, port_of
+from cluster import HOST, HTTP, NATIVE, NODES, port_of
+from datagram_cutter import DatagramCutter
 from languages import TIMEOUT
 from model import ADMIN
 from ports import Outcome, Port, Reply, failure
@@ -27,6 +28,8 @@ Options = dict[str, str]
 
 # How often a client's connection is cut during one read.
 CUTS = 2
+# About what a node sends to the command before the first record.
+HANDSHAKE_BYTES = 8000
 
 
 @dataclass(frozen=True)
@@ -51,13 +54,34 @@ def by_lines(world: World, options: Options) -> Reply:
     return world.http(ADMIN, f"GET /v1/log?{urlencode(options)}")
 
 
-def by_command(world: World, options: Options, *more: str) -> Reply:
+def command_of(options: Options) -> list[str]:
     flags = [f"--{name.replace('_', '-')}={value}".removesuffix("=true") for name, value in options.items()]
-    return world.cli(ADMIN, "read", "--linearizable", *flags, *more)
+    return ["read", "--linearizable", *flags]
 
 
-def by_events(world: World, options: Options, random: Random) -> Reply:
-    """Reads as a browser does: it repeats the request with the last event's id, until it gets 204."""
+def by_command(world: World, options: Options, *more: str) -> Reply:
+    return world.cli(ADMIN, *command_of(options), *more)
+
+
+def by_cut_command(world: World, options: Options, cut_after: int, *more: str) -> Reply:
+    """Reads through a QUIC connection that falls silent. The command takes five seconds to notice."""
+    with DatagramCutter([port_of(node, NATIVE) for node in NODES], HANDSHAKE_BYTES + cut_after) as cutter:
+        text = (world.cluster.dir / "client.toml").read_text()
+        for node_port, own_port in cutter.ports.items():
+            text = text.replace(f':{node_port}"', f':{own_port}"')
+        (world.cluster.dir / "cut.toml").write_text(text)
+
+        reply = world.ports.cli(ADMIN, *command_of(options), "--timeout=30s", *more, file="cut.toml")
+        world.counts["cut commands"] += cutter.has_cut
+        return reply
+
+
+def by_events(world: World, options: Options, random: Random, last_trimmed: int = -1) -> Reply:
+    """Reads as a browser does: it repeats the request with the last event's id, until it gets 204.
+
+    That id is a bare log offset. So a request that resumes before the record at `last_trimmed` is told of the trim, as
+    the manual says.
+    """
     path = f"/v1/log?live=sse&{urlencode(options)}"
     headers: dict[str, str] = {}
     lines: list[str] = []
@@ -74,9 +98,10 @@ def by_events(world: World, options: Options, random: Random) -> Reply:
             if response.status != 200:
                 return failure(response.read())
 
+            is_told = int(headers.get("last-event-id", str(last_trimmed)).split("@")[0]) < last_trimmed
             for event in itertools.islice(events_of(response), cuts.pop() if cuts else None):
                 headers["last-event-id"] = event["id"]
-                if "data" in event:
+                if "data" in event and not (is_told and "trimmed" in json.loads(event["data"])):
                     lines.append(event["data"])
     return Reply(Outcome.DONE, body="\n".join(lines).encode())
 

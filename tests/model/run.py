@@ -80,7 +80,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
-    parser.add_argument("--part", choices=PARTS, help="default: readers, features; in long runs all but reads")
+    parser.add_argument("--part", choices=PARTS, help="default: readers, features; in long runs all")
     parser.add_argument("--table", choices=[*full_tables.EPISODES, "all"], action="append", help="fill only this table")
     parser.add_argument("--python", type=Path, help="a Python with the dependencies of clients/python")
     parser.add_argument("--js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
@@ -191,8 +191,7 @@ def run(options: argparse.Namespace) -> int:
         options.seeds = options.seeds or 1
 
     # On a busy host, one of the episodes would take all the time of a short run.
-    long_parts = tuple(part for part in PARTS if part != "reads")
-    usual_parts = long_parts if options.seconds >= 600 else ("readers", "features")
+    usual_parts = PARTS if options.seconds >= 600 else ("readers", "features")
     parts = (options.part,) if options.part else usual_parts
 
     # The readers leave most of a short run to the features.
