@@ -70,7 +70,8 @@ pub struct SubscribeRequest {
     pub skip_trimmed: bool,
     /// Set when the client resumes an interrupted subscription. A node whose log ends before
     /// `start` then waits instead of answering `out_of_range`, because it may lag behind the node
-    /// that the client read from before.
+    /// that the client read from before. A set of streams then reports the trimmed records after
+    /// its start, even if that start is not an offset.
     pub resume: bool,
 }
 

@@ -5,6 +5,7 @@ import { GravenError, hasCode, malformed, parseError } from "./errors.js";
 import type { ResponseHeaders } from "./exchanges.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
 import { TombstoneCheck } from "./tombstones.js";
+import { EarlierTrims, type Member } from "./trims.js";
 
 /**
  * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
@@ -33,7 +34,7 @@ export interface FeedOptions {
 /** Unread records before the offset `to` were trimmed. */
 export type Trimmed = { to: number; partition?: number };
 
-interface Item {
+interface Item extends Member {
   id?: string;
   log_offset?: number;
   trimmed?: Trimmed & { gap?: boolean };
@@ -47,6 +48,8 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
   const hasEvents = query.live !== undefined || "watch" in query;
   // A read from the start skips the gaps that dead records leave in the log, also once resumed.
   const skipsGaps = (query.from ?? "start") === "start" && !query.after;
+  const skipsTrimmed = Boolean(query.skip_trimmed);
+  const earlierTrims = new EarlierTrims(query);
   let silenceMs = SILENCE_MS;
   let source: string | undefined;
   let isConfirmingEnd = false;
@@ -71,20 +74,25 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       for (let chunk; (chunk = await connection.read(silenceMs)); ) {
         for (const { id, data } of parser.receive(chunk)) {
           if (data === undefined) {
-            if (id !== undefined && !query.after) query.lastEventId = id;
+            if (id !== undefined && !query.after) {
+              query.lastEventId = id;
+              earlierTrims.onPosition();
+            }
             continue;
           }
 
           const item = parseItem(data);
           if (skipsGaps && item.trimmed?.gap) continue;
           if (item.trimmed) {
-            checkMaySkip(query, item.trimmed);
+            if (earlierTrims.absorbs(item.trimmed)) continue;
+            if (!skipsTrimmed) throw missed(item.trimmed);
             options.onSkipped?.(item.trimmed);
             continue;
           }
 
           hasItems = true;
           tombstones.onRecord();
+          earlierTrims.onRecord(item);
           signal?.throwIfAborted();
           yield onItem(query, item, id) as T;
 
@@ -154,9 +162,8 @@ function parseItem(data: string): Item {
   }
 }
 
-function checkMaySkip(query: Query, trimmed: Trimmed): void {
-  if (query.skip_trimmed) return;
-  throw new GravenError("trimmed", "records were trimmed before they were read", "refused", trimmed);
+function missed(trimmed: Trimmed): GravenError {
+  return new GravenError("trimmed", "records were trimmed before they were read", "refused", trimmed);
 }
 
 function onItem(query: Query, item: Item, eventId: string | undefined): Item {

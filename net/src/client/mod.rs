@@ -114,6 +114,7 @@ mod config;
 mod connection_pool;
 mod cursors;
 mod dial;
+mod earlier_trims;
 mod entry_records;
 mod error;
 mod keys;

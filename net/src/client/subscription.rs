@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use super::earlier_trims::EarlierTrims;
 use super::entry_records::Records;
 use super::link::{Link, Need};
 use super::position::Position;
@@ -235,6 +236,7 @@ struct SubscriptionTask {
     /// Nodes whose log is damaged at the subscription's next offset. These nodes are avoided until
     /// records arrive again.
     damaged: BTreeSet<String>,
+    earlier_trims: EarlierTrims,
     replay: Option<Replay>,
 }
 
@@ -247,6 +249,7 @@ impl SubscriptionTask {
         let position =
             Position { next, until: options.until, next_entry_offset: None, has_gaps: options.set.is_some() };
         SubscriptionTask {
+            earlier_trims: EarlierTrims::new(&options),
             inner,
             options,
             position,
@@ -481,7 +484,7 @@ impl SubscriptionTask {
             },
             until: self.options.until,
             skip_trimmed: self.options.skip_trimmed,
-            resume: self.begun,
+            resume: self.begun || self.earlier_trims.is_collecting,
         }
     }
 
@@ -555,6 +558,9 @@ impl SubscriptionTask {
                 ItemHead::Failed { len } => return reader.failure(len).await,
             };
 
+            if self.earlier_trims.absorbs(&item) {
+                continue;
+            }
             if matches!(item, Item::Records(_)) {
                 self.damaged.clear();
             }

@@ -152,7 +152,9 @@ impl Range {
         let mut limits = self.limits(next);
         // A resumed read reports trimmed records in an event instead of failing, because a
         // reconnecting browser gives up after an error.
-        let resume = self.resumed.is_some();
+        let mut resume = self.resumed.is_some();
+        // Streams may have been trimmed beyond the start that the node finds for a time or a count.
+        resume |= self.skips_trimmed && self.source.selection().is_set() && self.from != From::Start;
         let mut request =
             SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: self.skips_trimmed, resume };
 
@@ -222,6 +224,10 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         // Let the feed report its position only once per keep-alive interval. The report also
         // serves as the keep-alive, so an idle reader wakes up only once per interval.
         feed.set_progress_interval(KEEP_ALIVE);
+        if range.skips_trimmed {
+            // Clients expect the earlier trims before the first position, however slow the search.
+            feed.first_loss().await?;
+        }
     }
 
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
@@ -578,7 +584,7 @@ impl ChunkSource for RangeBody {
                     (Some(name), Format::Events(_)) => {
                         let id = i128::from(self.position.next) - 1;
                         let data = self.selection.json_trimmed(name, to);
-                        out = format!("id: {id}\ndata: {data}\n\n").into();
+                        return Some(Ok(format!("id: {id}\ndata: {data}\n\n").into()));
                     }
                 },
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }

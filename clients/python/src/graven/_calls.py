@@ -103,6 +103,7 @@ def read(
         query["skip_trimmed"] = "true"
     feed = Feed(self._core.nodes, "/v1/log", query, Record, strict=strict)
     if cursor is None:
+        feed.earlier_trims.request_in(query)
         return Reader(self._core, feed)
     if after is not None:
         raise Error("usage", "`cursor` and `after` exclude each other")

@@ -9,6 +9,7 @@ from ._requests import Attempts, Nodes, Request, T, parse_error
 from ._responses import Response
 from ._results import Error, Json
 from ._tombstones import TombstoneCheck
+from ._trims import EarlierTrims
 
 # An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead. Older nodes
 # send fewer, which only costs a reconnection.
@@ -31,6 +32,8 @@ class Feed(Generic[T]):
         self._has_events = query.get("live") is not None or "watch" in query
         # A read from the start skips the gaps that dead records leave in the log, also after it has resumed.
         self._skips_gaps = query.get("from") in (None, "start") and query.get("after") is None
+        self._skips_trimmed = "skip_trimmed" in query
+        self.earlier_trims = EarlierTrims()
         self.attempts = Attempts(nodes, self._request)
         self.is_complete = False
         # By partition: the offset after the trimmed records that the read has skipped.
@@ -76,6 +79,7 @@ class Feed(Generic[T]):
                     yield from self._on_line(event[b"data"], event[b"id"].decode())
                 elif b"id" in event and self.query.get("after") is None:
                     self.query["lastEventId"] = event[b"id"].decode()
+                    self.earlier_trims.on_position()
 
     def on_end(self) -> float:
         """Handles the regular end of a response. Returns the pause before the next one."""
@@ -99,9 +103,9 @@ class Feed(Generic[T]):
             return
 
         trimmed = line["trimmed"]
-        if self._skips_gaps and trimmed.get("gap"):
+        if (self._skips_gaps and trimmed.get("gap")) or self.earlier_trims.absorbs(trimmed):
             return
-        if "skip_trimmed" not in self.query:
+        if not self._skips_trimmed:
             raise Error("trimmed", "records were trimmed before they were read", details=trimmed)
         self.skipped[trimmed.get("partition", self.query.get("partition") or 0)] = trimmed["to"]
 
@@ -109,6 +113,7 @@ class Feed(Generic[T]):
         query = self.query
         self._has_items = True
         self._tombstones.on_record()
+        self.earlier_trims.on_record(line)
         if "log_offset" in line and event_id is None:
             query.update({"from": line["log_offset"] + 1, "after": None})
         elif "log_offset" in line or "watch" in query:

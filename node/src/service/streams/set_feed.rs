@@ -171,6 +171,8 @@ pub(crate) fn open<'a>(
         let misses = match (&set, start) {
             (_, StreamStart::Offset(_) | StreamStart::End) => Misses::FromPosition,
             (StreamSet::Topic { offsets, .. }, StreamStart::Beginning) if !offsets.is_empty() => Misses::FromFloor,
+            // The client notes these earlier trims, so that it can ignore them when it resumes.
+            _ if request.resume => Misses::FromPosition,
             _ => Misses::Nothing,
         };
         if let StreamSet::Topic { name, .. } = &set {
@@ -244,7 +246,7 @@ impl SetFeed {
 
     /// Checks whether records that the subscriber asked for are already trimmed, and returns the
     /// first stream affected. The feed still reports this loss later, as one of its items.
-    pub(crate) async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
+    pub async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
         if self.misses == Misses::Nothing {
             return Ok(None);
         }
