@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use graven_net::tls::{Access, Role};
+use graven_protocol::ErrorCode;
 use graven_protocol::topics::split_partition;
 use graven_replica::StreamOffset;
 use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
+use tracing::warn;
 
 use super::errors::Code;
 use super::groups::Group;
@@ -62,11 +64,15 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     let (topics, mut done) = check_offsets(session, name, topics, &|group, now| group.check_commit(claim, now)).await;
     let offsets = accepted(&topics);
     if done.is_ok() && !offsets.is_empty() {
-        done = session
-            .service
-            .change_group(name, GroupChange::Commit(offsets))
-            .await
-            .map_err(|failure| Code::of_group(&failure));
+        let committed = session.service.change_group(name, GroupChange::Commit(offsets)).await;
+        // The response has only a code, so the reason goes to the log.
+        if let Err(failure) = &committed
+            && failure.code == ErrorCode::Conflict
+            && session.port.may_warn()
+        {
+            warn!(group = name, caller = &*session.service.caller.name, "refused a commit: {}", failure.message);
+        }
+        done = committed.map_err(|failure| Code::of_group(&failure));
     }
 
     to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));

@@ -10,11 +10,10 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::FutureExt as _;
-use graven_net::lock::lock;
 use graven_net::server::Origin;
 use graven_net::tls::{Drain, Port, PortTls, Trusted, UnixTime, Verified};
 use graven_net::{open_files, task};
@@ -110,10 +109,8 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
 /// Logs why a connection ended. A reached limit or a malformed request is logged as a warning,
 /// because the client gets no error message in those cases.
 fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
-    let mut warned = lock(&port.warned);
     let is_refused = matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::Unsupported);
-    if is_refused && warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
-        *warned = Some(Instant::now());
+    if is_refused && port.may_warn() {
         warn!(%address, "closed a Kafka connection: {cause}");
     } else {
         debug!(%address, "Kafka connection ended: {cause}");
@@ -511,9 +508,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lifetime of a connection that was accepted while the node lagged or had no leader.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// Minimum time between two warnings about closed connections. The limit is needed because the
-/// affected clients reconnect in a loop.
-const WARN_EVERY: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -3,9 +3,10 @@
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use graven_frame::MAX_GROUP_BYTES;
+use graven_net::lock::lock;
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, Budget, NodeHandle, Partition, TokenCache};
 use graven_replica::streams::table::Stream;
@@ -21,6 +22,8 @@ const OPEN_PARTITIONS_MAX: usize = 65_536;
 /// After this many single-partition lookups in the same topic, a request looks up all partitions of
 /// that topic at once.
 const SINGLE_LOOKUPS: usize = 4;
+/// Minimum time between two warnings about refusals, because the affected clients retry in a loop.
+const WARN_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct KafkaPort {
@@ -39,8 +42,8 @@ pub(crate) struct KafkaPort {
     /// Limits the extra memory of connections that get large fetch responses.
     pub(crate) large_answers: Budget,
     pub(crate) open_partitions: Budget,
-    /// When the end of a connection was last logged as a warning.
-    pub(crate) warned: Mutex<Option<Instant>>,
+    /// When a refusal was last logged as a warning.
+    warned: Mutex<Option<Instant>>,
 }
 
 impl KafkaPort {
@@ -60,6 +63,16 @@ impl KafkaPort {
             open_partitions: Budget::new(OPEN_PARTITIONS_MAX),
             warned: Mutex::default(),
         }
+    }
+
+    /// Whether a refusal may be logged as a warning now.
+    pub(crate) fn may_warn(&self) -> bool {
+        let mut warned = lock(&self.warned);
+        let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+        if is_due {
+            *warned = Some(Instant::now());
+        }
+        is_due
     }
 }
 

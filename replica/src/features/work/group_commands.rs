@@ -137,8 +137,7 @@ impl Queue for GroupQueue {
                 continue;
             }
 
-            let owner = group.map_or(by.owner, |group| group.owner);
-            if let Err(rejection) = room.take(&by, owner, growth.unwrap_or(0)) {
+            if let Err(rejection) = take_room(&mut room, &by, group, growth.unwrap_or(0)) {
                 draft.unlogged.push((request, Err(rejection)));
                 continue;
             }
@@ -179,7 +178,28 @@ pub(crate) fn check_commit(
 ) -> Result<(), Rejection> {
     let latest = tables.stream_cursors.latest();
     let growth = growth(tables, &mut GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
-    Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |group| group.owner), growth.unwrap_or(0))
+    take_room(&mut Room::new(latest), by, latest.groups().get(name), growth.unwrap_or(0))
+}
+
+/// Reserves `bytes` in the share of the caller that has first used the group's name.
+fn take_room(
+    room: &mut Room<'_>,
+    by: &Submitter,
+    group: Option<&ConsumerGroup>,
+    bytes: usize,
+) -> Result<(), Rejection> {
+    let owner = group.map_or(by.owner, |group| group.owner);
+    let mut taken = room.take(by, owner, bytes);
+    if let Err(Rejection::Failed(failure)) = &mut taken
+        && failure.details.contains_key("share")
+        && owner != by.owner
+    {
+        failure.message =
+            "the group counts against the share of another caller, which has used its name first and has \
+            used up that share; give each application's group a name of its own"
+                .to_owned();
+    }
+    taken
 }
 
 /// Builds the commit command for offsets that passed [`check_commit`] earlier and must no longer be
