@@ -2,7 +2,8 @@
 //!
 //! An append names its stream by id, so the stream must exist before the append is sent. A refused
 //! request must not leave a stream behind. The request that creates the stream therefore describes
-//! the append, and the leader creates nothing for an append that it would refuse.
+//! the append, and the leader creates nothing for an append that it would refuse. If the append is
+//! refused all the same, the client sends [`UndoCreation`].
 
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,22 @@ impl Operation for CreateForAppend {
     /// in the reply, because an outer `usage` means that the leader is too old to know this
     /// operation.
     type Reply = Result<(u64, bool), Failure>;
+}
+
+/// Drops a stream that the caller has just created for an append, which was then refused. Does
+/// nothing if anybody else has opened, changed or used the stream, or if the leader has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct UndoCreation {
+    pub name: String,
+    pub id: u64,
+}
+
+impl Operation for UndoCreation {
+    const NAME: &'static str = "streams.undo_creation";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = ();
 }
 
 /// Describes the first append to a new stream, so that the leader can check whether it would accept

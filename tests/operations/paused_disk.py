@@ -3,12 +3,13 @@
 import contextlib
 import json
 import ssl
+import struct
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 
-from nodes import HTTP, MIB, Cluster, port, wait_for
+from nodes import HTTP, KAFKA, MIB, Cluster, port, wait_for
 
 # Longer than the scenario. The pause ends when the tracer does.
 PAUSE_S = 600
@@ -16,11 +17,20 @@ PAUSE_S = 600
 REVOCATION_S = 1
 KEYED = b"".join(b'{"key":"k%d","text":"v"}\n' % number for number in range(40))
 TO_TOPIC = "POST /v1/log?topic=orders&format=json"
+SLOW_SYNC_S = 1
+# Kafka's requests in version 0. The header has the API, the version, a correlation id and an empty client id.
+SASL_HANDSHAKE = struct.pack(">hhihh5s", 17, 0, 1, 0, 5, b"PLAIN")
+API_VERSIONS = struct.pack(">hhih", 18, 0, 2, 0)
+
+
+def anonymous_tls(cluster: Cluster) -> ssl.SSLContext:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(cluster.credentials("admin")["ca"])
+    return tls
 
 
 def append_with_token(cluster: Cluster, token: str, node: str = "n1") -> int:
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(cluster.credentials("admin")["ca"])
+    tls = anonymous_tls(cluster)
     with contextlib.closing(HTTPSConnection("127.0.0.1", port(node, HTTP), context=tls)) as connection:
         connection.request("POST", "/v1/log", b"record", {"authorization": f"Bearer {token}"})
         return connection.getresponse().status
@@ -89,3 +99,50 @@ def outdated_answers(cluster: Cluster) -> None:
         assert b"with 3 partitions" in metadata or b"leader -1" in metadata, metadata
         assert b'"unknown"' in creation.result().body, creation.result()
         assert text.result().status == 503, text.result()
+
+
+def revoked_kafka_connection(cluster: Cluster) -> None:
+    """A follower that cannot learn of a revocation serves no request of a connection that was open before."""
+    cluster.launch("raft.disk_stall_ms=30000")
+    token = cluster.must("certs token writer --role append").decode().strip()
+
+    with cluster.connect("n2", KAFKA, anonymous_tls(cluster)) as connection:
+
+        def exchange(request: bytes) -> bytes:
+            with contextlib.suppress(OSError):
+                connection.sendall(len(request).to_bytes(4) + request)
+                return connection.recv(1 << 16)
+            return b""
+
+        exchange(SASL_HANDSHAKE)
+        exchange(f"\0any\0{token}".encode())
+        assert exchange(API_VERSIONS)
+
+        with cluster.slow_disk("n2", PAUSE_S):
+            cluster.must("append --chunk=500K", bytes(6 * MIB))
+            cluster.must("certs token revoke writer")
+            time.sleep(REVOCATION_S)
+            assert not exchange(API_VERSIONS)
+
+
+def fenced_first_appends(cluster: Cluster) -> None:
+    """A lock ends while a slow disk delays the creation of streams. Only stored appends leave their streams."""
+    cluster.launch("raft.disk_stall_ms=30000", nodes=1)
+    hold = cluster.command("lock job --ttl 60s -- sh -c 'echo $GRAVEN_FENCE; cat'")
+
+    def append(way: str, fence: int) -> bool:
+        if way == "http":
+            return cluster.request("n1", f"POST /v1/log?stream={way}&lock={fence}", b"record").status == 200
+        return cluster.run(f"append --{way} {way} --lock {fence}", b"record").returncode == 0
+
+    # The command opens a session before it creates the stream, which takes one sync.
+    for way, syncs_before in (("http", 0), ("stream", 1), ("topic", 1)):
+        with subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+            assert holder.stdout
+            fence = int(holder.stdout.readline())
+            with cluster.slow_disk("n1", SLOW_SYNC_S), ThreadPoolExecutor() as pool:
+                is_stored = pool.submit(append, way, fence)
+                time.sleep((syncs_before + 0.6) * SLOW_SYNC_S)
+                holder.communicate()
+
+        assert is_stored.result() == (cluster.run(f"stream info {way}").returncode == 0), way

@@ -20,12 +20,13 @@ import soak
 
 from nodes import Cluster, Skipped, shell
 
-SHORT = (reserves.connections, reserves.unread_responses, paused_disk.paused_leader)
+SHORT = (reserves.connections, reserves.unread_responses, paused_disk.paused_leader, paused_disk.fenced_first_appends)
 LONG = (
     reserves.lagging_node,
     reserves.lock_waiters,
     reserves.slow_disks,
     paused_disk.outdated_answers,
+    paused_disk.revoked_kafka_connection,
     crowds.crowded_leader,
     crowds.crowded_follower,
     *findings.ALL,

@@ -183,7 +183,7 @@ impl Append {
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
         let queue = Queue::start(sources, split, format, grouping)?;
         let (partitions, sent) = mpsc::channel();
-        let sender = Sender { queue: Arc::clone(&queue), sender, route, partitions };
+        let sender = Sender { queue: Arc::clone(&queue), sender, route: route.clone(), partitions };
         let sending = task::spawn(sender.run(AppendOptions { expect: self.expect, ..options }));
 
         let mut run = Run {
@@ -201,6 +201,11 @@ impl Append {
         if result.is_ok() && run.acknowledged.records == 0 {
             result = signals.interrupt(self.create_empty(&client)).await;
         }
+        let is_refused = matches!(&result, Err(Failure::Error(error)) if error.outcome == Outcome::Refused);
+        if is_refused && run.acknowledged.records == 0 {
+            route.undo_creation().await;
+        }
+
         let Run { mut out, acknowledged, progress, .. } = run;
         drop(progress);
 
@@ -334,6 +339,7 @@ async fn check_receipts(client: &Client) -> CliResult {
 }
 
 /// Where the records go.
+#[derive(Clone)]
 enum Route {
     Log,
     /// All records go to one stream. The number is the partition under which their offsets are
@@ -341,6 +347,16 @@ enum Route {
     Stream(u32, NamedStream),
     /// The records go to a topic, and each record's key selects the partition.
     ByKey(TopicWriter),
+}
+
+impl Route {
+    async fn undo_creation(self) {
+        match self {
+            Route::Log => {}
+            Route::Stream(_, stream) => stream.undo_creation().await,
+            Route::ByKey(topic) => topic.undo_creation().await,
+        }
+    }
 }
 
 /// The task that sends the queued batches.

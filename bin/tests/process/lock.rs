@@ -145,6 +145,31 @@ fn appends_of_a_former_holder_are_refused() {
     dev.run_with(&["append", "--lock", "1"], b"four\n").expect(4);
 }
 
+/// The lock ends before, between or after the creation of the stream and its first append.
+#[test]
+fn a_fenced_first_append_leaves_no_stream() {
+    let dev = Dev::start(1, &[]);
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let client = connect(&dev.client).await;
+        let session = client.session(Duration::from_secs(60)).await.expect("begun");
+
+        for round in 0..40 {
+            let held = session.lock("writer").await.expect("free");
+            let options = AppendOptions::held(&held);
+            let stream = client.stream(&format!("report-{round}"));
+            let release = async {
+                tokio::time::sleep(Duration::from_millis(round % 8)).await;
+                held.release().await;
+            };
+            let (appended, ()) = tokio::join!(stream.append_with(["first"], options), release);
+
+            let exists = stream.info().await.expect("answered").is_some();
+            assert_eq!(exists, appended.is_ok(), "{appended:?}");
+            assert_eq!(stream.append(["next"]).await.expect("the handle works").first, u64::from(exists));
+        }
+    });
+}
+
 #[test]
 fn observers_see_each_leader_and_keys_go_with_their_session() {
     let dev = Dev::start(3, &[]);

@@ -71,8 +71,12 @@ impl Client {
         let mut answer = self.inner.transact(transaction.clone()).await;
         if let Err(Failure { code: ErrorCode::NotFound, outcome: Outcome::Refused, .. }) = answer {
             let form = Form::Scheduled { due, count: count as u32 };
-            self.stream(name).open_for(FirstAppend { bytes, lock, form, ..FirstAppend::default() }).await?;
+            let stream = self.stream(name);
+            stream.open_for(FirstAppend { bytes, lock, form, ..FirstAppend::default() }).await?;
             answer = self.inner.transact(transaction).await;
+            if let Err(Failure { outcome: Outcome::Refused, .. }) = answer {
+                stream.undo_creation().await;
+            }
         }
         Ok(answer.map(|_| count).map_err(Failure::without_line)?)
     }

@@ -1,12 +1,13 @@
 //! Named streams: subsequences of the log, with offsets of their own.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
-use graven_protocol::first_append::{CreateForAppend, FirstAppend};
+use graven_protocol::first_append::{CreateForAppend, FirstAppend, UndoCreation};
 use graven_protocol::group_header::Fence;
 use graven_protocol::stream_retention::{
     CreateStream, DescribeLocalStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention,
@@ -15,7 +16,7 @@ use graven_protocol::stream_retention::{
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
 use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings};
 use graven_protocol::work::CursorName;
-use graven_protocol::{ErrorCode, Failure, Request, Response};
+use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::OnceCell;
 
 use super::batch::{Batch, IntoBatch};
@@ -43,6 +44,8 @@ struct Shared {
     name: String,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
     id: OnceCell<u64>,
+    /// The id of the stream that this handle has last created for an append; 0 if there is none.
+    created: AtomicU64,
 }
 
 /// Identifies the named stream that an append goes to.
@@ -95,7 +98,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn stream(&self, name: &str) -> NamedStream {
-        let shared = Shared { name: name.to_owned(), id: OnceCell::new() };
+        let shared = Shared { name: name.to_owned(), id: OnceCell::new(), created: AtomicU64::new(0) };
         NamedStream { inner: self.inner.clone(), shared: Arc::new(shared) }
     }
 
@@ -363,29 +366,40 @@ impl NamedStream {
     /// Returns the stream's id, and creates the stream if it is missing. Does not create it if the
     /// leader would refuse the first append, which `append` describes.
     pub(super) async fn open_for(&self, append: FirstAppend) -> Result<u64, Failure> {
-        let (id, _) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
+        let (id, is_new) = match self.inner.run(&CreateForAppend::new(self.name(), append)).await {
             // The leader is too old to check the first append, so the stream is created
             // unconditionally.
             Err(failure) if failure.code == ErrorCode::Usage => self.open(StreamAttributes::default()).await?,
             reply => reply??,
         };
+        self.shared.created.store(if is_new { id } else { 0 }, Ordering::Relaxed);
         Ok(id)
+    }
+
+    /// Drops the stream if this handle has created it for an append, and it is still unused. Best
+    /// effort. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn undo_creation(&self) {
+        if let id @ 1.. = self.shared.created.swap(0, Ordering::Relaxed) {
+            let _ = self.inner.run(&UndoCreation { name: self.shared.name.clone(), id }).await;
+        }
     }
 
     /// Returns the stream's id and name, with which an append is tagged. The first call creates the
     /// stream if necessary, unless appending `batch` would be refused.
     pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
-        let mark = |id| StreamMark { id, name: self.name().into() };
-        let open = async || {
-            let unopened = mark(0);
-            unopened.check(batch, options)?;
-            self.inner.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
+        let id = *self.shared.id.get_or_try_init(|| Box::pin(self.open_for_batch(batch, options))).await?;
+        Ok(StreamMark { id, name: self.name().into() })
+    }
 
-            let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
-            let bytes = batch.len_bytes() as u32;
-            self.open_for(FirstAppend { bytes, expected_offset: options.expect, lock, ..FirstAppend::default() }).await
-        };
-        Ok(mark(*self.shared.id.get_or_try_init(|| Box::pin(open())).await?))
+    pub(super) async fn open_for_batch(&self, batch: &Batch, options: AppendOptions) -> Result<u64, Failure> {
+        let unopened = StreamMark { id: 0, name: self.name().into() };
+        unopened.check(batch, options)?;
+        self.inner.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
+
+        let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
+        let bytes = batch.len_bytes() as u32;
+        self.open_for(FirstAppend { bytes, expected_offset: options.expect, lock, ..FirstAppend::default() }).await
     }
 
     /// Appends `records` as one batch, like [`Client::append`]. The acknowledged offsets are those
@@ -410,9 +424,37 @@ impl NamedStream {
     /// As [`Client::append`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
         let batch = records.into_batch().check(self.inner.max_record_bytes())?;
-        let mark = self.mark(&batch, options).await?;
+        let Some(&id) = self.shared.id.get() else { return Ok(Box::pin(self.append_first(batch, options)).await?) };
+        Ok(self.append_to(id, batch, options).await?)
+    }
+
+    async fn append_to(&self, id: u64, batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
+        let mark = StreamMark { id, name: self.name().into() };
         mark.check(&batch, options)?;
-        Ok(self.inner.append_to_stream(batch, options, &mark).await?)
+        self.inner.append_to_stream(batch, options, &mark).await
+    }
+
+    /// Opens the stream and appends. If that creates the stream, the handle's other calls wait for
+    /// the answer, because a refusal undoes the creation.
+    async fn append_first(&self, mut batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
+        let mut first_ack = None;
+        let opening = async {
+            let id = self.open_for_batch(&batch, options).await?;
+            if self.shared.created.load(Ordering::Relaxed) == id {
+                let answer = self.append_to(id, std::mem::take(&mut batch), options).await;
+                if answer.as_ref().is_err_and(|failure| failure.outcome == Outcome::Refused) {
+                    self.undo_creation().await;
+                }
+                first_ack = Some(answer?);
+            }
+            Ok::<u64, Failure>(id)
+        };
+        let id = *self.shared.id.get_or_try_init(|| opening).await?;
+
+        match first_ack {
+            Some(ack) => Ok(ack),
+            None => self.append_to(id, batch, options).await,
+        }
     }
 
     /// Opens an [`Appender`], which pipelines batches to this stream in order. Creates the stream

@@ -24,6 +24,8 @@ use crate::task;
 pub struct TopicWriter {
     pub(super) client: Client,
     pub(super) name: Arc<str>,
+    /// The handle that creates a missing topic.
+    creator: NamedStream,
     cache: Arc<AsyncMutex<PartitionCache>>,
 }
 
@@ -74,7 +76,12 @@ impl Client {
     #[must_use]
     pub fn topic_writer(&self, name: &str) -> TopicWriter {
         let cache = PartitionCache { lookup: None, partitions: Vec::new(), turn: rand::random() };
-        TopicWriter { client: self.clone(), name: name.into(), cache: Arc::new(AsyncMutex::new(cache)) }
+        TopicWriter {
+            client: self.clone(),
+            name: name.into(),
+            creator: self.stream(name),
+            cache: Arc::new(AsyncMutex::new(cache)),
+        }
     }
 }
 
@@ -170,6 +177,12 @@ impl TopicWriter {
         Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
     }
 
+    /// Like [`NamedStream::undo_creation`]. The writer must not be used afterwards.
+    #[doc(hidden)]
+    pub async fn undo_creation(self) {
+        self.creator.undo_creation().await;
+    }
+
     /// Refreshes the cached list of partitions, unless it is still fresh. A missing topic is
     /// created only if `first` is set, which holds the batch and options of the topic's first
     /// append.
@@ -183,7 +196,7 @@ impl TopicWriter {
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
         if let Some((batch, options)) = first.filter(|_| found.is_none() && cache.lookup.is_none()) {
-            self.client.stream(&self.name).mark(batch, options).await?;
+            self.creator.open_for_batch(batch, options).await?;
             found = self.client.inner.run(&find).await?;
         }
 

@@ -131,22 +131,53 @@ impl Target {
             }
         }
 
-        let mut streams = match self.find(by).await? {
-            Some(streams) => streams,
-            None => match self.create(by, request, body).await {
-                // The leader creates no stream for a used sequence number. The request may still be
-                // a retry whose stream was dropped since, and then gets its first answer.
-                Err(refusal) if refusal.is_conflict() && request.sequenced.is_some() => {
-                    return match self.append_to(by, &Streams::missing(), request, body).await {
-                        Err(error) if error.is_refused() && (error.is_conflict() || error.is_not_found()) => {
-                            Err(refusal)
-                        }
-                        answered => answered,
-                    };
-                }
-                created => created?,
-            },
+        if let Some(streams) = self.find(by).await? {
+            match self.append_as_before(by, streams, request, body).await {
+                // The stream was dropped after the lookup, or its creation was undone.
+                Err(error) if error.is_not_found() && error.is_refused() => {}
+                answered => return answered,
+            }
+        }
+        Box::pin(self.create_and_append(by, request, body)).await
+    }
+
+    async fn create_and_append(
+        &self,
+        by: &Admitted,
+        request: &LogAppend<'_>,
+        body: &[u8],
+    ) -> Result<Response<Body>, HttpError> {
+        let (id, is_new) = match self.create(by, request, body).await {
+            // The leader creates no stream for a used sequence number. The request may still be a
+            // retry whose stream was dropped since, and then gets its first answer.
+            Err(refusal) if refusal.is_conflict() && request.sequenced.is_some() => {
+                return match self.append_to(by, &Streams::missing(), request, body).await {
+                    Err(error) if error.is_refused() && (error.is_conflict() || error.is_not_found()) => Err(refusal),
+                    answered => answered,
+                };
+            }
+            created => created?,
         };
+
+        let appending = async {
+            let streams = self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?;
+            self.append_as_before(by, streams, request, body).await
+        };
+        let answer = appending.await;
+        if is_new && answer.as_ref().is_err_and(HttpError::is_refused) {
+            by.undo_creation(&self.name, id).await;
+        }
+        answer
+    }
+
+    /// Appends to `streams`, or to the fewer partitions that an earlier attempt has used.
+    async fn append_as_before(
+        &self,
+        by: &Admitted,
+        mut streams: Streams,
+        request: &LogAppend<'_>,
+        body: &[u8],
+    ) -> Result<Response<Body>, HttpError> {
         match self.append_to(by, &streams, request, body).await {
             Err(error) if error.is_conflict() && streams.partitions.len() > 1 => {
                 let Some(count) = earlier_count(by, &streams, request, body).await else { return Err(error) };
@@ -173,8 +204,8 @@ impl Target {
     }
 
     /// Creates the target stream, without further partitions. Creates nothing if the append in
-    /// `request` would be refused.
-    async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<Streams, HttpError> {
+    /// `request` would be refused. Returns the stream's id, and whether it is new.
+    async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<(u64, bool), HttpError> {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
@@ -186,8 +217,7 @@ impl Target {
 
         let CreateForAppend { stream, append } =
             CreateForAppend::new(&self.name, self.first_append(by, request, body)?);
-        by.create_stream(stream, Some(append)).await.map_err(not_stored)?;
-        Ok(self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?)
+        by.create_stream(stream, Some(append)).await.map_err(|failure| not_stored(failure).into())
     }
 
     /// Describes the first append to a new stream, so that the leader can check the append before

@@ -301,7 +301,12 @@ impl StreamRequest<'_> {
         }
         if is_fresh && !messages.is_empty() {
             let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
-            self.send(id, &head, messages, spec).await?;
+            if let Err(error) = self.send(id, &head, messages, spec).await {
+                if is_new && error.is_refused() {
+                    self.by.undo_creation(&self.name, id).await;
+                }
+                return Err(error);
+            }
             info = self.after_write().await?;
         }
 

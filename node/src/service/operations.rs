@@ -35,6 +35,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<audit::RecordEvent>(),
     entry::<graven_protocol::bucket::VerifyBucket>(),
     entry::<graven_protocol::first_append::CreateForAppend>(),
+    entry::<graven_protocol::first_append::UndoCreation>(),
     entry::<graven_protocol::inventory::ChangeAllowingLoss>(),
     entry::<graven_protocol::inventory::ForgetMachine>(),
     entry::<graven_protocol::inventory::ListShortfalls>(),

@@ -10,13 +10,13 @@ use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::cursors::table::Move;
 use graven_replica::locks::table::LockCommand;
 use graven_replica::streams::table::StreamCommand;
-use graven_replica::{Answer, LogOffset, Rejection, Replica};
+use graven_replica::{Answer, LogOffset, Rejection};
 use tracing::info;
 
 use super::execute::Execute as _;
 use super::operations::unknown_request;
 use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
-use crate::ask::{ask, look, response, submit};
+use crate::ask::{ask, response, submit};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 

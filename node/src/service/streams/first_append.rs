@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Request, Response};
-use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity};
+use graven_net::tls::Access;
+use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity, UndoCreation};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::streams::first_append::Creation;
 use graven_replica::{Answer, Rejection};
 
 use super::{info, new_stream};
-use crate::ask::{ask, submitter};
+use crate::ask::{ask, submit, submitter};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 use crate::service::Admitted;
@@ -19,6 +20,12 @@ use crate::service::execute::Execute;
 use crate::service::rights::{check_quota, may_append};
 
 impl Admitted {
+    /// Drops the stream that [`Admitted::create_stream`] has created for an append, which was then
+    /// refused. Best effort: the caller reports the refusal in any case.
+    pub fn undo_creation<'a>(&'a self, name: &'a str, id: u64) -> BoxFuture<'a, ()> {
+        Box::pin(async move { drop(self.run(&UndoCreation { name: name.to_owned(), id }).await) })
+    }
+
     /// Creates `stream` for the `append` that will follow. Creates nothing if the stream exists, or
     /// if the leader would refuse that append. Returns the stream's id, and whether this call
     /// created the stream.
@@ -61,6 +68,15 @@ impl Execute for CreateForAppend {
             Err(refused) => return Err(refused),
         };
         if failure.code == ErrorCode::Usage { Ok(Err(failure)) } else { Err(failure.into()) }
+    }
+}
+
+impl Execute for UndoCreation {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        caller.check_stream(&self.name, Access::Write)?;
+        submit(&context.log, caller, self).await.map(drop)
     }
 }
 

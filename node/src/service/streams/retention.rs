@@ -19,11 +19,11 @@ use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::streams::table::{StreamCommand, stream_of};
 use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{LogOffset, Replica, StreamOffset, TableView, View};
+use graven_replica::{LogOffset, StreamOffset, TableView, View};
 use tracing::debug;
 
 use super::feed::unread;
-use crate::ask::{ask, look, report};
+use crate::ask::{ask, report};
 use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};

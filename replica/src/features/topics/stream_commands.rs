@@ -32,6 +32,7 @@ use crate::features::streams::table::{
 use crate::features::streams::trim::{PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
+use crate::features::topics::new_streams::NewStreams;
 use crate::features::topics::stamps::Nonces;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
@@ -56,6 +57,7 @@ pub struct StreamQueue {
     planned: Waiting<PlannedTrims>,
     topics: Waiting<(Submitter, TopicCommand)>,
     pub(super) nonces: Nonces,
+    pub(super) new_streams: NewStreams,
 
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
@@ -300,12 +302,16 @@ impl StreamQueue {
 
 impl Queue for StreamQueue {
     fn len(&self) -> usize {
-        self.waiting.len() + self.planned.len() + self.topics.len()
+        self.waiting.len() + self.planned.len() + self.topics.len() + self.new_streams.undos.len()
     }
 
     fn drain(&mut self) -> Vec<RequestId> {
         self.nonces = Nonces::default();
-        [self.waiting.drain(), self.planned.drain(), self.topics.drain()].concat()
+        [self.waiting.drain(), self.planned.drain(), self.topics.drain(), self.new_streams.undos.drain()].concat()
+    }
+
+    fn deposed(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.new_streams).undos.drain()
     }
 
     fn drain_without_room(&mut self) -> Vec<RequestId> {
@@ -336,8 +342,13 @@ impl Queue for StreamQueue {
         let ctx = &mut *leader.ctx;
         let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
         let mut validator = Validator { cursors, ..Validator::new(streams) };
+        let undone = self.new_streams.draft(tables, &mut draft);
+        for id in &undone {
+            validator.accept(StreamCommand::Drop(*id), &mut commands);
+        }
+
         let commands_max = commands.len() + COMMANDS_MAX;
-        for id in ended {
+        for id in ended.into_iter().filter(|id| !undone.contains(id)) {
             if commands.len() >= commands_max {
                 break;
             }
@@ -356,6 +367,11 @@ impl Queue for StreamQueue {
             commands = self.nonces.stamp(commands, &self.creating);
         }
         self.nonces.forget_drafted(&draft);
+        for (_, answer) in &draft.unlogged {
+            if let Ok(Answer::StreamOpened { id, .. }) = answer {
+                self.new_streams.on_opened(*id);
+            }
+        }
 
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
         draft
@@ -374,6 +390,11 @@ impl Queue for StreamQueue {
                     let id = found.info.id;
                     // If several requests create the same stream, only the first one gets `is_new`.
                     let is_new = id > self.last_id && told.insert(id);
+                    if is_new {
+                        self.new_streams.on_created(found);
+                    } else {
+                        self.new_streams.on_opened(id);
+                    }
                     leader.ctx.replies.on_commit(index, request, Answer::StreamOpened { id, is_new });
                 }
                 // The new stream was to be a fork, but the same entry dropped or trimmed its

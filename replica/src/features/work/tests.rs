@@ -1,5 +1,6 @@
 //! Cursors, groups and retention together, on a replica.
 
+mod new_streams;
 mod order;
 mod topics;
 
