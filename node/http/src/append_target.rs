@@ -217,7 +217,7 @@ impl Target {
 
         let CreateForAppend { stream, append } =
             CreateForAppend::new(&self.name, self.first_append(by, request, body)?);
-        by.create_stream(stream, Some(append)).await.map_err(|failure| not_stored(failure).into())
+        by.create_stream(stream, Some(append)).await.map_err(not_stored)
     }
 
     /// Describes the first append to a new stream, so that the leader can check the append before

@@ -92,7 +92,7 @@ fn a_log_without_any_entry_is_backed_up() {
         graven::backup::create(&admin, cluster.dir().join("first")).await.expect("complete");
 
         // No record keeps the entries of keys, so a checkpoint after the last one frees them all.
-        let data = graven_wal::RealDisk::open(&cluster.dir().join("n1/data"));
+        let data = graven_wal::RealDisk::open(cluster.dir().join("n1/data"));
         let written = Cell::new(Instant::now());
         eventually(async || {
             let last = admin.node_report("n1").await.expect("answered").status.last_index.expect("reported");
