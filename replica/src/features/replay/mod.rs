@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use graven_frame::{Frame, FrameError};
 use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
+use graven_protocol::streams::StreamInfo;
 use graven_raft::Index;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
@@ -113,7 +114,12 @@ impl ReplayedState {
         self.members.as_ref().map(|(_, members)| members)
     }
 
-    /// The table of streams.
+    /// The streams that exist, in order of name. Each partition of a topic is a stream.
+    pub fn stream_infos(&self) -> impl Iterator<Item = &StreamInfo> {
+        self.tables.streams.list("", "").map(|stream| &stream.info)
+    }
+
+    /// The internal table of streams. Programs should use [`ReplayedState::stream_infos`].
     #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> &crate::features::streams::table::Streams {
