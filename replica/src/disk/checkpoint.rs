@@ -32,6 +32,7 @@ use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::offsets::LogOffset;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
+use crate::tables::SectionError;
 
 /// The oldest checkpoint format, which has no sections for tables. Software that supports only
 /// feature level 1 can read no other format.
@@ -72,7 +73,19 @@ pub(crate) struct State {
 /// The error returned when the replicated state in a checkpoint cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the state in a checkpoint cannot be read: {0}")]
-pub struct StateError(&'static str);
+pub struct StateError(StateProblem);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum StateProblem {
+    #[error("it is empty")]
+    Empty,
+    #[error("a newer version wrote it; upgrade first")]
+    Newer,
+    #[error("it is malformed")]
+    Malformed,
+    #[error(transparent)]
+    Tables(#[from] SectionError),
+}
 
 /// Encodes the replicated state for a checkpoint; `None` if the membership exceeds its size limit.
 /// `key_history_bytes` limits the recent changes of keys that are included.
@@ -118,32 +131,32 @@ pub(crate) fn encode_state(
 
 impl State {
     pub(crate) fn decode(bytes: &[u8]) -> Result<State, StateError> {
-        let mut from = Fields::new(bytes);
-        let version = match from.u32() {
-            Some(version @ STATE_WITHOUT_TABLES..=STATE_VERSION) => version,
-            Some(_) => return Err(StateError("a newer version wrote it; upgrade first")),
-            None => return Err(StateError("it is empty")),
-        };
-
-        let state = State::decode_fields(version, &mut from);
-        state.filter(|_| from.rest().is_empty()).ok_or(StateError("it is malformed"))
+        State::read(&mut Fields::new(bytes)).map_err(StateError)
     }
 
-    fn decode_fields(version: u32, from: &mut Fields<'_>) -> Option<State> {
-        let first_offset = LogOffset(from.u64()?);
-        let members_index = Index(from.u64()?);
-        let len = from.u32()? as usize;
-        let members = Members::decode(from.bytes(len)?).ok()?;
+    fn read(from: &mut Fields<'_>) -> Result<State, StateProblem> {
+        use StateProblem::Malformed;
+        let version = from.u32().ok_or(StateProblem::Empty)?;
+        if !(STATE_WITHOUT_TABLES..=STATE_VERSION).contains(&version) {
+            return Err(StateProblem::Newer);
+        }
+
+        let first_offset = LogOffset(from.u64().ok_or(Malformed)?);
+        let members_index = Index(from.u64().ok_or(Malformed)?);
+        let members = from.u32().and_then(|len| Members::decode(from.bytes(len as usize)?).ok()).ok_or(Malformed)?;
         let sessions = match version {
-            STATE_VERSION => Sessions::decode_deltas(from)?,
-            _ => Sessions::decode(from)?,
+            STATE_VERSION => Sessions::decode_deltas(from).ok_or(Malformed)?,
+            _ => Sessions::decode(from).ok_or(Malformed)?,
         };
         let (mut tables, keys) =
             if version == STATE_WITHOUT_TABLES { Default::default() } else { Tables::decode(from)? };
+        if !from.rest().is_empty() {
+            return Err(Malformed);
+        }
 
         let sessions = sessions.with_keys(keys);
         tables.trims.change(|trims| trims.first_offset = first_offset);
-        Some(State { members_index, members, sessions, tables })
+        Ok(State { members_index, members, sessions, tables })
     }
 }
 

@@ -16,7 +16,7 @@ use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
 use crate::Replica;
-use crate::codec::Fields;
+use crate::codec::{Fields, Values};
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::membership::{Members, voids_sessions};
@@ -462,10 +462,7 @@ impl Table for Producers {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Producers> {
-        let bytes = from.bytes(from.rest().len())?;
-        let usual = wire::decode::<DECODED_BYTES_MAX, (Vec<(Key, Row)>, _)>(bytes)
-            .map(|(rows, evicted)| (rows, evicted, LogOffset::ZERO));
-        let (rows, evicted, restored_at) = usual.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
+        let Section { rows, evicted, restored_at } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
         let mut table = Producers { evicted, restored_at, ..Producers::default() };
         for (key, row) in rows {
             table.rows.insert(key, row);
@@ -474,6 +471,19 @@ impl Table for Producers {
 
         let uses: BTreeSet<LogOffset> = table.rows.values().map(|row| row.used_at).collect();
         (uses.len() == table.rows.len()).then_some(table)
+    }
+}
+
+/// The table's section of a checkpoint.
+struct Section {
+    rows: Vec<(Key, Row)>,
+    evicted: BTreeSet<u64>,
+    restored_at: LogOffset,
+}
+
+impl Section {
+    fn read(values: &mut Values<'_, DECODED_BYTES_MAX>) -> Option<Section> {
+        Some(Section { rows: values.required()?, evicted: values.required()?, restored_at: values.optional()? })
     }
 }
 

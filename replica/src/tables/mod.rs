@@ -8,6 +8,7 @@
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
 pub(crate) mod table;
+pub(crate) mod tags;
 
 use std::sync::LazyLock;
 
@@ -122,40 +123,51 @@ impl Tables {
         true
     }
 
-    /// Decodes the output of [`Tables::encode`]; `None` if it is malformed or contains an unknown
-    /// table.
-    pub(crate) fn decode(from: &mut Fields<'_>) -> Option<(Tables, IdempotencyKeys)> {
+    /// Decodes the output of [`Tables::encode`].
+    pub(crate) fn decode(from: &mut Fields<'_>) -> Result<(Tables, IdempotencyKeys), SectionError> {
         let mut tables = Tables::default();
         let mut keys = IdempotencyKeys::default();
         let mut previous_tag = 0;
-        for _ in 0..from.u32()? {
-            let tag = from.u32()?;
-            let len = from.u32()?;
-            let bytes = from.bytes(usize::try_from(len).ok()?)?;
+        for _ in 0..from.u32().ok_or(SectionError::Truncated)? {
+            let tag = from.u32().ok_or(SectionError::Truncated)?;
+            let bytes = from.u32().and_then(|len| from.bytes(len as usize)).ok_or(SectionError::Truncated)?;
             if tag <= previous_tag {
-                return None;
+                return Err(SectionError::OutOfOrder(tag));
             }
             previous_tag = tag;
 
-            if tag == KEYS_SECTION {
-                let mut section = Fields::new(bytes);
-                keys = IdempotencyKeys::decode(&mut section).filter(|_| section.rest().is_empty())?;
-                continue;
-            }
+            let malformed = SectionError::Malformed(tag);
             if tag == HISTORY_SECTION {
-                tables.decode_history(bytes)?;
+                tables.decode_history(bytes).ok_or(malformed)?;
                 continue;
             }
-            let decode_into = |table: &mut dyn LogTable| {
-                let mut section = Fields::new(bytes);
-                table.read_section(tag, &mut section).is_some() && section.rest().is_empty()
-            };
-            if !tables.all_mut().into_iter().any(decode_into) {
-                return None;
+
+            let mut section = Fields::new(bytes);
+            if tag == KEYS_SECTION {
+                keys = IdempotencyKeys::decode(&mut section).ok_or(malformed)?;
+            } else {
+                let table = tables.all_mut().into_iter().find(|table| table.section_tag() == Some(tag));
+                table.ok_or(SectionError::Unknown(tag))?.read_section(&mut section).ok_or(malformed)?;
+            }
+            if !section.rest().is_empty() {
+                return Err(malformed);
             }
         }
-        Some((tables, keys))
+        Ok((tables, keys))
     }
+}
+
+/// Why the tables of a checkpoint cannot be decoded. The numbers are the tags of sections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SectionError {
+    #[error("it ends within its tables")]
+    Truncated,
+    #[error("its table {0} is out of order")]
+    OutOfOrder(u32),
+    #[error("it has the unknown table {0}, so a newer version wrote it; upgrade first")]
+    Unknown(u32),
+    #[error("its table {0} is malformed")]
+    Malformed(u32),
 }
 
 /// Tag of the checkpoint section that holds the idempotency keys. The idempotency keys are not a

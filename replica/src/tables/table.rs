@@ -119,9 +119,9 @@ pub(crate) trait LogTable {
     /// Encodes the committed state for a checkpoint, with its section tag; `None` if there is
     /// nothing to store.
     fn section(&self) -> Option<(u32, Vec<u8>)>;
-    /// Decodes a checkpoint section into this table. Returns `None` if the section belongs to
-    /// another table or is malformed.
-    fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()>;
+    fn section_tag(&self) -> Option<u32>;
+    /// Decodes this table's section of a checkpoint; `None` if it is malformed.
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()>;
 }
 
 impl<T: Table> LogTable for Replicated<T> {
@@ -171,10 +171,11 @@ impl<T: Table> LogTable for Replicated<T> {
         Some((T::SECTION?, self.visible.encode()?))
     }
 
-    fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()> {
-        if T::SECTION != Some(tag) {
-            return None;
-        }
+    fn section_tag(&self) -> Option<u32> {
+        T::SECTION
+    }
+
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()> {
         self.visible = Arc::new(T::decode(from)?);
         self.latest = Arc::clone(&self.visible);
         Some(())

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::findings::Findings;
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
 use super::uploads::{BucketCommand, Claims};
+use crate::codec::Values;
 use crate::offsets::LogOffset;
 
 /// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed
@@ -116,17 +117,17 @@ pub(crate) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
         ArchiveCommand::Set(list) if list.is_packed() => Stored::PackedSet(new_list(list)),
         ArchiveCommand::Set(list) => Stored::Set(old_list(list)),
     };
-    wire::encode::<DECODED_BYTES_MAX>(&stored).unwrap_or_default()
+    wire::encode::<DECODED_BYTES_MAX>(&stored).expect("the list is bounded")
 }
 
 /// Decodes an archive command. The returned flag tells whether the [`ONLY_STREAMS`] marker follows
 /// the command.
 pub(crate) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
-    let decode = |bytes| wire::decode::<DECODED_BYTES_MAX, Stored>(bytes).ok();
-    let Some(stored) = decode(bytes) else {
-        let Stored::Offer(step) = decode(bytes.strip_suffix(&[ONLY_STREAMS])?)? else { return None };
-        return Some((ArchiveCommand::Offer(step_of_old(step)), true));
-    };
+    let (stored, only_streams) = Values::<DECODED_BYTES_MAX>::decode(bytes, |values| {
+        let stored: Stored = values.required()?;
+        let has_marker = matches!(stored, Stored::Offer(_)) && !values.is_at_end();
+        (!has_marker || values.required::<u8>()? == ONLY_STREAMS).then_some((stored, has_marker))
+    })?;
 
     let command = match stored {
         Stored::Offer(step) => ArchiveCommand::Offer(step_of_old(step)),
@@ -137,7 +138,7 @@ pub(crate) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
         Stored::UploadedSet(list, homes) => ArchiveCommand::Set(FileList { homes, ..list_of(list) }),
         Stored::Bucket(command) => ArchiveCommand::Bucket(command),
     };
-    Some((command, false))
+    Some((command, only_streams))
 }
 
 pub(super) fn encode_section(
@@ -164,29 +165,30 @@ pub(super) fn encode_section(
 }
 
 pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
-    if let Some(bytes) = bytes.strip_prefix(&[PACKED_SECTION]) {
-        let (packed, homes, claims, findings) = if let Ok(packed) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-            (packed, Vec::new(), Claims::default(), Findings::default())
-        } else if let Ok((packed, homes, claims)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-            (packed, homes, claims, Findings::default())
-        } else {
-            wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?
-        };
-        let (list, offered, stream_files): (_, Option<_>, _) = packed;
-        let list = FileList { homes, ..list_of(list) };
-        return Some(Section { list, offered: offered.map(step_of), stream_files, claims, findings });
+    match bytes.strip_prefix(&[PACKED_SECTION]) {
+        Some(bytes) => Values::decode(bytes, read_packed_section),
+        None => Values::decode(bytes, read_old_section),
     }
+}
 
-    let (list, offered, files): (_, Option<_>, _) = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-        Ok((list, offered)) => (list, offered, BTreeSet::new()),
-        Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
-    };
-    Some(Section {
-        list: list_of_old(list),
-        offered: offered.map(step_of_old),
-        stream_files: files,
-        ..Section::default()
-    })
+fn read_packed_section(values: &mut Values<'_, DECODED_BYTES_MAX>) -> Option<Section> {
+    let list: NewList = values.required()?;
+    let offered: Option<NewStep> = values.required()?;
+    let stream_files = values.required()?;
+    let homes = values.optional()?;
+    let claims = values.optional()?;
+    let findings = values.optional()?;
+
+    let list = FileList { homes, ..list_of(list) };
+    Some(Section { list, offered: offered.map(step_of), stream_files, claims, findings })
+}
+
+fn read_old_section(values: &mut Values<'_, DECODED_BYTES_MAX>) -> Option<Section> {
+    let list: OldList = values.required()?;
+    let offered: Option<OldStep> = values.required()?;
+    let stream_files = values.optional()?;
+
+    Some(Section { list: list_of_old(list), offered: offered.map(step_of_old), stream_files, ..Section::default() })
 }
 
 fn old_file(file: &ArchiveFile) -> OldFile {

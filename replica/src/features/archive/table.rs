@@ -21,6 +21,7 @@ use crate::features::streams::table::changes_streams;
 use crate::membership::machine::is_machine_record;
 use crate::offsets::LogOffset;
 use crate::tables::table::Table;
+use crate::tables::tags;
 use crate::trims::table::Trims;
 pub use graven_protocol::levels::ARCHIVE_LEVEL;
 
@@ -440,7 +441,7 @@ pub enum ArchiveCommand {
 
 impl ArchiveCommand {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        [&ARCHIVE_VERSION.to_le_bytes()[..], &encode_command(self)].concat()
+        [&tags::ARCHIVE.to_le_bytes()[..], &encode_command(self)].concat()
     }
 
     /// Encodes an `Offer` command, marked to say that the file contains only stream records.
@@ -475,7 +476,7 @@ pub(crate) enum Change {
 impl Change {
     fn of_archive(frame: &Frame) -> Option<Change> {
         let body = (frame.header().kind == Kind::RESERVE_COMMAND).then(|| frame.body().concat())?;
-        let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
+        let bytes = body.strip_prefix(&tags::ARCHIVE.to_le_bytes())?;
         let change = match decode_command(bytes)? {
             (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
             (command, _) => Change::Command(command),
@@ -673,10 +674,6 @@ impl Table for Archive {
 /// The former name of [`FileClass`].
 #[deprecated = "renamed to `FileClass`"]
 pub type Lane = FileClass;
-
-/// The number that begins the body of every [archive](crate::archive::table) command. Other
-/// commands share the entry kind `Trim`, and this number tells the archive's commands apart.
-pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 #[cfg(test)]
 mod tests {

@@ -12,10 +12,10 @@ use graven_protocol::receipts::Chain;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::Fields;
+use crate::codec::{Fields, Values};
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 7;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
 /// Maximum number of CA certificates in the audit table. Adding one more evicts the oldest
@@ -56,12 +56,13 @@ pub enum AuditCommand {
 
 impl AuditCommand {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        [&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).unwrap_or_default()].concat()
+        let command = wire::encode::<DECODED_BYTES_MAX>(self).expect("a request is smaller than the table");
+        [&tags::AUDIT.to_le_bytes()[..], &command].concat()
     }
 }
 
 pub(crate) fn changes_audit(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    body.starts_with(&tags::AUDIT.to_le_bytes())
 }
 
 /// The audit table: the most recent events, and the known CA certificates.
@@ -163,14 +164,7 @@ impl Table for Audit {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Audit> {
-        let bytes = from.bytes(from.rest().len())?;
-        let (events, authorities, chains) = match wire::decode::<DECODED_BYTES_MAX, (Vec<AuditEvent>, _)>(bytes) {
-            Ok((events, authorities)) => (events, authorities, VecDeque::new()),
-            Err(_) => {
-                let all = wire::decode::<DECODED_BYTES_MAX, (_, _, VecDeque<Chain>)>(bytes).ok();
-                all.filter(|(_, _, chains)| !chains.is_empty())?
-            }
-        };
+        let Section { events, authorities, chains } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
         let is_ordered = events.first().is_none_or(|first| first.index > 0)
             && events.is_sorted_by(|one, next| one.index < next.index);
         let mut audit = Audit { authorities, chains, ..Audit::default() };
@@ -178,6 +172,25 @@ impl Table for Audit {
             audit.push(event);
         }
         is_ordered.then_some(audit)
+    }
+}
+
+/// The table's section of a checkpoint.
+struct Section {
+    events: Vec<AuditEvent>,
+    authorities: VecDeque<Vec<u8>>,
+    chains: VecDeque<Chain>,
+}
+
+impl Section {
+    fn read(values: &mut Values<'_, DECODED_BYTES_MAX>) -> Option<Section> {
+        let events = values.required()?;
+        let authorities = values.required()?;
+
+        // An empty list of chains is never written.
+        let omits_chains = values.is_at_end();
+        let chains: VecDeque<_> = values.optional()?;
+        (chains.is_empty() == omits_chains).then_some(Section { events, authorities, chains })
     }
 }
 

@@ -32,8 +32,8 @@ use crate::features::work::table::changes_stream_cursors;
 use crate::offsets::LogOffset;
 use crate::shares::Owner;
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 1;
 /// Maximum number of cursors. Every checkpoint contains all cursors, which take 75 KiB if all have
 /// names of maximum length.
 pub const CURSORS_MAX: usize = 1024;
@@ -108,7 +108,7 @@ fn name_of(bytes: &[u8]) -> Option<String> {
 }
 
 pub(crate) fn encode_moves(moves: &[Move]) -> Vec<u8> {
-    let mut out = [ENTRY_VERSION.to_le_bytes(), (moves.len() as u32).to_le_bytes()].concat();
+    let mut out = [tags::CURSORS.to_le_bytes(), (moves.len() as u32).to_le_bytes()].concat();
     for change in moves {
         change.encode(&mut out);
     }
@@ -119,7 +119,7 @@ fn decode_moves(body: &[u8], next_offset: LogOffset) -> Option<Moves> {
     let mut from = Fields::new(body);
     let version = from.u32()?;
     let count = from.u32()? as usize;
-    if version != ENTRY_VERSION || !(1..=MOVES_MAX).contains(&count) {
+    if version != tags::CURSORS || !(1..=MOVES_MAX).contains(&count) {
         return None;
     }
     let moves = (0..count).map(|_| Move::decode(&mut from)).collect::<Option<_>>()?;

@@ -10,6 +10,7 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::MEMBERS_BYTES_MAX;
+use crate::codec::Values;
 
 /// Kafka's protocol type for a group of consumers. In such a group, each member's metadata begins
 /// with the topics that it subscribes to.
@@ -110,11 +111,10 @@ pub fn decode_last_generation(bytes: &[u8]) -> Option<i32> {
 /// Decodes the result of [`encode`]. Returns `None` if `bytes` is empty or invalid.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Vec<StoredGroup>> {
-    if let Ok(only) = wire::decode::<DECODED_BYTES_MAX, StoredGroup>(bytes) {
-        return Some(vec![only]);
-    }
-
-    let (first, mut groups) = wire::decode::<DECODED_BYTES_MAX, (StoredGroup, Vec<StoredGroup>)>(bytes).ok()?;
-    groups.insert(0, first);
-    Some(groups)
+    Values::<DECODED_BYTES_MAX>::decode(bytes, |values| {
+        let first: StoredGroup = values.required()?;
+        let mut groups: Vec<StoredGroup> = values.optional()?;
+        groups.insert(0, first);
+        Some(groups)
+    })
 }

@@ -19,7 +19,6 @@ use crate::offsets::StreamOffset;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::Owner;
 
-pub(crate) const ENTRY_VERSION: u32 = 6;
 /// Maximum length of a group's name.
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::codec::Fields;
 use crate::features::names::CursorKey;
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 12;
 /// Maximum number of outages for which expiry times are still being postponed, one range of rows
 /// per log entry. At this limit, a new outage is handled for all rows at once.
 pub(crate) const UNFINISHED_MAX: usize = 8;
@@ -82,7 +82,7 @@ impl OutagePart {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let part = wire::encode::<DECODED_BYTES_MAX>(self).expect("names are short");
-        [&ENTRY_VERSION.to_le_bytes()[..], &part].concat()
+        [&tags::OUTAGES.to_le_bytes()[..], &part].concat()
     }
 
     /// The outage's length in milliseconds, if `self` is the first of the log entries for that
@@ -125,7 +125,7 @@ impl OutagePart {
 }
 
 pub(crate) fn is_outage_part(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    body.starts_with(&tags::OUTAGES.to_le_bytes())
 }
 
 /// The outages for which only some table rows have had their expiry postponed, oldest first. Each

@@ -37,8 +37,8 @@ use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 2;
 const HAS_OWNER: u8 = 128;
 /// Maximum length of a key, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
@@ -110,11 +110,11 @@ pub(crate) enum KeyCommand {
 /// Whether this body of a `Cursor` entry holds key-value changes. Several tables share that entry
 /// kind, and are told apart by the version field.
 pub(crate) fn changes_keys(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    body.starts_with(&tags::KEYS.to_le_bytes())
 }
 
 pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
-    let mut out = ENTRY_VERSION.to_le_bytes().to_vec();
+    let mut out = tags::KEYS.to_le_bytes().to_vec();
     out.extend((changes.len() as u32).to_le_bytes());
     for KeyChange { key, value, lease, owner } in changes {
         let tag = match (value, lease) {

@@ -8,7 +8,7 @@ use graven_raft::Index;
 
 use super::Tables;
 use crate::append::placed::Placed;
-use crate::features::archive::table::{ARCHIVE_VERSION, FILE_BYTES_MAX};
+use crate::features::archive::table::FILE_BYTES_MAX;
 use crate::features::expiry::is_expiry;
 use crate::features::idle_time::parts::OutagePart;
 use crate::features::producers::ProducerBatch;
@@ -20,6 +20,7 @@ use crate::features::transactions::entry::{Stamp, table_commands};
 use crate::hooks::{KeptFiles, TableHooks};
 use crate::membership::machine::is_machine_record;
 use crate::offsets::{LogOffset, StreamOffset};
+use crate::tables::tags;
 
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
@@ -51,7 +52,7 @@ impl TableHooks for Tables {
             || is_machine_record(body)
             || changes_streams(body)
             || changes_transactional_ids(body)
-            || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
+            || body.starts_with(&tags::ARCHIVE.to_le_bytes())
     }
 
     #[inline]

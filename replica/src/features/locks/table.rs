@@ -39,8 +39,8 @@ use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 3;
 /// Maximum total size of all leases and lock claims, counting an overhead of `LEASE_BYTES` per
 /// lease and `CLAIM_BYTES` per claim. It is limited because every checkpoint contains them all.
 pub const LOCKS_BYTES_MAX: usize = 8 << 20;
@@ -172,11 +172,11 @@ pub(crate) enum LockEntry {
 /// Whether this body of a `Cursor` entry holds lock commands. Several tables share that entry kind,
 /// and are told apart by the version field.
 pub(crate) fn changes_locks(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    body.starts_with(&tags::LOCKS.to_le_bytes())
 }
 
 pub(crate) fn encode_commands(commands: &[LockCommand]) -> Vec<u8> {
-    let mut out = [ENTRY_VERSION.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
+    let mut out = [tags::LOCKS.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
     for command in commands {
         command.encode(&mut out);
     }

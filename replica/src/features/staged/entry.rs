@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use graven_frame::{Body, Frame, GROUP_HEADER_BYTES, Group, Kind, combine_crc};
-use graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX;
 use graven_protocol::wire;
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use crate::codec::Fields;
 use crate::features::groups::table::Committed;
 use crate::features::producers::ProducerEpoch;
 use crate::offsets::StreamOffset;
+use crate::tables::tags;
 
 /// The format version at the start of a `Staged` log entry, which holds records of an open
 /// transaction.
@@ -73,18 +73,18 @@ impl Changes {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let encoded = wire::encode::<DECODED_BYTES_MAX>(self).expect("the changes are bounded");
-        [&TRANSACTIONAL_IDS_PREFIX[..], &encoded].concat()
+        [&tags::TRANSACTIONAL_IDS.to_le_bytes()[..], &encoded].concat()
     }
 
     pub(super) fn decode(body: &[u8]) -> Option<Changes> {
-        wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&TRANSACTIONAL_IDS_PREFIX)?).ok()
+        wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&tags::TRANSACTIONAL_IDS.to_le_bytes())?).ok()
     }
 }
 
 /// Whether `body` holds [`Changes`] to transactional ids. The log entry's kind does not tell,
 /// because many tables share the kinds `Cursor` and `Trim`.
 pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
-    body.starts_with(&TRANSACTIONAL_IDS_PREFIX)
+    body.starts_with(&tags::TRANSACTIONAL_IDS.to_le_bytes())
 }
 
 /// The content of a `Staged` entry: the accepted batches of one request.

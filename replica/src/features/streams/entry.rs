@@ -42,8 +42,7 @@ use super::schedule::{Schedule, target_of};
 use crate::codec::Fields;
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Owner;
-
-const ENTRY_VERSION: u32 = 4;
+use crate::tables::tags;
 
 /// The settings of a stream to create, as stored in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -245,11 +244,11 @@ impl StreamCommand {
 }
 
 pub(crate) fn changes_streams(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    body.starts_with(&tags::STREAMS.to_le_bytes())
 }
 
 pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
-    let mut out = [ENTRY_VERSION.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
+    let mut out = [tags::STREAMS.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
     for command in commands {
         command.encode(&mut out);
     }

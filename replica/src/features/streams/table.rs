@@ -755,11 +755,11 @@ impl LogTable for Streams {
         Some((SECTION, out))
     }
 
-    fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()> {
-        if tag != SECTION {
-            return None;
-        }
+    fn section_tag(&self) -> Option<u32> {
+        Some(SECTION)
+    }
 
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()> {
         let mut rows = Rows { last_id: from.u64().filter(|last| *last > 0)?, ..Rows::default() };
         for _ in 0..from.u32()? {
             let row = Stream::decode(from)?;

@@ -16,11 +16,7 @@ use crate::append::placed::Placed;
 use crate::append::retries::sequence_used;
 use crate::codec::Fields;
 use crate::offsets::StreamOffset;
-
-/// The version number that marks a command as a `Stamp`, the data for recognising a retried
-/// transaction. Commands for tables use versions that count from 1, so they cannot be mistaken for
-/// a `Stamp`.
-const STAMP_VERSION: u32 = 256;
+use crate::tables::tags;
 
 /// Identifies a transaction across retries, like the session and sequence fields of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +62,7 @@ impl Stamp {
 
     fn decode(command: &Frame) -> Option<Stamp> {
         let body = command.body().concat();
-        let mut from = Fields::new(body.strip_prefix(&STAMP_VERSION.to_le_bytes())?);
+        let mut from = Fields::new(body.strip_prefix(&tags::TRANSACTION_STAMP.to_le_bytes())?);
         let steps = from.u32()?;
         let attempt = Attempt { session: from.u64()?, sequence: from.u64()? };
         Some(Stamp { attempt, revision: from.u64()?, steps }).filter(|_| from.rest().is_empty())
@@ -74,7 +70,8 @@ impl Stamp {
 
     pub(super) fn encode(self) -> Vec<u8> {
         let numbers = [self.attempt.session, self.attempt.sequence, self.revision];
-        [[STAMP_VERSION, self.steps].map(u32::to_le_bytes).concat(), numbers.map(u64::to_le_bytes).concat()].concat()
+        [[tags::TRANSACTION_STAMP, self.steps].map(u32::to_le_bytes).concat(), numbers.map(u64::to_le_bytes).concat()]
+            .concat()
     }
 
     /// The result that the session table stores for this transaction, to answer retries. It has the

@@ -19,10 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::order::Order;
 use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
-use crate::codec::Fields;
-use crate::features::groups::table::{
-    self as consumer_groups, CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand,
-};
+use crate::codec::{Fields, Values};
+use crate::features::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
 use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
 pub use crate::features::names::CursorKey;
 use crate::features::streams::entry::{changes_streams, dropped_by};
@@ -30,8 +28,8 @@ use crate::offsets::StreamOffset;
 use crate::shared_map::{SharedMap, SharedSet};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
+use crate::tables::tags;
 
-const ENTRY_VERSION: u32 = 5;
 /// Upper bound of the size of an entry from [`encode_outage`].
 const OUTAGE_BYTES_MAX: usize = 32;
 /// Maximum size of all cursors in a checkpoint.
@@ -211,13 +209,13 @@ pub(crate) struct CursorBatch {
 
 impl CursorBatch {
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        Some([&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+        Some([&tags::STREAM_CURSORS.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
     }
 }
 
 impl GroupBatch {
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        let version = consumer_groups::ENTRY_VERSION.to_le_bytes();
+        let version = tags::GROUPS.to_le_bytes();
         Some([&version[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
     }
 }
@@ -245,7 +243,7 @@ pub(crate) fn outage_ms(frame: &Frame) -> Option<u64> {
 }
 
 pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
-    [ENTRY_VERSION, consumer_groups::ENTRY_VERSION].iter().any(|version| body.starts_with(&version.to_le_bytes()))
+    [tags::STREAM_CURSORS, tags::GROUPS].iter().any(|version| body.starts_with(&version.to_le_bytes()))
 }
 
 /// The cursors of all streams, as of one log entry.
@@ -518,10 +516,8 @@ impl Table for StreamCursors {
     fn command(frame: &Frame) -> Option<CursorEntry> {
         let body = frame.body().concat();
         match body.split_first_chunk::<4>().map(|(version, rest)| (u32::from_le_bytes(*version), rest))? {
-            (ENTRY_VERSION, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Batch),
-            (consumer_groups::ENTRY_VERSION, rest) => {
-                wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups)
-            }
+            (tags::STREAM_CURSORS, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Batch),
+            (tags::GROUPS, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups),
             _ if is_outage_part(&body) => OutagePart::of(frame).map(CursorEntry::Outage),
             _ => dropped_by(frame).map(CursorEntry::Dropped),
         }
@@ -573,7 +569,7 @@ impl Table for StreamCursors {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
-        let Section { counter, rows, groups, orders } = Section::decode(from.bytes(from.rest().len())?)?;
+        let Section { counter, rows, groups, orders } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
 
         let mut table = StreamCursors { counter, ..StreamCursors::default() };
         if !rows.is_sorted_by(|one, next| one.0 < next.0) || orders.len() != rows.len() {
@@ -599,17 +595,13 @@ struct Section {
 }
 
 impl Section {
-    /// Decodes a section with four, three or two fields, tried in that order. The encoding omits
-    /// `orders`, and then `groups`, while they are unused.
-    fn decode(bytes: &[u8]) -> Option<Section> {
-        if let Ok((counter, rows, groups, orders)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-            return Some(Section { counter, rows, groups, orders });
-        }
-        if let Ok((counter, rows, groups)) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>, _)>(bytes) {
-            return Some(Section { orders: vec![None; rows.len()], counter, rows, groups });
-        }
-        let (counter, rows) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>)>(bytes).ok()?;
-        Some(Section { orders: vec![None; rows.len()], counter, rows, groups: BTreeMap::new() })
+    /// The encoding omits `orders`, and then `groups`, while they are unused.
+    fn read(values: &mut Values<'_, DECODED_BYTES_MAX>) -> Option<Section> {
+        let counter = values.required()?;
+        let rows: Vec<_> = values.required()?;
+        let groups = values.optional()?;
+        let orders = if values.is_at_end() { vec![None; rows.len()] } else { values.required()? };
+        Some(Section { counter, rows, groups, orders })
     }
 }
 

@@ -104,11 +104,11 @@ fn a_table_comes_back_from_its_bytes_and_from_no_others() {
     streams.pass(Index(2));
     let (tag, bytes) = streams.section().expect("there is one");
     let mut again = Streams::default();
-    again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");
+    again.read_section(&mut Fields::new(&bytes)).expect("whole");
     assert_eq!(again.section(), Some((tag, bytes.clone())));
     assert_eq!((again.ended(5_000), again.ended(5_001)), (vec![], vec![2]));
     for end in 0..bytes.len() {
-        assert!(Streams::default().read_section(tag, &mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+        assert!(Streams::default().read_section(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
     }
 }
 
@@ -130,7 +130,7 @@ fn a_dropped_source_lasts_as_long_as_its_forks() {
     streams.pass(Index(4));
     let (tag, bytes) = streams.section().expect("there is one");
     let mut again = Streams::default();
-    again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");
+    again.read_section(&mut Fields::new(&bytes)).expect("whole");
     assert_eq!(again.section(), Some((tag, bytes)));
     streams.note(&control(5, &[StreamCommand::Drop(3)])).expect("good");
     assert_eq!(streams.latest_len(), 0);

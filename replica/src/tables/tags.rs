@@ -1,0 +1,18 @@
+//! The tags that tell the tables' commands apart, because several tables share one kind of entry.
+//!
+//! A tag is the first four bytes of a command, little-endian. The descriptions of the formats call
+//! it the version. Tags are stored, so none may change or be used again.
+
+pub(crate) const CURSORS: u32 = 1;
+pub(crate) const KEYS: u32 = 2;
+pub(crate) const LOCKS: u32 = 3;
+pub(crate) const STREAMS: u32 = 4;
+pub(crate) const STREAM_CURSORS: u32 = 5;
+pub(crate) const GROUPS: u32 = 6;
+pub(crate) const AUDIT: u32 = 7;
+pub(crate) const ARCHIVE: u32 = 8;
+/// 11. Clients that read the log know this tag too.
+pub(crate) const TRANSACTIONAL_IDS: u32 = u32::from_le_bytes(graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX);
+pub(crate) const OUTAGES: u32 = 12;
+/// The stamp that begins a transaction, among the commands of its entry.
+pub(crate) const TRANSACTION_STAMP: u32 = 256;
