@@ -23,6 +23,7 @@ import credentials
 import faults
 import openapi
 import outages
+import positions
 import samples
 import sessions
 from authorities import Authority
@@ -133,7 +134,7 @@ class Suite:
         proxied = cluster if IS_LONG else self.cluster(1)
         checks |= self.lifecycles(proxied, secured)
         checks |= self.credentials(proxied, secured)
-        checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS)
+        checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS, *positions.SCENARIOS)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
         self.bursts(proxied, secured)

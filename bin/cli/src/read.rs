@@ -21,7 +21,8 @@ use graven_net::wall_clock::now_ms;
 use graven_node::range::{From, Until, parse_from, parse_until};
 use graven_node::render::RecordId;
 use graven_node::render::sets::Selection;
-use graven_protocol::archive::Compacted;
+use graven_protocol::archive::{Compacted, DescribeCompacted};
+use graven_protocol::topics::partition_name;
 use tokio::sync::oneshot;
 
 use self::printer::Printer;
@@ -321,10 +322,13 @@ async fn follow(
     options.moving_end = options.check_tombstones && !args.follow && args.until.is_none() && options.until.is_some();
     let fixed_end = options.until.filter(|_| !options.moving_end);
 
-    let mut subscription = source.subscribe(options, offsets, global).await.map_err(advise_skipping)?;
+    let mut subscription = source.subscribe(options, offsets.clone(), global).await.map_err(advise_skipping)?;
     printer.next = subscription.from();
     if let Some(tombstones_end) = subscription.tombstones_end() {
         check_compacted_start(args, printer.next, tombstones_end, global)?;
+        if let Some(topic) = args.topic.as_ref().filter(|_| tombstones_end > 0) {
+            check_compacted_cursors(client, args, topic, &offsets, global).await?;
+        }
     }
     if let From::Time(_) = args.from {
         source.note_trimmed_before(printer.next, global).await;
@@ -389,6 +393,28 @@ fn check_compacted_start(args: &Read, from: u64, tombstones_end: u64, global: &G
     if args.from == From::Start || from == 0 || from >= tombstones_end {
         return Ok(());
     }
+    report_missed_tombstones(args, tombstones_end, global)
+}
+
+/// Like [`check_compacted_start`], for a read that begins at one offset in each partition.
+async fn check_compacted_cursors(
+    client: &Client,
+    args: &Read,
+    topic: &str,
+    offsets: &[u64],
+    global: &Global,
+) -> CliResult {
+    for (number, &offset) in (0..).zip(offsets).filter(|(_, offset)| **offset > 0) {
+        let question = DescribeCompacted::Stream(partition_name(topic, number));
+        let Compacted { tombstones_end, .. } = client.run(&question).await?.unwrap_or_default();
+        if offset < tombstones_end {
+            return report_missed_tombstones(args, tombstones_end, global);
+        }
+    }
+    Ok(())
+}
+
+fn report_missed_tombstones(args: &Read, tombstones_end: u64, global: &Global) -> CliResult {
     if args.strict {
         return Err(Compacted { end: 0, tombstones_end }.missed_tombstone().into());
     }

@@ -302,7 +302,11 @@ fn a_backup_with_compacted_records_becomes_a_cluster_with_their_last_values() {
 /// Its files are read, converted, and read again.
 #[test]
 fn a_backup_with_an_archive_becomes_a_cluster_with_its_streams() {
-    let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v4"), 1);
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v4");
+    let verified = graven::backup::Backup::open(&golden).and_then(|backup| backup.verify(|_| ())).expect("whole");
+    assert!(verified.stream_infos().any(|info| info.name == "orders" && info.next_offset == 5));
+
+    let (bare, _) = restored(&golden, 1);
     let reads = [
         ("read --count 1", "plain"),
         ("read --stream orders", "b\nc\nd\nf"),

@@ -19,6 +19,8 @@ export class CursorReader {
   readonly #handled = new Map<number, number>();
   readonly #sent = new Map<number, number>();
   readonly #stored = new Map<number, number>();
+  /** With this id, a later stream of the same name refuses the progress. */
+  #streamId?: string | null;
   #committing = Promise.resolve();
   #timer?: ReturnType<typeof setTimeout>;
   /** When the timer should fire; infinite once its commit is requested. */
@@ -63,8 +65,9 @@ export class CursorReader {
 
   /** Creates the cursor where it is missing, and returns its offsets. */
   async #create(query: Query, limits: Limits): Promise<(number | null)[]> {
-    const request = { path: this.#path, query: { ...this.target, ...query }, ...limits };
+    const request = { path: this.#path, query: { ...this.target, ...query, stream_id: this.#streamId }, ...limits };
     const created = await this.nodes.send({ method: "POST", ...request });
+    this.#streamId ??= created.headers.get("graven-stream-id");
     return created.json<{ offsets: (number | null)[] }>(["offsets"]).offsets;
   }
 
@@ -117,7 +120,7 @@ export class CursorReader {
   }
 
   async #advance(partition: number, offset: number, limits: Limits): Promise<void> {
-    const query: Query = { ...this.target, expect: this.#stored.get(partition) ?? 0 };
+    const query: Query = { ...this.target, expect: this.#stored.get(partition) ?? 0, stream_id: this.#streamId };
     if ("topic" in query) query.partition = partition;
 
     this.#sent.set(partition, offset);

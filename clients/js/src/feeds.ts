@@ -126,6 +126,8 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       connection.close();
     }
 
+    if (earlierTrims.withdrawFrom(query, failure)) continue;
+
     const wasSlow = !hasEvents && opened < Infinity && hasCode(failure, "timeout");
     if (wasSlow) silenceMs = Math.min(2 * silenceMs, SILENCE_MAX_MS);
     if (hasItems || performance.now() - opened > HEALTHY_MS) attempts.restart();
@@ -167,6 +169,10 @@ function missed(trimmed: Trimmed): GravenError {
 }
 
 function onItem(query: Query, item: Item, eventId: string | undefined): Item {
+  // A resumed read of the last records does not go on to newer ones.
+  if (eventId === undefined && String(query.from).startsWith("-")) query.count = -Number(query.from);
+  if (typeof query.count === "number") query.count -= 1;
+
   if (item.log_offset !== undefined && eventId === undefined) {
     Object.assign(query, { from: item.log_offset + 1, after: undefined });
   } else if (item.log_offset !== undefined || "watch" in query) {

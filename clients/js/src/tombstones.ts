@@ -13,10 +13,12 @@ export class TombstoneCheck {
 
   constructor(
     private readonly nodes: Nodes,
-    query: Query,
+    private readonly query: Query,
     private readonly isStrict = false,
   ) {
     this.#hasKeys = Boolean(query.after) || !["start", "0"].includes(String(query.from ?? "start"));
+    // Only the node can check a start that has an offset for each partition.
+    if (isStrict && query.offsets !== undefined) query.strict = "true";
   }
 
   onRecord(): void {
@@ -25,6 +27,7 @@ export class TombstoneCheck {
 
   /** A node cuts a response that has missed a tombstone. The headers of the next one tell why. */
   onResponse(headers: ResponseHeaders): void {
+    delete this.query.strict;
     const earlier = this.#version;
     this.#version = Number(headers.get("graven-tombstones-version") ?? earlier ?? 0);
     const end = headers.get("graven-tombstones-end");

@@ -25,7 +25,7 @@ use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
-use super::read_source::{Found, Source, source_id};
+use super::read_source::{Found, Source, check_offsets, source_id};
 use super::replay::{Removed, Replay, Streams};
 use super::topics::{partition_warning, with_warning};
 use super::work::flag;
@@ -174,6 +174,20 @@ impl Range {
         Ok((opened, limits))
     }
 
+    /// The value of the header `Graven-Warning`. A strict read fails instead of missing a deletion.
+    async fn warning(&self, by: &Admitted) -> Result<Option<String>, Failure> {
+        match &self.source {
+            Source::Stream(name) => Ok(partition_warning(by, name).await),
+            Source::Topic(name, offsets) if self.from == From::Start && !offsets.is_empty() => {
+                match check_offsets(by, name, offsets).await? {
+                    Some(missed) if self.is_strict => Err(missed),
+                    missed => Ok(missed.map(|missed| missed.message)),
+                }
+            }
+            _ => Ok(None),
+        }
+    }
+
     /// Where the read begins. `next` is the end of the source.
     fn position(&self, node: &NodeHandle, next: u64) -> ReadPosition {
         if let Some(id) = self.after {
@@ -250,6 +264,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         removed.check_resume()?;
     }
 
+    let warning = range.warning(by).await?;
     let may_have_gaps = removed.is_some();
     // Without `until`, the read goes further if compaction has replaced records by newer ones
     // beyond its end (see `Replay`). Prepare for that even if the streams are not compacted,
@@ -284,7 +299,6 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     if let Some(id) = source_id {
         response.headers_mut().insert("graven-source", id);
     }
-    let warning = if let Source::Stream(name) = &range.source { partition_warning(by, name).await } else { None };
     Ok(with_warning(response, warning))
 }
 

@@ -101,6 +101,25 @@ pub(crate) fn source_id(by: &Admitted, set: &StreamSet) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{:x}-{topic:x}", by.node.identity().cluster)).ok()
 }
 
+/// Checks the `offsets` at which a read of `topic` begins. Returns the error for a strict reader,
+/// if compaction has removed a tombstone after one of them.
+pub(crate) async fn check_offsets(by: &Admitted, topic: &str, offsets: &[u64]) -> Result<Option<Failure>, Failure> {
+    let partitions = by.all_partitions(topic, Access::Read).await?;
+    let mut missed = None;
+    for (number, &offset) in offsets.iter().enumerate().filter(|(_, offset)| **offset > 0) {
+        let Some(stream) = partitions.get(number).filter(|stream| offset <= stream.info.next_offset) else {
+            let message = format!("offset {offset} is beyond the end of partition {number}");
+            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("partition", number as u64));
+        };
+
+        let compacted = stream.removals().unwrap_or_default().in_stream;
+        if offset < compacted.tombstones_end {
+            missed = Some(compacted.missed_tombstone().with("partition", number as u64));
+        }
+    }
+    Ok(missed)
+}
+
 fn parse_offsets(text: &str) -> Result<Vec<u64>, String> {
     text.split(',').map(|offset| offset.parse().map_err(|_| format!("{offset:?} is not an offset"))).collect()
 }

@@ -244,7 +244,7 @@ const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, st
                                stream-sse-data-encoding, producer-epoch, producer-seq, \
                                producer-expected-seq, producer-received-seq, graven-compacted, \
                                graven-compacted-end, graven-tombstones-end, graven-tombstones-version, \
-                               graven-source, graven-warning, stream-compact, stream-partitions";
+                               graven-source, graven-stream-id, graven-warning, stream-compact, stream-partitions";
 /// Request headers that pages of listed origins may send.
 const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
                                if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \

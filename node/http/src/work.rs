@@ -9,6 +9,7 @@ use graven_node::handle::Admitted;
 use graven_node::range::{From, parse_from};
 use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_node::render::{json_listed_cursor, json_task};
+use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
 use graven_protocol::work::{
@@ -97,8 +98,21 @@ pub(crate) async fn cursor(
     if parts.method == Method::POST {
         query.add_form(port, by, parts, body).await?;
         let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
+        let expected_id = query.number("stream_id")?;
         query.finish()?;
-        return Ok(json_response(&json!({"offsets": target.create(by, start).await?})));
+
+        let id = target.stream_id(by, expected_id).await?;
+        let mut response = json_response(&json!({"offsets": target.create(by, start).await?}));
+        // Clients send the id back, which a node below this level may refuse.
+        if let Some(id) = id.filter(|_| by.node.members().borrow().feature_level >= STAMP_LEVEL) {
+            response.headers_mut().insert("graven-stream-id", id.into());
+        }
+        return Ok(response);
+    }
+    if parts.method == Method::PUT
+        && let Some(id) = query.number("stream_id")?
+    {
+        target.stream_id(by, Some(id)).await?;
     }
 
     let Target { cursor, extent } = target;

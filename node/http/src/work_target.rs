@@ -1,6 +1,6 @@
 //! The cursor that a request names with `stream=`, or with `topic=` and `partition=`.
 
-use graven_net::server::Failure;
+use graven_net::server::{ErrorCode, Failure};
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, WorkTurn};
 use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
@@ -8,6 +8,7 @@ use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{
     CountPartitions, CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, checked_partition,
 };
+use graven_protocol::topics::split_partition;
 use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms};
 use tokio::time::Instant;
 
@@ -54,6 +55,18 @@ impl Target {
         let missing = || HttpError::usage("name the cursor's stream or topic: ?stream=NAME or ?topic=NAME");
         let (stream, extent) = streams_of(by, query).await?.ok_or_else(missing)?;
         Ok(Target { cursor: CursorName { stream, name: path_name(name)? }, extent })
+    }
+
+    /// The id of the stream or topic that the request names. Fails if it is not `expected`.
+    pub(crate) async fn stream_id(&self, by: &Admitted, expected: Option<u64>) -> Result<Option<u64>, Failure> {
+        let stream = self.cursor.stream.as_str();
+        let name = if let Extent::Partition(1..) = self.extent { split_partition(stream).0 } else { stream };
+        let id = by.stream(name).await?.filter(|info| !info.is_dropped).map(|info| info.id);
+        if expected.is_some() && id != expected {
+            let message = format!("the stream {name:?} was dropped during the read, with its cursors");
+            return Err(Failure::refused(ErrorCode::NotFound, message));
+        }
+        Ok(id)
     }
 
     /// Creates the cursor where it is missing. Returns its offset in each partition.

@@ -8,6 +8,7 @@ from ._feeds import Feed
 from ._readers import Reader
 from ._records import Record
 from ._requests import PAUSE_S, Request, segment
+from ._responses import Response
 from ._results import Error, Json
 from ._transport import Cleanup, Transport
 
@@ -70,15 +71,21 @@ class CursorReader(Reader[Record]):
         await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._path)
 
         query = {**self._target, "from": self._feed.query["from"]}
-        found = await transport.send(Request("POST", self._path, query, lambda response: response.json()["offsets"]))
+        found = await transport.send(Request("POST", self._path, query, self._on_opened))
         offsets = [offset or 0 for offset in found]
         if "topic" in query and query["partition"] is None:
             self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
+            self._feed.tombstones.leave_start_to_node()
         else:
             self._feed.query["from"] = offsets[0]
         numbered = enumerate(found, query["partition"] or 0)
         self._stored = {partition: offset for partition, offset in numbered if offset is not None}
         self._is_open = True
+
+    def _on_opened(self, response: Response) -> list[int | None]:
+        # With the id, a later stream of this name refuses the progress.
+        self._target = {**self._target, "stream_id": response.headers.get("graven-stream-id")}
+        return list(response.json()["offsets"])
 
     def _on_handled(self, record: Record) -> None:
         self._handled[record.partition or 0] = record.offset + 1

@@ -46,14 +46,14 @@ class Feed(Generic[T]):
         self._source: str | None = None
         # The time limit of each wait for the body.
         self.silence_s = SILENCE_S
-        self._tombstones = TombstoneCheck(query, strict=strict)
+        self.tombstones = TombstoneCheck(query, strict=strict)
 
     def on_response(self, response: Response) -> None:
         source = response.headers.get("graven-source", self._source)
         if self._source not in (None, source):
             raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
         self._source = source
-        self._tombstones.on_response(response.headers)
+        self.tombstones.on_response(response.headers)
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
         self._rest, self._event = bytearray(), {}
@@ -94,6 +94,8 @@ class Feed(Generic[T]):
         if self._opened is not None and (self._has_items or time.monotonic() - self._opened > HEALTHY_S):
             self.attempts.restart()
         self._opened = None
+        if isinstance(cause, Error) and self.earlier_trims.withdraw_from(self.query, cause):
+            return 0
         return self.attempts.on_failure(cause)
 
     def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T]:
@@ -112,8 +114,14 @@ class Feed(Generic[T]):
     def _on_item(self, line: Json, event_id: str | None) -> T:
         query = self.query
         self._has_items = True
-        self._tombstones.on_record()
+        self.tombstones.on_record()
         self.earlier_trims.on_record(line)
+        # A resumed read of the last records does not go on to newer ones.
+        if not self._has_events and str(query["from"]).startswith("-"):
+            query["count"] = -int(query["from"])
+        if "count" in query:
+            query["count"] -= 1
+
         if "log_offset" in line and event_id is None:
             query.update({"from": line["log_offset"] + 1, "after": None})
         elif "log_offset" in line or "watch" in query:

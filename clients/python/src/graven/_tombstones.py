@@ -16,11 +16,17 @@ class TombstoneCheck:
         self._has_keys = False
         self._version: int | None = None
 
+    def leave_start_to_node(self) -> None:
+        """Only the node can check a start that has an offset for each partition."""
+        if self._is_strict:
+            self._query["strict"] = "true"
+
     def on_record(self) -> None:
         self._has_keys = True
 
     def on_response(self, headers: dict[str, str]) -> None:
         """A node cuts a response that has missed a tombstone. The headers of the next one tell why."""
+        self._query.pop("strict", None)
         earlier = self._version
         if earlier is None:
             self._has_keys = bool(self._query.get("after")) or self._query.get("from") not in (None, "start", 0, "0")

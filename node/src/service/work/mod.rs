@@ -111,6 +111,19 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
     Ok(offset)
 }
 
+/// Refuses to begin a cursor in the future, because its reader would get the records before then.
+fn check_not_future(start: StreamStart) -> Result<(), Failure> {
+    /// The caller may mean the present, by a clock that is ahead.
+    const CLOCK_SLACK_MS: u64 = 60_000;
+
+    if matches!(start, StreamStart::Time(ms) if ms > now_ms() + CLOCK_SLACK_MS) {
+        let message =
+            "a cursor is an offset, and cannot start in the future; start at the end, or read without a cursor";
+        return Err(Failure::refused(ErrorCode::Usage, message));
+    }
+    Ok(())
+}
+
 impl Execute for MoveCursor {
     const CHECKS_SCOPE: bool = true;
 
@@ -118,7 +131,10 @@ impl Execute for MoveCursor {
         let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
         let stream = stream_of(&context.log, caller, cursor).await?;
         let wanted = match self {
-            MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
+            MoveCursor::Create { start, .. } => {
+                check_not_future(start)?;
+                CursorChange::Create(resolve(context, &cursor.stream, start).await?)
+            }
             // Moving a cursor past records that workers have not finished discards that work. Only
             // an admin may do so, and only without an `expected` offset. A reader such as
             // `graven read --cursor` sets `expected`, so it never discards work.

@@ -15,12 +15,12 @@ use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::WorkQueue;
 use graven_replica::work::table::CursorKey;
 use graven_replica::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
-use graven_replica::{Answer, Rejection, Replica, StreamOffset};
+use graven_replica::{Answer, LogOffset, Rejection, Replica, StreamOffset};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::topic_start::resolve;
-use super::{CHECK_EVERY, named, stream_of};
+use super::topic_start::{include_losses, resolve};
+use super::{CHECK_EVERY, check_not_future, named, stream_of};
 use crate::ask::{look, look_linearizable, read_index, submit};
 use crate::context::NodeContext;
 use crate::context::topic_waiters::Line;
@@ -152,6 +152,8 @@ impl Execute for CreateTopicCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
         let cursor = TopicCursor::open(context, caller, &self.cursor).await?;
+        check_not_future(self.start)?;
+
         // Try to join an existing work queue, and create one only if there is none. Creating is
         // slower, because it searches each partition for the position `self.start`.
         let Offsets { by_partition, is_new } = match cursor.change(TopicChange::Join).await {
@@ -169,7 +171,12 @@ impl TopicCursor<'_> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
         let partitions: Vec<Arc<Stream>> = look_linearizable(&self.context.log, list).await?;
-        resolve(self.context, &partitions, start).await
+
+        let mut offsets = resolve(self.context, &partitions, start).await?;
+        if let StreamStart::Offset(from @ 1..) = start {
+            include_losses(self.context, &partitions, LogOffset(from), &mut offsets).await?;
+        }
+        Ok(offsets)
     }
 }
 

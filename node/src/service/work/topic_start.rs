@@ -6,12 +6,12 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::streams::StreamStart;
 use graven_replica::streams::reader::StreamCursor;
-use graven_replica::streams::set::{Joined, LastRecords, Misses};
+use graven_replica::streams::set::{Joined, LastRecords, Misses, SetCursor};
 use graven_replica::streams::table::Stream;
 use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::NodeContext;
-use crate::disk_calls::with_permit;
+use crate::disk_calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
 use crate::service::streams::reads::StreamReads;
 use crate::service::streams::set_feed::find_last;
@@ -50,6 +50,32 @@ pub(super) fn resolve<'a>(
             }
         }
     })
+}
+
+/// Moves each of `offsets` back to its partition's last trimmed record, if that was at or after the
+/// log offset `from`. A cursor at these offsets then tells its reader of the loss.
+pub(super) async fn include_losses(
+    context: &Arc<NodeContext>,
+    partitions: &[Arc<Stream>],
+    from: LogOffset,
+    offsets: &mut [StreamOffset],
+) -> Result<(), Failure> {
+    let horizon = LogOffset(context.log.view.borrow().next_offset);
+    let join = |stream| Joined { stream: Arc::clone(stream), floor: StreamOffset::ZERO, misses: Misses::FromPosition };
+    let mut cursor = SetCursor::new(from);
+    cursor.update(partitions.iter().map(join).collect(), horizon);
+
+    let reads = StreamReads::new(context);
+    let open =
+        move |reads: &StreamReads| Waiter::Opening.run(|| cursor.open(&mut reads.entries(), horizon)).map(|()| cursor);
+    let mut cursor = reads.spawn(from, open).result().await?.map_err(|error| reads.failure(&error))?;
+
+    while let Some(loss) = cursor.take_loss() {
+        if let Some(number) = partitions.iter().position(|stream| stream.info.name == loss.stream) {
+            offsets[number] = loss.to.saturating_sub(1);
+        }
+    }
+    Ok(())
 }
 
 fn ends(partitions: &[Arc<Stream>]) -> Vec<StreamOffset> {

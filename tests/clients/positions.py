@@ -1,0 +1,96 @@
+"""Scenarios in which a reader's position meets trims, drops and new records."""
+
+from collections.abc import Callable
+from typing import Any
+
+from compaction import CUT_BYTES, LARGE
+from nodes import wait_for
+from scenarios import Case, raises, texts
+
+SCENARIOS: list[Callable[[Case], None]] = []
+scenario = SCENARIOS.append
+
+
+def trim(case: Case, before: int) -> None:
+    case.cluster.run("stream", "trim", f"{case.name}/1", f"--before={before}")
+
+
+def create_uneven(case: Case) -> Any:
+    """Creates a topic whose partition 1 is trimmed beyond the records of partition 0."""
+    client = case.client()
+    client.topic(case.name).create(partitions=2)
+    client.stream(case.name).append("first")
+    client.stream(case.name).append(LARGE)
+    client.stream(f"{case.name}/1").append(["gone", "last"])
+    trim(case, 1)
+    return client.topic(case.name)
+
+
+@scenario
+def a_resumed_read_fails_only_for_trims_since_its_start(case: Case) -> None:
+    create_uneven(case)
+    proxy, client = case.proxied()
+
+    def cut_reads() -> list[Any]:
+        proxy.cut_after = CUT_BYTES
+        faults = proxy.faults
+        reads = [client.topic(case.name).read(), client.prefix(case.name).read(start=-3)]
+        assert [next(read).text for read in reads] == ["first", "first"]
+        wait_for("the cuts", lambda: proxy.faults >= faults + len(reads))
+        return reads
+
+    reads = cut_reads()
+    proxy.cut_after = None
+    assert [texts(read) for read in reads] == [[LARGE, "last"]] * 2
+
+    reads = cut_reads()
+    trim(case, 2)
+    proxy.cut_after = None
+    for read in reads:
+        with raises("trimmed"):
+            next(read)
+
+
+@scenario
+def a_resumed_read_of_the_last_records_gets_no_newer_ones(case: Case) -> None:
+    stream = case.client().stream(case.name)
+    stream.append(["older", "first", LARGE])
+
+    proxy, client = case.proxied()
+    proxy.cut_after = CUT_BYTES
+    read = client.stream(case.name).read(start=-2)
+    assert next(read).text == "first"
+
+    stream.append("newer")
+    proxy.cut_after = None
+    assert texts(read) == [LARGE]
+
+
+@scenario
+def a_new_cursor_obeys_its_start_or_fails(case: Case) -> None:
+    topic = create_uneven(case)
+    second = list(topic.read())[1]
+
+    with raises("trimmed"):
+        next(topic.read(start=second.log_offset, cursor="before-the-trim"))
+    for source in (topic, case.client().stream(f"{case.name}/1")):
+        with raises("usage"):
+            next(source.read(start="@2199-01-01T00:00:00Z", cursor="future"))
+
+
+@scenario
+def a_reader_does_not_move_the_cursor_of_a_later_stream(case: Case) -> None:
+    client = case.client()
+    for kind in ("stream", "topic"):
+        name = f"{case.name}-{kind}"
+        source = getattr(client, kind)(name)
+        source.append("old")
+        read = source.read(cursor="reader")
+        assert next(read).text == "old"
+
+        case.cluster.run("stream", "drop", name)
+        source.append("new")
+        case.cluster.run("cursor", "set", "reader", "0", "--stream", name)
+        with raises("not_found"):
+            next(read)
+        assert texts(source.read(cursor="reader")) == ["new"]
