@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Record;
 use graven_net::server::{ErrorCode, Feed as _, FeedItem};
@@ -20,6 +19,7 @@ use graven_wal::RealDisk;
 use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
+use super::copies::Copier;
 use super::machine_context::MachineContext;
 use super::program::{block_on, panic_text};
 use super::saving::Saving;
@@ -64,6 +64,7 @@ struct MachineThread<'a, M: StateMachine> {
     /// The highest log index that the replica knows to be applied.
     reported: Index,
     queries: BTreeMap<LogOffset, Vec<Query<M>>>,
+    copier: Copier,
     out: Vec<M::Response>,
     /// How many more batches are followed by a check of [`StateMachine::applied`].
     checks_left: u32,
@@ -130,6 +131,7 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             next,
             reported: Index::ZERO,
             queries: BTreeMap::new(),
+            copier: Copier::default(),
             out: Vec::new(),
             checks_left: CHECKED_BATCHES,
             saving,
@@ -207,10 +209,8 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         for record in frame.records() {
             let (offset, record) = record.map_err(|cause| cause.to_string())?;
             if LogOffset(offset) >= self.next {
-                // The machine may keep these bytes. A slice of the frame would keep its whole
-                // segment on the disk.
-                let meta = Bytes::copy_from_slice(&record.meta());
-                let payload = Bytes::copy_from_slice(&record.payload());
+                let meta = self.copier.copy(&record.borrowed_meta());
+                let payload = self.copier.copy(&record.borrowed_payload());
                 batch.push(Record { offset, timestamp, meta, payload });
             }
         }

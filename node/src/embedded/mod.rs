@@ -9,6 +9,7 @@
 
 mod apply;
 mod batches;
+mod copies;
 mod counters;
 mod local_stream;
 mod machine_context;
