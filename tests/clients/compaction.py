@@ -59,7 +59,6 @@ def a_missed_tombstone_fails_a_running_read_and_a_strict_one(case: Case) -> None
     positions = [next(read).position for read in reads]
     wait_for("the cuts", lambda: proxy.faults >= len(reads))
 
-    case.cluster.run("cursor", "set", "table", "1", "--stream", case.name)
     delete_for_good(case, topic)
     proxy.cut_after = None
     for read in reads:
@@ -68,6 +67,7 @@ def a_missed_tombstone_fails_a_running_read_and_a_strict_one(case: Case) -> None
 
     with raises("conflict"):
         next(topic.read(after=positions[-1], strict=True))
+    case.cluster.run("cursor", "set", "table", "1", "--stream", case.name)
     with raises("conflict"):
         next(topic.read(cursor="table", strict=True))
     assert texts(topic.read(after=positions[-1])) == [LARGE, "Rome"]
