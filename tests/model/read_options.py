@@ -97,8 +97,8 @@ class History:
         self.create(TABLE, {"stream-compact": "true"})
         for _ in range(3):
             self.append(TABLE)
-        self.foreign = self.records[1:]
-        del self.records[1:]
+        self.foreign = self.of({"stream": TABLE})
+        self.records = self.of({"stream": PLAIN})
         self.drop(TABLE)
         self.create(TABLE, {"stream-compact": "true"})
 
