@@ -140,7 +140,8 @@ fn a_removed_node_says_why_it_has_no_leader() {
         return;
     }
     let dev = Dev::start(3, &[]);
-    dev.run(&["member", "remove", "n3"]).expect(0);
+    // On a busy host, the leader may not have heard both other voters yet.
+    wait_for("the removal", || (dev.run(&["member", "remove", "n3"]).code() == 0).then_some(()));
     for path in ["/readyz", "/v1/status"] {
         wait_for(path, || curl(&[&dev.url(3, path)]).body.contains("not a member").then_some(()));
     }
