@@ -254,8 +254,10 @@ class Model:
             self.log_removable = max(self.stored, default=0) + 1
         for stream in self.streams():
             stream.removable = max(stream.removable, self.expired(stream, now), surplus(stream))
-            if is_log_large and stream.topic.retention == Retention():
-                stream.removable = stream.end
+            if stream.topic.retention == Retention():
+                # The log may also have expired around the stream while that had a retention of its own.
+                passed = sum(record.serial < self.log_removable for record in stream.records)
+                stream.removable = max(stream.removable, stream.end if is_log_large else passed)
 
     def expired(self, stream: Stream, now: float) -> int:
         keep = stream.topic.retention.keep
