@@ -1,5 +1,5 @@
 //! The example `kv`. With `GRAVEN_LONG=1`, a member joins with a state of 2 GB, which needs about
-//! 15 GB in the temporary directory.
+//! 15 GB in the temporary directory. Use `--release` for that: the tests do not optimise the store.
 
 use std::time::Instant;
 
