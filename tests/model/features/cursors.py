@@ -2,7 +2,7 @@
 
 from model import ADMIN, CURSORS, Cursor, Stream
 from ports import Port, Reply
-from rules import Rule, equal, require
+from rules import Rule, equal, patiently, require
 from world import Expect, World, audit, request
 
 
@@ -70,6 +70,14 @@ def set_cursor(world: World) -> None:
         Expect(caller is ADMIN),
     ):
         cursor.move(offset)
+        await_set(world, stream, name)
+
+
+def await_set(world: World, stream: Stream, name: str) -> None:
+    """A queue that is set stays before its failed records until their dead letters are stored."""
+    for _ in patiently(Rule.CURSOR, f"the cursor {name} of {stream.name} to be where it was set"):
+        if offset_of(world, stream, name) == stream.cursors[name].offset:
+            break
 
 
 @request(1.5)

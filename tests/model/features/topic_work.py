@@ -1,6 +1,6 @@
 """Cursors and work queues of whole topics."""
 
-from features.cursors import offset_of
+from features.cursors import await_set, offset_of
 from features.work import LONG_LEASE, SHORT_LEASE, note_hold, note_lost_take, report
 from model import ADMIN, ATTEMPTS, CURSORS, Cursor, Topic
 from ports import Outcome, Port, Reply
@@ -62,6 +62,7 @@ def set_topic_cursor(world: World) -> None:
     if world.write(send, lambda: False, Expect(caller is ADMIN)):
         for stream in topic.partitions:
             stream.cursors.setdefault(name, Cursor(0)).move(stream.end)
+            await_set(world, stream, name)
             stream.awaited.discard(name)
 
 
