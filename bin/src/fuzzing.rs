@@ -26,14 +26,12 @@ pub fn manifest(bytes: &[u8]) {
 
 /// Gives `bytes` a valid length and checksum, and converts the result from a Kafka record batch to
 /// graven's records. Asserts that a Kafka fetch returns the same records.
-#[cfg(feature = "fuzzing")]
 pub fn kafka_batch(bytes: &[u8]) {
     graven_kafka::fuzz_batch(bytes);
 }
 
 /// Decodes `bytes` as a Kafka request header and as Kafka fields of every type. Asserts that the
 /// decoded values survive a round trip.
-#[cfg(feature = "fuzzing")]
 pub fn kafka_request(bytes: &[u8]) {
     graven_kafka::fuzz_request(bytes);
 }

@@ -31,7 +31,7 @@ pub use node::{ApplyError, Node, Offset, StateMachine, WriteSnapshot};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-#[cfg(any(feature = "fuzzing", all(test, feature = "node")))]
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(feature = "embed")]

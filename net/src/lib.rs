@@ -38,7 +38,7 @@ pub mod cluster_status;
 mod congestion;
 #[cfg(feature = "peer")]
 mod fair_schedule;
-#[cfg(feature = "fuzzing")]
+#[cfg(any(feature = "fuzzing", all(test, feature = "peer")))]
 pub mod fuzzing;
 #[cfg(feature = "peer")]
 mod handshake_threads;

@@ -3,11 +3,9 @@
 //! program. A change of the format needs a new version and a new file.
 
 use graven_frame::Chain;
-use graven_snapshot::{Checkpoint, fuzzing, load, name_of, note_released, released, save};
+use graven_snapshot::{Checkpoint, load, name_of, note_released, released, save};
 use graven_wal::LogBase;
 use graven_wal::sim::SimDisk;
-use proptest::prelude::*;
-use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 const CHECKPOINT: &[u8] = include_bytes!("golden/checkpoint-000000000000012c");
 const SNAPSHOT: &[u8] = include_bytes!("golden/snapshot-1122334455667788");
@@ -54,38 +52,47 @@ fn released_is_read_in_both_versions_and_written_in_the_second() {
     assert!(made == released_file(RELEASED[1]), "{:02x?}", &made[..64]);
 }
 
-/// Valid bytes with a few changes, or truncated.
-fn changed(valid: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
-    let len = valid.len();
-    (prop::collection::vec((0..len, any::<u8>()), 0..6), 0..=2 * len).prop_map(move |(edits, cut)| {
-        let mut bytes = valid.clone();
-        edits.into_iter().for_each(|(at, byte)| bytes[at] = byte);
-        bytes.truncate(cut);
-        bytes
-    })
-}
+#[cfg(feature = "fuzzing")]
+mod changed_files {
+    use graven_snapshot::fuzzing;
+    use proptest::prelude::*;
+    use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-/// An entry point, and valid bytes for it.
-type Target = (fn(&[u8]), Vec<u8>);
+    use super::*;
 
-/// Random inputs for the entry points of the fuzzer; a hundred times as many with `GRAVEN_LONG=1`.
-#[test]
-fn randomly_changed_files_do_no_harm() {
-    let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
-    let targets: [Target; 4] = [
-        (fuzzing::checkpoint, CHECKPOINT.to_vec()),
-        (fuzzing::snapshot, SNAPSHOT.to_vec()),
-        (fuzzing::released_file, RELEASED[0].to_vec()),
-        (fuzzing::released_file, released_file(RELEASED[1])),
-    ];
-    for (target, valid) in targets {
-        target(&valid);
-        let config = Config { cases, failure_persistence: None, ..Config::default() };
-        let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-        let run = runner.run(&changed(valid), |bytes| {
-            target(&bytes);
-            Ok(())
-        });
-        run.unwrap_or_else(|error| panic!("{error}"));
+    /// Valid bytes with a few changes, or truncated.
+    fn changed(valid: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
+        let len = valid.len();
+        (prop::collection::vec((0..len, any::<u8>()), 0..6), 0..=2 * len).prop_map(move |(edits, cut)| {
+            let mut bytes = valid.clone();
+            edits.into_iter().for_each(|(at, byte)| bytes[at] = byte);
+            bytes.truncate(cut);
+            bytes
+        })
+    }
+
+    /// An entry point, and valid bytes for it.
+    type Target = (fn(&[u8]), Vec<u8>);
+
+    /// Random inputs for the fuzzer's entry points; a hundred times as many with `GRAVEN_LONG=1`.
+    #[test]
+    fn randomly_changed_files_do_no_harm() {
+        let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
+        let targets: [Target; 4] = [
+            (fuzzing::checkpoint, CHECKPOINT.to_vec()),
+            (fuzzing::snapshot, SNAPSHOT.to_vec()),
+            (fuzzing::released_file, RELEASED[0].to_vec()),
+            (fuzzing::released_file, released_file(RELEASED[1])),
+        ];
+        for (target, valid) in targets {
+            target(&valid);
+            let config = Config { cases, failure_persistence: None, ..Config::default() };
+            let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+            let run = runner.run(&changed(valid), |bytes| {
+                target(&bytes);
+                Ok(())
+            });
+            run.unwrap_or_else(|error| panic!("{error}"));
+        }
     }
 }

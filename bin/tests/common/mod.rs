@@ -35,6 +35,10 @@ pub(crate) const SCRIPT_PATIENCE: Duration = Duration::from_secs(600);
 /// Timeout of clients. It covers several elections, which a busy machine may cause.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(60);
 
+/// An election timeout that outlasts the pauses of a busy machine. With the default, a request that
+/// a test sends only once can meet an election.
+pub(crate) const STEADY_LEADER: &str = "raft.election_ms=1000";
+
 /// Exit status and output of a command.
 #[derive(Debug)]
 pub(crate) struct Done {
@@ -231,15 +235,21 @@ pub(crate) struct Dev {
 }
 
 impl Dev {
-    /// Starts a new cluster and waits for its `ready` line.
+    /// Starts a new cluster and waits for its `ready` line. Several nodes get [`STEADY_LEADER`],
+    /// unless `settings` has an election timeout.
     pub(crate) fn start(nodes: u16, settings: &[&str]) -> Dev {
+        let mut settings = settings.to_vec();
+        if nodes > 1 && !settings.iter().any(|setting| setting.starts_with("raft.election_ms")) {
+            settings.push(STEADY_LEADER);
+        }
+
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = temp.path().join("cluster");
         let client = dir.join("client.toml");
         let mut dev = Dev { dir, client, base_port: 0, nodes, child: None, by_hand: Vec::new(), _temp: temp };
         wait_for("a cluster on free ports", || {
             dev.base_port = free_base_port(nodes);
-            dev.resume(settings)
+            dev.resume(&settings)
                 .err()
                 .filter(|line| !line.contains("is not free"))
                 .map_or_else(|| dev.child.is_some().then_some(()), |line| panic!("graven dev failed: {line}"))

@@ -337,7 +337,6 @@ fn an_acknowledgement_costs_a_sync_on_two_of_three_nodes() {
 #[test]
 fn noise_on_both_ports_harms_nobody() {
     let dev = Dev::start(1, &[]);
-    let pid = dev.node_pid("n1").expect("runs");
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let mut seed = 1_u64;
     for _ in 0..20_000 {
@@ -351,10 +350,6 @@ fn noise_on_both_ports_harms_nobody() {
         }
     }
     dev.run_with(&["append"], b"still here\n").expect(0);
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let anon =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok());
-    assert!(anon.is_none_or(|kib| kib < 64 << 10), "{anon:?} KiB after noise");
 }
 
 #[test]

@@ -12,7 +12,6 @@ use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 
 use crate::common::{Dev, PATIENCE, connect};
-use crate::repair::data;
 
 const TOPIC: &str = "orders";
 const PRODUCER: u64 = 7;
@@ -100,7 +99,7 @@ async fn batches_around_the_wrap_of_their_sequence_are_stored_once() {
     dev.run(&["stream", "create", TOPIC]).expect(0);
     let stream = connect(&dev.client).await.stream(TOPIC).info().await.expect("answered").expect("created").id;
     dev.stop();
-    forge_first_batch(&data(&dev, "n1"), stream, LAST_SEQUENCE - 4);
+    forge_first_batch(&dev.dir.join("n1/data"), stream, LAST_SEQUENCE - 4);
     dev.resume(&[]).expect("starts");
     let read = |dev: &Dev| dev.run(&["read", "--stream", TOPIC]).expect(0).text().replace('\n', " ");
     assert_eq!(read(&dev), "forged ");

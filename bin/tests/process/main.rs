@@ -1,64 +1,117 @@
 //! Tests that start the `graven` binary, one module per subject.
+//!
+//! The first group of modules covers the main job, and is fast enough without optimisation. The
+//! others need the feature `all-tests`, and `.ci/run` runs them with the profile `gate`.
+
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "the other tests use the rest of the fixtures"))]
 
 #[path = "../../../net/tests/common/attacker.rs"]
 mod attacker;
 #[path = "../common/mod.rs"]
 mod common;
 
-mod addresses;
-mod archive;
-mod audit;
-mod authority;
-mod backup;
 mod bare_cluster;
-mod bench;
-mod bucket;
-mod cli;
+mod bench_fsync;
 mod cluster;
-mod compaction;
-mod corruption;
-mod cursor;
 mod dev;
-mod disk;
-mod doctor;
-mod environment_faults;
-mod file_systems;
-mod full;
-mod guard;
-mod harness;
-mod history;
-mod hostile;
-mod http;
-mod identity;
+mod http_port;
 mod kafka;
-mod key;
-mod lag;
 mod library;
-mod local_bytes;
-mod lock;
 mod member;
-mod minio;
-mod names;
 mod operations_page;
-mod outside;
-mod packages;
+mod raw_client;
 mod readme;
-mod recover;
-mod repair;
-mod restore;
-mod retention;
 mod snapshot;
-mod snapshot_latency;
-mod space;
-mod stall;
 mod start;
 mod states;
+
+#[cfg(feature = "all-tests")]
+mod addresses;
+#[cfg(feature = "all-tests")]
+mod archive;
+#[cfg(feature = "all-tests")]
+mod audit;
+#[cfg(feature = "all-tests")]
+mod authority;
+#[cfg(feature = "all-tests")]
+mod backup;
+#[cfg(feature = "all-tests")]
+mod bench;
+#[cfg(feature = "all-tests")]
+mod bucket;
+#[cfg(feature = "all-tests")]
+mod cli;
+#[cfg(feature = "all-tests")]
+mod compaction;
+#[cfg(feature = "all-tests")]
+mod corruption;
+#[cfg(feature = "all-tests")]
+mod cursor;
+#[cfg(feature = "all-tests")]
+mod disk;
+#[cfg(feature = "all-tests")]
+mod doctor;
+#[cfg(feature = "all-tests")]
+mod environment_faults;
+#[cfg(feature = "all-tests")]
+mod file_systems;
+#[cfg(feature = "all-tests")]
+mod full;
+#[cfg(feature = "all-tests")]
+mod guard;
+#[cfg(feature = "all-tests")]
+mod harness;
+#[cfg(feature = "all-tests")]
+mod history;
+#[cfg(feature = "all-tests")]
+mod hostile;
+#[cfg(feature = "all-tests")]
+mod http;
+#[cfg(feature = "all-tests")]
+mod identity;
+#[cfg(feature = "all-tests")]
+mod key;
+#[cfg(feature = "all-tests")]
+mod lag;
+#[cfg(feature = "all-tests")]
+mod local_bytes;
+#[cfg(feature = "all-tests")]
+mod lock;
+#[cfg(feature = "all-tests")]
+mod minio;
+#[cfg(feature = "all-tests")]
+mod names;
+#[cfg(feature = "all-tests")]
+mod outside;
+#[cfg(feature = "all-tests")]
+mod packages;
+#[cfg(feature = "all-tests")]
+mod recover;
+#[cfg(feature = "all-tests")]
+mod repair;
+#[cfg(feature = "all-tests")]
+mod restore;
+#[cfg(feature = "all-tests")]
+mod retention;
+#[cfg(feature = "all-tests")]
+mod space;
+#[cfg(feature = "all-tests")]
+mod stall;
+#[cfg(feature = "all-tests")]
 mod stream;
+#[cfg(feature = "all-tests")]
 mod stream_retention;
+#[cfg(feature = "all-tests")]
 mod terminal;
+#[cfg(feature = "all-tests")]
 mod threads;
+#[cfg(feature = "all-tests")]
 mod trim;
+#[cfg(feature = "all-tests")]
 mod upgrade;
+#[cfg(feature = "all-tests")]
 mod wal;
+#[cfg(feature = "all-tests")]
 mod work;
+#[cfg(feature = "all-tests")]
 mod zones;

@@ -14,6 +14,7 @@ use graven_net::wire;
 use crate::attacker::{Attacker, crypto, exchange, host};
 use crate::common::{Dev, Done, run, wait_for};
 use crate::member::{is_whole, new_node, voters};
+use crate::raw_client::connect_raw;
 
 /// Number of records in the large log.
 const LINES: u64 = 200_000;
@@ -264,18 +265,6 @@ fn a_trimmed_log_keeps_its_checkpoints_and_snapshots_and_gives_them_to_new_nodes
     });
     assert_eq!(read.text(), text(5000));
     wait_for("the snapshot on the new node", || (snapshots(&dev.dir.join("n4")).len() == 1).then_some(()));
-}
-
-/// Connects to the leader without the client library, so that the test chooses every byte.
-pub(crate) async fn connect_raw(dev: &Dev, role: Role) -> quinn::Connection {
-    let leader = dev.leader();
-    let status = dev.status();
-    let node = status["nodes"].as_array().expect("nodes").iter().find(|node| node["name"] == leader.as_str());
-    let address = node.and_then(|node| node["address"].as_str()?.parse().ok()).expect("an address");
-    let authority = Authority::load(dev.dir.join("ca")).expect("the authority of the cluster");
-    let issued = authority.issue_client("by-hand", role).expect("a certificate");
-    let client = Attacker::new(host(1), crypto(ALPN, Some((&issued.certificate_pem, &issued.key_pem))));
-    client.client(address).await.expect("welcome")
 }
 
 async fn open_session(connection: &quinn::Connection) -> u64 {

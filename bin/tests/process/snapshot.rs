@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::attacker::put_with_wrong_digest;
 use crate::common::{self, Dev, PATIENCE, connect, until_taken, wait_for, wait_for_exit};
-use crate::recover::connect_raw;
+use crate::raw_client::connect_raw;
 
 fn sized(smoke: usize, long: usize) -> usize {
     if std::env::var_os("GRAVEN_LONG").is_some() { long } else { smoke }

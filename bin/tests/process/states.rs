@@ -12,12 +12,19 @@ use serde_json::json;
 
 use crate::common::{PATIENCE, connect, free_base_port, run};
 
+#[cfg(feature = "all-tests")]
 mod backup;
+#[cfg(feature = "all-tests")]
 mod calls;
+#[cfg(feature = "all-tests")]
 mod careless;
+#[cfg(feature = "all-tests")]
 mod copies;
+#[cfg(feature = "all-tests")]
 mod kv;
+#[cfg(feature = "all-tests")]
 mod seeded;
+#[cfg(feature = "all-tests")]
 mod stores;
 
 /// Counts and adds up all records, and counts those applied since the last start.

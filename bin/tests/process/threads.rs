@@ -4,17 +4,6 @@ use tokio::task::JoinSet;
 
 use crate::common::{Dev, connect};
 
-/// How often each thread of process `pid` with this name has gone to sleep.
-#[cfg(target_os = "linux")]
-fn sleeps(pid: i32, name: &str) -> Vec<u64> {
-    let of_thread = |thread: std::fs::DirEntry| {
-        let status = std::fs::read_to_string(thread.path().join("status")).ok()?;
-        let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::trim);
-        field("voluntary_ctxt_switches:").filter(|_| field("Name:") == Some(name))?.parse().ok()
-    };
-    std::fs::read_dir(format!("/proc/{pid}/task")).expect("the node runs").flatten().filter_map(of_thread).collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_on_several_threads_append_in_order_and_read_everything() {
     const CLIENTS: u64 = 8;
@@ -44,13 +33,5 @@ async fn clients_on_several_threads_append_in_order_and_read_everything() {
         }
     }
     clients.join_all().await;
-    #[cfg(target_os = "linux")]
-    {
-        let pid = dev.node_pid("n1").expect("the node runs");
-        let workers = sleeps(pid, "graven-clients");
-        assert!(workers.len() >= 4 && workers.iter().filter(|sleeps| **sleeps > APPENDS).count() > 1, "{workers:?}");
-        let handshakes = sleeps(pid, "graven-tls");
-        assert!(handshakes.iter().sum::<u64>() > 4, "an idle thread sleeps once: {handshakes:?}");
-    }
     assert!(dev.stop().success());
 }

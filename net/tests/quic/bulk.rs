@@ -13,7 +13,6 @@ use graven_net::bulk::{
     ALPN_BULK, BATCH_BYTES, BulkClient, BulkConfig, BulkError, BulkIdentity, BulkSource, CheckpointReader, FrameFilter,
     FrameRange, Refusal, STREAMS_MAX, SnapshotWanted,
 };
-use graven_net::fuzzing;
 use graven_net::peer::Roster;
 use graven_net::server::{
     AppendReply, Busy, Caller, ErrorCode, Failure, Feed, FeedItem, LeaderView, Opened, Request, Response, Server,
@@ -397,6 +396,7 @@ fn changed(bytes: &[u8]) -> Vec<Vec<u8>> {
     all.filter(|changed| changed != bytes).collect()
 }
 
+#[cfg(feature = "fuzzing")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_malformed_request_gets_a_complete_answer() {
     let house = House::new();
@@ -413,7 +413,7 @@ async fn every_malformed_request_gets_a_complete_answer() {
     };
     ask(&hello_bytes()).await;
     let mut refused = 0;
-    for request in fuzzing::seeds("bulk_request").into_iter().filter(|seed| seed[0] == 1) {
+    for request in graven_net::fuzzing::seeds("bulk_request").into_iter().filter(|seed| seed[0] == 1) {
         for request in changed(&request[1..]) {
             let answer = ask(&request).await;
             let (mut rest, mut last) = (&answer[..], 0);

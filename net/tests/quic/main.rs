@@ -1,6 +1,10 @@
 //! Tests of nodes and clients over real connections on loopback, with one module for each subject.
 
 #![allow(clippy::unwrap_used, reason = "a test whose scene cannot be set has failed")]
+#![cfg_attr(
+    not(feature = "fuzzing"),
+    allow(dead_code, reason = "the tests with its seeds use the rest of the fixtures")
+)]
 
 #[cfg(feature = "peer")]
 #[allow(dead_code, reason = "tests that start processes use the rest")]
@@ -27,9 +31,9 @@ mod dialling;
 mod duplicate_processes;
 #[cfg(feature = "peer")]
 mod exchange;
-#[cfg(feature = "peer")]
+#[cfg(feature = "fuzzing")]
 mod hostile;
-#[cfg(feature = "peer")]
+#[cfg(feature = "fuzzing")]
 mod hostile_peer;
 #[cfg(feature = "peer")]
 mod local;

@@ -298,5 +298,5 @@ fn timed_out() -> Failure {
     Failure::unknown(ErrorCode::Timeout, message)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "all-tests"))]
 mod tests;

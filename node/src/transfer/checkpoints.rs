@@ -259,7 +259,7 @@ pub(crate) async fn fetch_from(
     Ok(Checkpoint::decode(&bytes)?)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "all-tests"))]
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 

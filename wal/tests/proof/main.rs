@@ -6,6 +6,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+#[cfg(feature = "fuzzing")]
 mod arbitrary;
 mod change_identity;
 mod crashes;

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{Follower, Reply, curl, has_curl, wait_for_status};
-use crate::common::{Dev, client_command, finish, free_base_port, run, signal, wait_for};
+use crate::common::{Dev, STEADY_LEADER, client_command, finish, free_base_port, run, signal, wait_for};
 
 #[test]
 fn a_page_of_another_site_can_neither_read_nor_write() {
@@ -48,6 +48,7 @@ impl Secured {
         let nodes: Vec<String> = (0..3).map(|nth| format!("n{}=127.0.0.1:{}", nth + 1, base_port + 10 * nth)).collect();
         let mut args = vec!["init".to_owned(), "--dir".to_owned(), at.display().to_string()];
         nodes.into_iter().for_each(|node| args.extend(["--node".to_owned(), node]));
+        args.extend(["--set", STEADY_LEADER].map(str::to_owned));
         run(args).expect(0);
         let start = |nth: u16| {
             let config = at.join(format!("n{nth}/graven.toml"));

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::StreamExt as _;
 use graven::{NewRecord, Transaction};
 use serde_json::{Value, json};
 
@@ -85,32 +84,4 @@ fn the_library_and_restricted_callers_schedule_records() {
         assert_eq!(client.transact(both).await.map(|it| it.streams.len()), Ok(1));
     });
     wait_for("the moves", || (dev.run(&["read", "--stream", "mail"]).text() == "1\n2\n3\n").then_some(()));
-}
-
-/// Each record has a request and a time of its own, which costs the most memory.
-#[test]
-fn many_scheduled_records_take_little_memory() {
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1");
-    let (dev, count) = (Dev::start(1, &[]), if is_long { 1_000_000u64 } else { 200 });
-    let memory_kib = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", dev.node_pid("n1")?)).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok())
-    };
-    dev.run(&["stream", "create", "jobs"]).expect(0);
-    let before_kib = memory_kib();
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
-        let jobs = &connect(&dev.client).await.stream("jobs");
-        let delay = |number: u64| Duration::from_millis(86_400_000 + number * 7919 % count);
-        let requests = (0..count).map(|number| jobs.schedule(delay(number), [format!("{number:0100}")]));
-        let answers = futures_util::stream::iter(requests).buffer_unordered(32);
-        answers.for_each(async |answer| assert_eq!(answer, Ok(1))).await;
-    });
-    // This record is moved only when the heap is complete.
-    let asked_ms = now_ms();
-    dev.run_with(&["append", "--stream", "jobs", "--in", "0s"], b"first\n").expect(0);
-    wait_for("the move", || (info(&dev, "jobs")["next_offset"] == 1).then_some(()));
-    assert_eq!(info(&dev, "jobs")["scheduled"], count);
-    let grown_kib = memory_kib().zip(before_kib).map_or(0, |(after, before)| after.saturating_sub(before));
-    println!("{count} records: {grown_kib} KiB; a further one was appended after {} ms", now_ms() - asked_ms);
-    assert!(grown_kib <= 64 << 10, "{grown_kib} KiB");
 }

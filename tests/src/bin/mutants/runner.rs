@@ -120,8 +120,6 @@ impl<'a> Runner<'a> {
         };
         cargo.args(["--profile", "mutant", "--message-format", "json-render-diagnostics"]);
         cargo.current_dir(&tree).env("CARGO_TARGET_DIR", self.directory.join("target")).env("CARGO_INCREMENTAL", "1");
-        // The copy of the tree has no executable files.
-        cargo.env("RUSTC_WORKSPACE_WRAPPER", "");
         let built = File::create(log).and_then(|log| cargo.stderr(log).output());
         let built = built.map_err(|error| format!("cargo cannot be run: {error}"))?;
         if !built.status.success() {

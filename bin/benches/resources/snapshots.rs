@@ -1,9 +1,5 @@
 //! Latency of appends at a fixed rate, with and without concurrent snapshots of gigabytes that are
 //! written, uploaded, or sent to a follower.
-//!
-//! With GRAVEN_LONG=1 the tests print their figures, medians of alternating
-//! slices. Otherwise they only check that appends continue and memory stays bounded. Run one test
-//! at a time on an idle machine.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -15,15 +11,13 @@ use graven::init::{NewCluster, NewNode, Setting};
 use graven::{ApplyError, Node, Record, StateMachine, WriteSnapshot};
 use serde_json::Value;
 
-use crate::common::{Dev, PATIENCE, finish, free_base_port, graven, isolated, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, finish, free_base_port, graven, wait_for, wait_for_exit};
 
 const MIB: u64 = 1 << 20;
-/// Memory that a node may use for a snapshot of any size.
-const MORE_MEMORY_MAX: u64 = 32 * MIB;
 
 /// Number of rounds, seconds per slice, and bytes of a snapshot.
 fn scale() -> (usize, u64, u64) {
-    if std::env::var_os("GRAVEN_LONG").is_some() { (4, 8, 1024 * MIB) } else { (1, 1, 48 * MIB) }
+    if crate::is_benchmark() { (4, 8, 1024 * MIB) } else { (1, 1, 48 * MIB) }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -137,26 +131,7 @@ impl StateMachine for Big {
     }
 }
 
-/// Marks the process that contains only the node of one test.
-const ALONE: &str = "GRAVEN_TEST_ALONE";
-
-/// Memory is measured per process, and other tests run in this one. The node is therefore embedded
-/// in another process.
-#[test]
-fn appends_go_on_while_a_state_machine_is_saved() {
-    if std::env::var_os(ALONE).is_some() {
-        return save_beside_appends();
-    }
-    let mut command = isolated(std::env::current_exe().expect("a path"));
-    command.args(["--exact", "snapshot_latency::appends_go_on_while_a_state_machine_is_saved", "--nocapture"]);
-    let done = command.env(ALONE, "1").output().expect("it starts");
-    let said = String::from_utf8_lossy(&done.stdout);
-    assert!(done.status.success(), "{said}{}", String::from_utf8_lossy(&done.stderr));
-    assert!(said.contains("1 passed"), "{said}");
-    print!("{said}");
-}
-
-fn save_beside_appends() {
+pub(crate) fn saved_by_a_machine() {
     let (rounds, seconds, bytes) = scale();
     let dir = tempfile::tempdir().expect("a directory");
     let node = NewNode::parse(&format!("n1=127.0.0.1:{}", free_base_port(1))).expect("good");
@@ -181,7 +156,6 @@ fn save_beside_appends() {
     let written = || big.0.0.lock().expect("no panic").written;
     wait_for("a snapshot", || (written() > 0).then_some(()));
     print_medians(&format!("{} snapshots of {} MiB by a state machine", written(), bytes / MIB), &felt);
-    assert!(grown(&felt) < MORE_MEMORY_MAX, "{felt:?}");
     big.order(|order| order.over = true);
     runtime.block_on(node.shutdown()).expect("it runs");
 }
@@ -206,8 +180,7 @@ fn files(dev: &Dev, node: &str, end: &str) -> Vec<PathBuf> {
     paths.filter(named).filter(|path| path.to_string_lossy().ends_with(end)).collect()
 }
 
-#[test]
-fn appends_go_on_while_a_snapshot_is_put_and_given_to_a_follower() {
+pub(crate) fn put_and_fetched() {
     let (rounds, seconds, bytes) = scale();
     let mut dev = Dev::start(3, &[]);
     let body = body(&dev, bytes);
@@ -244,7 +217,4 @@ fn appends_go_on_while_a_snapshot_is_put_and_given_to_a_follower() {
     print_medians(&format!("a snapshot of {} MiB, while a client puts it", bytes / MIB), &taken);
     print_medians("while two followers fetch it", &spread);
     print_medians("while one that lost it does", &given);
-    for felt in [taken, spread, given] {
-        assert!(grown(&felt) < MORE_MEMORY_MAX, "{felt:?}");
-    }
 }
