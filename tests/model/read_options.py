@@ -257,6 +257,13 @@ class Read:
         self.missed = [record for record in self.written if record.is_trimmed and record.place(self.source) >= start]
 
     def draw_until(self) -> None:
+        # A read of no offsets misses nothing.
+        if self.start and self.random.random() < 0.2:
+            self.options["until"] = str(self.start)
+            self.records = []
+            self.missed = []
+            return
+
         later = [record for record in self.written if record.place(self.source) > self.start]
         if not later or self.random.random() < 0.3:
             self.options["until"] = "end"
