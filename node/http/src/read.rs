@@ -142,6 +142,12 @@ impl Range {
         }
     }
 
+    /// Whether the read asks for no record, and so misses none.
+    fn is_empty(&self) -> bool {
+        self.count == Some(0)
+            || matches!((self.from, self.until), (From::Offset(from), Some(Until::Offset(until))) if until <= from)
+    }
+
     /// Opens the read of `source`, which ends at `next`.
     async fn open(
         &self,
@@ -155,8 +161,8 @@ impl Range {
         let mut resume = self.resumed.is_some();
         // Streams may have been trimmed beyond the start that the node finds for a time or a count.
         resume |= self.skips_trimmed && self.source.selection().is_set() && self.from != From::Start;
-        let mut request =
-            SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: self.skips_trimmed, resume };
+        let skip_trimmed = self.skips_trimmed || self.is_empty();
+        let mut request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed, resume };
 
         // A live read is complete only at an answer without events, so it needs its end in advance.
         if let Some(ms) = limits.until_ms.filter(|_| self.is_live && self.is_until_past) {
@@ -258,7 +264,9 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         _ => None,
     };
     if range.is_strict
-        && !matches!(range.from, From::Start | From::Offset(0))
+        && range.from != From::Start
+        && from > 0
+        && !is_done
         && let Some(removed) = &removed
     {
         removed.check_resume()?;
