@@ -68,11 +68,43 @@ pub enum MoveCursor {
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
 }
 
+impl MoveCursor {
+    /// The cursor that the request creates or moves.
+    #[must_use]
+    pub fn cursor(&self) -> &CursorName {
+        let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = self;
+        cursor
+    }
+}
+
 impl Operation for MoveCursor {
     const NAME: &'static str = "cursors.move";
     const ROLE: Role = Role::Read;
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = (u64, bool);
+}
+
+/// A [`MoveCursor`] that fails with `not_found` unless the cursor's stream, or the topic of which
+/// that stream is a partition, has the id `stream_id`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct MoveCursorOf {
+    pub stream_id: u64,
+    pub request: MoveCursor,
+}
+
+impl Operation for MoveCursorOf {
+    const NAME: &'static str = "cursors.move_of";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, bool);
+}
+
+/// The failure for a reader whose stream or topic no longer has the id that it began with.
+#[must_use]
+pub fn dropped_during_read(stream: &str) -> crate::Failure {
+    let message = format!("the stream {stream:?} was dropped during the read, with its cursors");
+    crate::Failure::refused(crate::ErrorCode::NotFound, message)
 }
 
 /// An administrative change to a cursor. The reply is the cursor's offset.

@@ -234,21 +234,6 @@ impl AnyCursor {
             AnyCursor::Stream(cursor) => cursor.create(start_of(from)).await?,
         })
     }
-
-    /// Moves the cursor from `expected` to `offset`. Fails if another client has moved the cursor.
-    pub(crate) async fn commit(&self, expected: u64, offset: u64) -> CliResult {
-        let cursor = match self {
-            AnyCursor::Log(_, cursor) => cursor,
-            AnyCursor::Stream(cursor) => return Ok(cursor.advance_from(expected, offset).await?),
-        };
-        // Cursors of the whole log have no compare-and-set, so read first and then advance. A
-        // concurrent change between the two requests can go unnoticed.
-        let is_in_place = cursor.get().await?.is_some_and(|found| found == expected || found == offset);
-        if is_in_place && cursor.advance(offset).await? == offset {
-            return Ok(());
-        }
-        Err(Failure::new(ErrorCode::Conflict, format!("something else has moved the cursor {:?}", cursor.name())))
-    }
 }
 
 pub(crate) fn start_of(from: From) -> Start {

@@ -10,12 +10,12 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use graven_net::client::NamedStream;
+use graven_net::client::Cursor;
 use graven_net::lock::lock;
 use tokio::sync::oneshot;
 
 use super::error::{CliResult, ErrorCode, Failure};
-use crate::cursors::AnyCursor;
+use crate::read::pinned_cursor::PinnedCursor;
 use crate::read::topic_cursors::TopicCursors;
 
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
@@ -109,33 +109,29 @@ impl Delivered {
     }
 }
 
-/// The cursor of `read --cursor`, with the id that its stream had when the read began.
-pub(crate) struct ReadCursor {
-    pub(crate) cursor: Target,
-    /// The stream and its id; `None` for the whole log.
-    pub(crate) stream: Option<(NamedStream, u64)>,
-}
-
-pub(crate) enum Target {
-    One(AnyCursor),
+/// The cursor of `read --cursor`.
+pub(crate) enum ReadCursor {
+    Log(Cursor),
+    Stream(PinnedCursor),
     Topic(Arc<TopicCursors>),
 }
 
 impl ReadCursor {
-    /// Moves the cursor, unless its stream was dropped. Cursors are addressed by name, so without
-    /// this check the update could skip unread records of a new stream with the same name.
+    /// Moves the cursor from `expected` to `offset`. Fails if another client has moved the cursor.
     async fn commit(&self, expected: u64, offset: u64) -> CliResult {
-        if let Some((stream, id)) = &self.stream
-            && stream.info().await?.is_none_or(|info| info.id != *id)
-        {
-            let message = format!("the stream {:?} was dropped during the read, with its cursors", stream.name());
-            return Err(Failure::new(ErrorCode::NotFound, message));
-        }
+        let cursor = match self {
+            ReadCursor::Log(cursor) => cursor,
+            ReadCursor::Stream(cursor) => return cursor.advance(0, expected, offset).await,
+            ReadCursor::Topic(cursors) => return cursors.commit().await,
+        };
 
-        match &self.cursor {
-            Target::One(cursor) => cursor.commit(expected, offset).await,
-            Target::Topic(cursors) => cursors.commit().await,
+        // Cursors of the whole log have no compare-and-set, so read first and then advance. A
+        // concurrent change between the two requests can go unnoticed.
+        let is_in_place = cursor.get().await?.is_some_and(|found| found == expected || found == offset);
+        if is_in_place && cursor.advance(offset).await? == offset {
+            return Ok(());
         }
+        Err(Failure::new(ErrorCode::Conflict, format!("something else has moved the cursor {:?}", cursor.name())))
     }
 }
 
@@ -156,7 +152,7 @@ pub(crate) async fn keep_committed(
         let offset = unsure.unwrap_or_else(|| delivered.offset());
         // Update a topic's cursors one last time even if no further record was delivered, because
         // the cursors may have to move past trimmed records.
-        let is_due = offset > committed || is_last && matches!(cursor.cursor, Target::Topic(_));
+        let is_due = offset > committed || is_last && matches!(cursor, ReadCursor::Topic(_));
         let result = if is_due { cursor.commit(committed, offset).await } else { Ok(()) };
         match result {
             Ok(()) => {

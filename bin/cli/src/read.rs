@@ -4,6 +4,7 @@
 //! that time. Then one subscription delivers the records. The output buffer is flushed before each
 //! wait for more records.
 
+pub(crate) mod pinned_cursor;
 mod printer;
 mod source;
 pub(crate) mod topic_cursors;
@@ -25,12 +26,13 @@ use graven_protocol::archive::{Compacted, DescribeCompacted};
 use graven_protocol::topics::partition_name;
 use tokio::sync::oneshot;
 
+use self::pinned_cursor::PinnedCursor;
 use self::printer::Printer;
 use self::source::{Source, partition};
 use self::topic_cursors::TopicCursors;
 use super::Global;
 use super::context::{self, Signals};
-use super::delivered::{Delivered, ReadCursor, Target, keep_committed};
+use super::delivered::{Delivered, ReadCursor, keep_committed};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, ClosedWatch, Out, note};
 use crate::cursors::{AnyCursor, start_of};
@@ -199,20 +201,28 @@ async fn read(args: &Read, global: &Global) -> CliResult {
 async fn open_cursor(client: &Client, name: &str, args: &mut Read, printer: &mut Printer) -> CliResult<Committer> {
     let is_named = args.stream.is_some() || args.topic.is_some();
     let stream = if is_named { Source::confirmed(client, args).await?.stream } else { None };
+    let pinned = stream.map(|(stream, stream_id)| PinnedCursor {
+        client: client.clone(),
+        stream: stream.name().to_owned(),
+        stream_id,
+        name: name.to_owned(),
+    });
 
-    if let Some(topic) = &args.topic {
+    if let Some(topic) = &args.topic
+        && let Some(pinned) = pinned
+    {
         let (offsets, _) = client.topic_cursor(topic, name).create(start_of(args.from)).await?;
         let delivered = printer.out.track(0);
-        let cursors = Arc::new(TopicCursors::new(client, topic, name, offsets, Arc::clone(&delivered)));
+        let cursors = Arc::new(TopicCursors::new(pinned, offsets, Arc::clone(&delivered)));
         args.from = From::Start;
         printer.cursors = Some(Arc::clone(&cursors));
-        return Ok(Committer::start(ReadCursor { cursor: Target::Topic(cursors), stream }, 0, delivered));
+        return Ok(Committer::start(ReadCursor::Topic(cursors), 0, delivered));
     }
 
-    let cursor = AnyCursor::new(client, args.stream.as_deref(), name);
-    let (offset, _) = cursor.create(args.from).await?;
+    let (offset, _) = AnyCursor::new(client, args.stream.as_deref(), name).create(args.from).await?;
     args.from = From::Offset(offset);
-    Ok(Committer::start(ReadCursor { cursor: Target::One(cursor), stream }, offset, printer.out.track(offset)))
+    let cursor = pinned.map_or_else(|| ReadCursor::Log(client.cursor(name)), ReadCursor::Stream);
+    Ok(Committer::start(cursor, offset, printer.out.track(offset)))
 }
 
 /// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.

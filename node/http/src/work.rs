@@ -13,7 +13,8 @@ use graven_protocol::levels::STAMP_LEVEL;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
 use graven_protocol::work::{
-    CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Terms,
+    CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, MoveCursorOf, Report,
+    Terms,
 };
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
@@ -109,15 +110,12 @@ pub(crate) async fn cursor(
         }
         return Ok(response);
     }
-    if parts.method == Method::PUT
-        && let Some(id) = query.number("stream_id")?
-    {
-        target.stream_id(by, Some(id)).await?;
-    }
 
     let Target { cursor, extent } = target;
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
-    let expected = if parts.method == Method::PUT && !sets { query.number("expect")? } else { None };
+    let advances = parts.method == Method::PUT && !sets;
+    let expected = if advances { query.number("expect")? } else { None };
+    let stream_id = if advances { query.number("stream_id")? } else { None };
     query.finish()?;
 
     match parts.method {
@@ -143,7 +141,11 @@ pub(crate) async fn cursor(
                 }
                 start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
                 From::Offset(offset) => {
-                    by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected }).await?.0
+                    let request = MoveCursor::Advance { cursor: cursor.clone(), offset, expected };
+                    match stream_id {
+                        Some(stream_id) => by.run(&MoveCursorOf { stream_id, request }).await?.0,
+                        None => by.run(&request).await?.0,
+                    }
                 }
                 _ => return Err(HttpError::usage("the body must be an offset, unless the URL has &set=true")),
             };

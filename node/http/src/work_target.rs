@@ -1,6 +1,6 @@
 //! The cursor that a request names with `stream=`, or with `topic=` and `partition=`.
 
-use graven_net::server::{ErrorCode, Failure};
+use graven_net::server::Failure;
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, WorkTurn};
 use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
@@ -9,7 +9,7 @@ use graven_protocol::topic_work::{
     CountPartitions, CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, checked_partition,
 };
 use graven_protocol::topics::split_partition;
-use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms};
+use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms, dropped_during_read};
 use tokio::time::Instant;
 
 use super::errors::HttpError;
@@ -63,8 +63,7 @@ impl Target {
         let name = if let Extent::Partition(1..) = self.extent { split_partition(stream).0 } else { stream };
         let id = by.stream(name).await?.filter(|info| !info.is_dropped).map(|info| info.id);
         if expected.is_some() && id != expected {
-            let message = format!("the stream {name:?} was dropped during the read, with its cursors");
-            return Err(Failure::refused(ErrorCode::NotFound, message));
+            return Err(dropped_during_read(name));
         }
         Ok(id)
     }

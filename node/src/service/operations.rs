@@ -73,6 +73,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<work::FinishWork>(),
     entry::<work::ManageCursor>(),
     entry::<work::MoveCursor>(),
+    entry::<work::MoveCursorOf>(),
     entry::<work::TakeWork>(),
     entry::<zones::AssignZone>(),
 ];

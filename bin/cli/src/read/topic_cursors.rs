@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::StreamExt as _;
-use graven_net::client::{Client, Start};
 use graven_net::lock::lock;
 use graven_protocol::stream_sets::partition_of;
-use graven_protocol::topics::partition_name;
 
+use super::pinned_cursor::PinnedCursor;
 use crate::delivered::Delivered;
 use crate::error::CliResult;
 
@@ -25,9 +24,7 @@ const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct TopicCursors {
-    client: Client,
-    topic: String,
-    name: String,
+    cursor: PinnedCursor,
     delivered: Arc<Delivered>,
     state: Mutex<State>,
 }
@@ -59,17 +56,11 @@ struct Partition {
 }
 
 impl TopicCursors {
-    pub(super) fn new(
-        client: &Client,
-        topic: &str,
-        name: &str,
-        offsets: Vec<Option<u64>>,
-        delivered: Arc<Delivered>,
-    ) -> Self {
+    pub(super) fn new(cursor: PinnedCursor, offsets: Vec<Option<u64>>, delivered: Arc<Delivered>) -> Self {
         let partitions =
             (0..).zip(offsets).map(|(number, committed)| (number, Partition { committed, ..Partition::default() }));
         let state = Mutex::new(State { printed: VecDeque::new(), partitions: partitions.collect() });
-        TopicCursors { client: client.clone(), topic: topic.to_owned(), name: name.to_owned(), delivered, state }
+        TopicCursors { cursor, delivered, state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -87,7 +78,7 @@ impl TopicCursors {
     /// to `log_offset`. Advances take effect in the order of the calls.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
-        state.printed.push_back(Printed { log_offset, partition: partition_of(&self.topic, stream), offset });
+        state.printed.push_back(Printed { log_offset, partition: partition_of(&self.cursor.stream, stream), offset });
         if state.printed.len().is_multiple_of(PRINTED_BETWEEN_CHECKS) {
             state.deliver(self.delivered.offset());
         }
@@ -102,11 +93,10 @@ impl TopicCursors {
     }
 
     async fn commit_partition(&self, number: u32) -> CliResult {
-        let cursor = self.client.stream(&partition_name(&self.topic, number)).cursor(&self.name);
         let Partition { committed, unsure, delivered } = self.state().partitions[&number];
         let mut committed = match committed {
             Some(committed) => committed,
-            None => cursor.create(Start::Offset(0)).await?.0,
+            None => self.cursor.create(number).await?,
         };
 
         let note = |committed, unsure| {
@@ -118,7 +108,7 @@ impl TopicCursors {
         for target in unsure.into_iter().chain([delivered]) {
             if target > committed {
                 note(committed, Some(target));
-                cursor.advance_from(committed, target).await?;
+                self.cursor.advance(number, committed, target).await?;
                 committed = target;
             }
         }

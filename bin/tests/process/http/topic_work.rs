@@ -119,3 +119,28 @@ fn a_cursor_of_a_topic_is_one_thing_on_the_command_line_and_over_http() {
     curl(&[&url("cursors/mail", ""), "-X", "DELETE"]).expect(204);
     assert_eq!(cursor("list"), json!({"cursors": []}));
 }
+
+#[test]
+fn a_reader_of_a_dropped_topic_moves_no_cursor_of_its_successor() {
+    if !has_curl() {
+        return;
+    }
+    let dev = cluster();
+    let url = dev.url(1, "/v1/cursors/report?topic=shop.orders");
+    let create = || {
+        let head = curl(&["-X", "POST", &url]).expect(200).head;
+        head.lines().find_map(|line| line.strip_prefix("graven-stream-id: ")).expect("an id").to_owned()
+    };
+    let advance = |id: &str| curl(&["-X", "PUT", &format!("{url}&partition=1&stream_id={id}"), "-d", "1"]);
+    let old_id = create();
+
+    dev.run(&words("stream drop shop.orders")).expect(0);
+    dev.run(&words("stream create shop.orders --partitions 2")).expect(0);
+    dev.run_with(&words("append --stream shop.orders/1"), b"unread\n").expect(0);
+    let new_id = create();
+
+    advance(&old_id).expect(404);
+    assert_eq!(offsets(&curl(&[&url]).json()), json!([0, 0]));
+    advance(&new_id).expect(200);
+    assert_eq!(offsets(&curl(&[&url]).json()), json!([0, 1]));
+}

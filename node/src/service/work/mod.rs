@@ -17,8 +17,10 @@ use graven_net::task;
 use graven_net::tls::{Role, Scope};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::streams::StreamStart;
+use graven_protocol::topics::split_partition;
 use graven_protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Taken, Terms, WorkRecord,
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, MoveCursorOf, Report, Taken, Terms,
+    WorkRecord, dropped_during_read,
 };
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
@@ -128,30 +130,60 @@ impl Execute for MoveCursor {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
-        let stream = stream_of(&context.log, caller, cursor).await?;
-        let wanted = match self {
-            MoveCursor::Create { start, .. } => {
-                check_not_future(start)?;
-                CursorChange::Create(resolve(context, &cursor.stream, start).await?)
-            }
-            // Moving a cursor past records that workers have not finished discards that work. Only
-            // an admin may do so, and only without an `expected` offset. A reader such as
-            // `graven read --cursor` sets `expected`, so it never discards work.
-            MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance {
-                offset: StreamOffset(offset),
-                expected: expected.map(StreamOffset),
-                by_admin: caller.role == Role::Admin && expected.is_none(),
-            },
-        };
-
-        let applied = change(&context.log, caller, &stream, &cursor.name, wanted).await?;
-        if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset.0) {
-            let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
-            return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset.0).into());
-        }
-        Ok((applied.offset.0, applied.is_new))
+        let stream = stream_of(&context.log, caller, self.cursor()).await?;
+        move_cursor(context, caller, &stream, &self).await
     }
+}
+
+impl Execute for MoveCursorOf {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let MoveCursorOf { stream_id, request } = self;
+        check_cursor(caller, request.cursor())?;
+
+        let name = request.cursor().stream.clone();
+        let find = move |replica: &Replica| {
+            let live = |name: &str| replica.streams().named(name).filter(|stream| !stream.info.is_dropped);
+            let has_id = |name: &str| live(name).is_some_and(|stream| stream.info.id == stream_id);
+            let is_same = has_id(&name) || has_id(split_partition(&name).0);
+            live(&name).filter(|_| is_same).cloned().ok_or_else(|| dropped_during_read(&name))
+        };
+        let stream = look_linearizable(&context.log, find).await??;
+
+        // The command names the stream by its id, so the replica refuses it after a later drop.
+        move_cursor(context, caller, &stream, &request).await
+    }
+}
+
+async fn move_cursor(
+    context: &NodeContext,
+    caller: &Caller,
+    stream: &Stream,
+    request: &MoveCursor,
+) -> Result<(u64, bool), Refused> {
+    let cursor = request.cursor();
+    let wanted = match *request {
+        MoveCursor::Create { start, .. } => {
+            check_not_future(start)?;
+            CursorChange::Create(resolve(context, &cursor.stream, start).await?)
+        }
+        // Moving a cursor past records that workers have not finished discards that work. Only
+        // an admin may do so, and only without an `expected` offset. A reader such as
+        // `graven read --cursor` sets `expected`, so it never discards work.
+        MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance {
+            offset: StreamOffset(offset),
+            expected: expected.map(StreamOffset),
+            by_admin: caller.role == Role::Admin && expected.is_none(),
+        },
+    };
+
+    let applied = change(&context.log, caller, stream, &cursor.name, wanted).await?;
+    if matches!(*request, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset.0) {
+        let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
+        return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset.0).into());
+    }
+    Ok((applied.offset.0, applied.is_new))
 }
 
 impl Execute for ManageCursor {
