@@ -15,12 +15,19 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "model"))
 import crowds
 import findings
 import paused_disk
+import procedures
 import reserves
 import soak
 
 from nodes import Cluster, Skipped, shell
 
-SHORT = (reserves.connections, reserves.unread_responses, paused_disk.paused_leader, paused_disk.fenced_first_appends)
+SHORT = (
+    reserves.connections,
+    reserves.unread_responses,
+    paused_disk.paused_leader,
+    paused_disk.fenced_first_appends,
+    procedures.procedures,
+)
 LONG = (
     reserves.lagging_node,
     reserves.lock_waiters,
@@ -60,7 +67,7 @@ def run_in_namespaces(program: Path, name: str) -> bool:
         command = [*UNSHARE, sys.executable, "-Bu", str(Path(__file__).resolve()), str(program), name, "--inside"]
         has_passed = subprocess.run(command, cwd=home, stdin=subprocess.DEVNULL, check=False).returncode == 0
         if not has_passed:
-            for log in sorted(Path(home).glob("n?.log")):
+            for log in sorted(Path(home).glob("n*.log")):
                 print(f"--- {log.name}", *log.read_text().splitlines()[-10:], sep="\n")
 
     print(f"{name}: {'ok' if has_passed else 'FAILED'} after {time.monotonic() - began:.0f} s", flush=True)
