@@ -25,7 +25,7 @@ use tokio::sync::watch;
 pub use super::append_unit::{AppendResults, Appending};
 use super::ask;
 pub use super::budget::{Budget, BudgetCharge};
-pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label};
+pub use super::certificate::{is_refusal, keep_reloading, label as certificate_label, presented};
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;
 pub use super::context::peer_status::{CommitStall, Peers};

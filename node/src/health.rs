@@ -101,10 +101,12 @@ pub fn expires(file: &Path) -> Option<String> {
     reports.into_iter().map(|report| report.not_after).min().map(|at| at.to_string())
 }
 
-/// Like [`expires`], but considers only certificates whose renewal is overdue.
+/// Like [`expires`], but considers only certificates whose renewal is overdue, and which the
+/// authorities in `ca` need.
 #[must_use]
-pub fn expires_soon(file: &Path) -> Option<String> {
-    let reports = tls::check([file]).ok()?.into_iter();
+pub fn expires_soon(file: &Path, ca: &Path) -> Option<String> {
+    let inspected = tls::inspect([file, ca], tls::Leaves::Identities).ok()?.into_iter();
+    let reports = inspected.filter(|one| one.report.file == file && !one.is_surplus).map(|one| one.report);
     let dates = reports.map(|report| Dates { not_before: report.not_before, not_after: report.not_after });
     dates.filter(|dates| dates.is_ending(UnixTime::now())).map(|dates| dates.not_after).min().map(|at| at.to_string())
 }

@@ -8,7 +8,6 @@ use graven_http::HttpServer;
 use graven_kafka::KafkaServer;
 use graven_net::server::Server;
 use graven_net::task;
-use graven_net::tls::TlsError;
 use graven_node::StartError;
 use graven_node::certificate::{CertificateCheck, RELOAD_EVERY};
 use graven_node::config::NodeConfig;
@@ -120,9 +119,7 @@ fn retry_limit(cause: &StartError) -> Option<Duration> {
     match cause {
         // Retry for as long as the caller allows: the host's clock may not be set yet, or the
         // operator may be about to renew the certificate.
-        StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. } | TlsError::PortNotCurrent { .. }) => {
-            Some(Duration::MAX)
-        }
+        StartError::Tls(cause) if cause.is_not_current() => Some(Duration::MAX),
         // The directory is locked by a process that was killed but is still blocked in disk I/O.
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.

@@ -163,10 +163,8 @@ pub(super) async fn dial(
 /// signed certificate is `unauthenticated`, as if a node had refused the certificate.
 pub(super) fn tls_failure(cause: TlsError) -> Failure {
     let code = match cause {
-        TlsError::Expired { .. } | TlsError::NotYetValid { .. } | TlsError::NotSigned { .. } => {
-            ErrorCode::Unauthenticated
-        }
-        TlsError::Unusable { .. } => ErrorCode::Unauthenticated,
+        _ if cause.is_not_current() => ErrorCode::Unauthenticated,
+        TlsError::NotSigned { .. } | TlsError::Unusable { .. } => ErrorCode::Unauthenticated,
         TlsError::Config(_) => ErrorCode::Internal,
         _ => ErrorCode::Config,
     };

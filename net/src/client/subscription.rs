@@ -349,7 +349,8 @@ impl SubscriptionTask {
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
             // Drop this message for the user if too many earlier ones are unread. The channel's
             // last slot is kept for the warning of `maybe_move_end` that keys may be missing.
-            if out.notices.capacity() > 1 {
+            // The end of a connection that was renewed is no loss.
+            if out.notices.capacity() > 1 && !*link.is_replaced.borrow() {
                 let _ = out.notices.try_send(notice);
             }
         }

@@ -29,7 +29,7 @@ use super::probe;
 use super::tcp_connection::TcpConnection;
 use crate::backoff::Backoff;
 use crate::tcp_frames::{HANDSHAKE_QUEUED, read_greeting};
-use crate::tls::{ALPN_TCP, Verified, sentence, server_name};
+use crate::tls::{ALPN_TCP, sentence, server_name};
 use crate::{append_io, wire};
 
 /// How far a dial over TCP has come.
@@ -173,7 +173,7 @@ async fn greet(target: &Target, stage: &watch::Sender<Stage>) -> io::Result<Gree
 
     let mut stream = handshake.await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let not_after = Verified::of_chain(chain).map_err(io::Error::other)?.not_after.min(target.credentials.not_after());
+    let not_after = target.credentials.not_after_of(chain).min(target.credentials.not_after());
 
     stream.write_all(&wire::encode_prefixed::<MAX_REQUEST_BYTES>(&hello()).map_err(io::Error::other)?).await?;
     stream.flush().await?;

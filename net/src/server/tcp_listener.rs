@@ -157,7 +157,8 @@ async fn shake_hands<S>(
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
-        let trusted = context.tls.trust_chain(chain);
+        let address = stream.get_ref().0.peer_addr().map_err(|cause| cause.to_string())?;
+        let trusted = context.tls.trust_from(address.ip(), chain);
         Ok::<_, String>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
     };
 

@@ -69,6 +69,32 @@ pub(super) fn names_host(leaf: &CertificateDer<'_>, host: &str) -> bool {
     ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &host).is_ok())
 }
 
+/// Whether the key usage of an authority's certificate, if it has one, allows signing certificates.
+pub(super) fn may_sign(der: &[u8]) -> bool {
+    parse(der)
+        .is_ok_and(|parsed| parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())))
+}
+
+/// Checks that each of the authorities in `links` may sign certificates.
+pub(super) fn check_signers(links: &[CertificateDer<'_>]) -> Result<(), String> {
+    match links.iter().find(|link| !may_sign(link)) {
+        Some(link) => Err(format!("the authority {:?} lacks the key usage keyCertSign", subject(link))),
+        None => Ok(()),
+    }
+}
+
+/// The shortest beginning of `chain` that a handshake accepts under `authorities`, or else all of
+/// it. The rest, such as a cross-signed copy of the root, serves only those who trust another root,
+/// so its dates do not matter here.
+pub(super) fn needed<'a>(chain: &'a Chain, authorities: &Chain) -> &'a Chain {
+    let is_enough = |links: &&Chain| {
+        let last = &links[links.len() - 1];
+        authorities.iter().any(|authority| names_issuer(last, authority))
+            && verify(links, authorities, not_before(links)).is_ok()
+    };
+    (1..chain.len()).map(|len| &chain[..len]).find(is_enough).unwrap_or(chain)
+}
+
 /// The last second in which a verified chain is valid.
 ///
 /// Root certificates are ignored, because their dates are not verified. An intermediate that had

@@ -111,6 +111,8 @@ pub struct Inspected {
     pub subject: String,
     /// `authority`, `intermediate`, `node`, `client`, `port` or `unknown`.
     pub kind: &'static str,
+    /// Whether this intermediate follows a chain that the given authorities accept without it.
+    pub is_surplus: bool,
 }
 
 impl Inspected {
@@ -125,6 +127,7 @@ impl Inspected {
     pub fn flaw(&self, now: UnixTime) -> Option<String> {
         let report = &self.report;
         match (&report.identity, &report.chain) {
+            _ if self.is_surplus => None,
             (Err(why), _) if self.kind == "unknown" => Some(why.clone()),
             _ if report.expired => Some(format!("expired at {}", report.not_after)),
             _ if now < report.not_before => Some(format!("valid from {} on", report.not_before)),
@@ -162,6 +165,7 @@ pub fn inspect<P: AsRef<Path>>(
 
     let mut found = Vec::new();
     for (file, certificates) in &contents {
+        let needed = chain::needed(certificates, &authorities).len();
         for (position, der) in certificates.iter().enumerate() {
             let identity = Identity::of_certificate(der).map_err(|cause| cause.to_string());
             let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
@@ -180,7 +184,8 @@ pub fn inspect<P: AsRef<Path>>(
             let chain = verdict.filter(|verdict| verdict.is_err() || !authorities.is_empty());
             let report =
                 CertReport { file: file.clone(), identity, not_before, not_after, expired: now > not_after, chain };
-            found.push(Inspected { report, subject: chain::subject(der), kind });
+            let is_surplus = kind == "intermediate" && position >= needed;
+            found.push(Inspected { report, subject: chain::subject(der), kind, is_surplus });
         }
     }
     Ok(found)
@@ -189,7 +194,7 @@ pub fn inspect<P: AsRef<Path>>(
 /// Checks the chain in a node's or client's certificate file. Does not check the validity period of
 /// the leaf certificate.
 fn check_identity_chain(file: &Chain, identity: &Identity, authorities: &Chain, now: UnixTime) -> Result<(), String> {
-    let links = chain::in_order(file, authorities)?;
+    let links = chain::needed(chain::in_order(file, authorities)?, authorities);
     chain::check_holder(&links[0], identity)?;
     chain::check_dates(&links[1..], "intermediate", now)?;
     if authorities.is_empty() { Ok(()) } else { chain::verify_file(links, authorities, chain::not_before(links)) }
@@ -202,6 +207,7 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
     let (leaf, intermediates) = links.split_first().ok_or("there is no certificate")?;
     chain::check_dates(&links[..1], "certificate", now)?;
     chain::check_dates(intermediates, "intermediate", now)?;
+    chain::check_signers(intermediates)?;
 
     let parsed = chain::parse(leaf)?;
     if parsed.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {

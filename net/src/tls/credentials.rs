@@ -226,7 +226,14 @@ impl Credentials {
     /// The last second in which both these credentials and the other side's chain on `connection`
     /// are valid.
     pub(crate) fn not_after_with(&self, connection: &quinn::Connection) -> UnixTime {
-        Verified::of(connection).map_or(UnixTime(0), |other| other.not_after.min(self.not_after))
+        let chain = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+        chain.map_or(UnixTime(0), |chain| self.not_after_of(&chain).min(self.not_after))
+    }
+
+    /// The last second in which this side accepts a `chain` that a handshake has verified.
+    #[must_use]
+    pub fn not_after_of(&self, chain: &[CertificateDer<'static>]) -> UnixTime {
+        chain::not_after(chain::needed(chain, &self.authorities))
     }
 
     /// Whether the certificate is valid for `host`, a host name or an IP address. Only third-party
@@ -352,7 +359,8 @@ impl Credentials {
         let authorities = parse_authorities(&files.ca, ca)?;
         let in_file = parse_certificates(&files.certificate, certificate)?;
         let links = chain::in_order(&in_file, &authorities).map_err(unusable)?;
-        let (leaf, intermediates) = links.split_first().ok_or_else(|| TlsError::Empty { file: file() })?;
+        let needed = chain::needed(links, &authorities);
+        let (leaf, intermediates) = needed.split_first().ok_or_else(|| TlsError::Empty { file: file() })?;
         let identity = Identity::of_certificate(leaf).map_err(|cause| TlsError::Identity { file: file(), cause })?;
 
         let Dates { not_before, not_after } =
@@ -363,7 +371,8 @@ impl Credentials {
         if now > not_after {
             return Err(TlsError::Expired { file: file(), identity, not_after });
         }
-        chain::check_dates(intermediates, "intermediate", now).map_err(unusable)?;
+        chain::check_dates(intermediates, "intermediate", now)
+            .map_err(|why| TlsError::IntermediateNotCurrent { file: file(), why })?;
         chain::check_holder(leaf, &identity).map_err(unusable)?;
 
         let not_signed = |reason| TlsError::NotSigned { certificate: file(), ca: files.ca.clone(), reason };
@@ -372,7 +381,7 @@ impl Credentials {
 
         let key = Arc::new(key::pair(links, &files.certificate, &files.key, key)?);
         let roots = chain::store(&authorities);
-        Ok(Self { identity, not_after: chain::not_after(links), roots, authorities, anchor, key })
+        Ok(Self { identity, not_after: chain::not_after(needed), roots, authorities, anchor, key })
     }
 }
 
@@ -477,7 +486,7 @@ pub enum TlsError {
         /// The kind of holder, such as `node` or `client`.
         found: &'static str,
     },
-    #[error("{}: the certificate of {identity} expired at {not_after}; issue a new one with `graven certs {}`", file.display(), identity.kind())]
+    #[error("{}: the certificate of {identity} expired at {not_after}; issue a new one with `graven certs renew`", file.display())]
     Expired { file: PathBuf, identity: Identity, not_after: UnixTime },
     #[error("{} is valid from {not_before} on; set this host's clock, or issue a new one with `graven certs`", file.display())]
     NotYetValid { file: PathBuf, not_before: UnixTime },
@@ -501,12 +510,29 @@ pub enum TlsError {
         /// The holder of the rejected new certificate.
         theirs: Box<Identity>,
     },
-    /// A chain is incomplete, out of order or partly expired, or a certificate or key is not of the
-    /// required kind.
+    /// A chain is incomplete or out of order, or a certificate or key is not of the required
+    /// kind.
     #[error("{} cannot be used: {why}", file.display())]
     Unusable { file: PathBuf, why: String },
     #[error("TLS cannot be configured: {0}; please report this")]
     Config(#[source] rustls::Error),
+    /// An intermediate has expired, or is not valid yet.
+    #[error("{} cannot be used: {why}", file.display())]
+    IntermediateNotCurrent { file: PathBuf, why: String },
+}
+
+impl TlsError {
+    /// Whether a certificate is not valid at this time, which a renewal or the right time cures.
+    #[must_use]
+    pub fn is_not_current(&self) -> bool {
+        matches!(
+            self,
+            Self::Expired { .. }
+                | Self::NotYetValid { .. }
+                | Self::IntermediateNotCurrent { .. }
+                | Self::PortNotCurrent { .. }
+        )
+    }
 }
 
 /// Maximum size of a certificate or key file, enough for a chain of several certificates. The limit
@@ -520,7 +546,8 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
         fs::File::open(file)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    let bytes = read().map_err(|cause| TlsError::Read { file: file.to_owned(), cause })?;
+    let bytes =
+        read().map_err(|cause| TlsError::Read { file: file.to_owned(), cause: explain_missing(file, cause) })?;
 
     if bytes.len() > FILE_BYTES_MAX {
         return Err(TlsError::TooLarge { file: file.to_owned() });
@@ -532,6 +559,21 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
     // Strip a UTF-8 byte order mark. The PEM parser would not recognise a `-----BEGIN` line with
     // that mark in front.
     Ok(separate_sections(without_mark(&bytes)))
+}
+
+/// Names the request beside a missing certificate, if there is one.
+fn explain_missing(file: &Path, cause: io::Error) -> io::Error {
+    let request = file.with_extension("csr");
+    if cause.kind() != io::ErrorKind::NotFound || file.extension() != Some("crt".as_ref()) || !request.exists() {
+        return cause;
+    }
+    io::Error::new(
+        cause.kind(),
+        format!(
+            "it does not exist yet; have the authority sign {}, and save the chain under that name",
+            request.display()
+        ),
+    )
 }
 
 /// Whether `pem` holds a private key that needs a passphrase, in either of the two encrypted

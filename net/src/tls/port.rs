@@ -181,7 +181,7 @@ impl TlsIdentity {
         }
 
         let config = credentials.https_server_with(&presented)?;
-        let tls = PortTls { config, not_after: chain::not_after(&presented.cert) };
+        let tls = PortTls { config, not_after: credentials.not_after_of(&presented.cert) };
         *cached = Some(Cached { credentials, presented, tls: tls.clone() });
         Ok(tls)
     }
@@ -198,7 +198,7 @@ impl TlsIdentity {
         };
 
         let credentials = self.current();
-        add(Purpose::Node, &self.files().certificate, &credentials.key.cert);
+        add(Purpose::Node, &self.files().certificate, chain::needed(&credentials.key.cert, &credentials.authorities));
         for port in Port::ALL {
             if let Some(own) = self.port(port).own.get() {
                 add(Purpose::Port(port), &own.files.certificate, &self.presented(port, &credentials).cert);
@@ -225,6 +225,7 @@ impl TlsIdentity {
         let now = UnixTime::now();
         let ordered = chain::in_order(&in_file, &[]).map_err(unusable)?;
         chain::check_dates(&ordered[..1], "certificate", now)
+            .and_then(|()| chain::check_dates(&ordered[1..], "intermediate", now))
             .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
         let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 

@@ -42,6 +42,7 @@ impl OutsideRoot {
             return Err(unusable(format!("it holds {} certificates; {next}", roots.len())));
         }
         chain::check_dates(&roots, "authority", UnixTime::now()).map_err(unusable)?;
+        chain::check_signers(&roots).map_err(unusable)?;
 
         let pem = key::sections(&text).into_iter().find(|section| section.starts_with("-----BEGIN CERTIFICATE-----"));
         pem.map(|pem| OutsideRoot { pem }).ok_or_else(|| TlsError::Empty { file: file.to_owned() })

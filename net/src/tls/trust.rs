@@ -4,9 +4,9 @@
 //! certificate expires, or when its authority is removed from the `ca` file. During a CA rotation,
 //! operators also need to know who still uses the old authority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
@@ -34,8 +34,8 @@ pub struct Trusted {
     not_after: UnixTime,
     /// The fingerprint of the authority that vouched for the chain when the connection began.
     authority: Option<String>,
-    /// The name of the client that presented the certificate; `None` if a node presented it.
-    client: Option<String>,
+    /// The client that presented the certificate; `None` if a node presented it.
+    client: Option<ClientKey>,
 }
 
 /// Why a connection's certificate is no longer accepted.
@@ -58,10 +58,11 @@ pub(super) struct Users {
     lines: LogLimiter,
 }
 
-/// A client, and the fingerprint of the CA that vouches for its certificate.
+/// A client on one host, and the fingerprint of the CA that vouches for its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientKey {
     name: String,
+    host: IpAddr,
     authority: Option<String>,
 }
 
@@ -69,12 +70,23 @@ struct ClientKey {
 struct Usage {
     connections: usize,
     last_used: UnixTime,
+    /// The other CAs that the client had used before it used this one. If it goes back to one of
+    /// them, several programs share its name and its address.
+    used_after: BTreeSet<Option<String>>,
+}
+
+impl Usage {
+    /// Whether a connection under `newer` shows that the client has left this entry's CA.
+    fn is_replaced_by(&self, newer: &ClientKey) -> bool {
+        self.connections == 0 && !self.used_after.contains(&newer.authority)
+    }
 }
 
 impl Users {
     fn on_connect(&mut self, key: ClientKey) {
         let now = UnixTime::now();
-        let unused = self.of_client(&key.name).filter(|(_, usage)| usage.connections == 0);
+        let earlier = Vec::from_iter(self.under_other_authorities(&key).map(|(other, _)| other.authority.clone()));
+        let unused = self.under_other_authorities(&key).filter(|(_, usage)| usage.is_replaced_by(&key));
         let outdated: Vec<_> = unused.map(|(key, _)| key.clone()).collect();
         for key in &outdated {
             self.clients.remove(key);
@@ -83,7 +95,9 @@ impl Users {
             self.clients.retain(|_, usage| usage.connections > 0);
         }
 
-        let usage = self.clients.entry(key).or_insert(Usage { connections: 0, last_used: now });
+        let usage =
+            self.clients.entry(key).or_insert(Usage { connections: 0, last_used: now, used_after: BTreeSet::new() });
+        usage.used_after.extend(earlier);
         usage.connections += 1;
         usage.last_used = now;
     }
@@ -94,15 +108,19 @@ impl Users {
         usage.last_used = UnixTime::now();
 
         // A client that has switched to another CA is no longer listed under its previous CA.
-        if usage.connections == 0 && self.of_client(&key.name).any(|(_, other)| other.connections > 0) {
+        let usage = &self.clients[key];
+        if self.under_other_authorities(key).any(|(newer, other)| other.connections > 0 && usage.is_replaced_by(newer))
+        {
             self.clients.remove(key);
         }
     }
 
-    /// The entries of the client `name`, one for each CA.
-    fn of_client(&self, name: &str) -> impl Iterator<Item = (&ClientKey, &Usage)> {
-        let first = ClientKey { name: name.to_owned(), authority: None };
-        self.clients.range(first..).take_while(move |(key, _)| key.name == name)
+    /// The entries of the same client on the same host, for other CAs.
+    fn under_other_authorities(&self, key: &ClientKey) -> impl Iterator<Item = (&ClientKey, &Usage)> {
+        let entries = self.clients.range(ClientKey { authority: None, ..key.clone() }..);
+        entries
+            .take_while(move |(other, _)| other.name == key.name && other.host == key.host)
+            .filter(move |(other, _)| *other != key)
     }
 }
 
@@ -117,18 +135,26 @@ impl TlsIdentity {
     /// Like [`TlsIdentity::trust`], for a certificate with the intermediates that came with it.
     #[must_use]
     pub fn trust_chain(&self, chain: &[CertificateDer<'static>]) -> Trusted {
+        self.trust_from(Ipv4Addr::UNSPECIFIED.into(), chain)
+    }
+
+    /// Like [`TlsIdentity::trust_chain`]. `host` tells clients of one name apart.
+    #[must_use]
+    pub fn trust_from(&self, host: IpAddr, chain: &[CertificateDer<'static>]) -> Trusted {
         // The CA file may have been reloaded since the handshake, so the authority is looked up
         // again, after subscribing to later changes.
         let changes = self.watch();
-        let not_after = chain::not_after(chain);
+        let not_after = self.current().not_after_of(chain);
         let authority = self.current().authority_of(chain, not_after);
 
         let client = match chain.first().map(Identity::of_certificate) {
-            Some(Ok(Identity::Client(client))) => Some(client.name),
+            Some(Ok(Identity::Client(client))) => {
+                Some(ClientKey { name: client.name, host: host.to_canonical(), authority: authority.clone() })
+            }
             _ => None,
         };
-        if let Some(name) = &client {
-            lock(self.users()).on_connect(ClientKey { name: name.clone(), authority: authority.clone() });
+        if let Some(key) = &client {
+            lock(self.users()).on_connect(key.clone());
         }
         Trusted { tls: self.clone(), changes, chain: chain.to_vec(), not_after, authority, client }
     }
@@ -137,7 +163,7 @@ impl TlsIdentity {
     /// certificate.
     pub(crate) fn trust_peer(&self, connection: &quinn::Connection) -> Option<Trusted> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-        Some(self.trust_chain(&chain))
+        Some(self.trust_from(connection.remote_address().ip(), &chain))
     }
 
     /// Records that a caller at `address` aborted a handshake. This matters only during a CA
@@ -199,10 +225,10 @@ impl TlsIdentity {
         let clients =
             clients.iter().filter(|(key, _)| key.authority.as_ref() == Some(&first)).filter_map(|(key, usage)| {
                 if usage.connections > 0 {
-                    return Some(format!("{} (connected)", key.name));
+                    return Some(format!("{} (connected) from {}", key.name, key.host));
                 }
                 let is_recent = now.0 - usage.last_used.0 < USE_SECONDS;
-                is_recent.then(|| format!("{} (last at {})", key.name, usage.last_used))
+                is_recent.then(|| format!("{} (last at {}) from {}", key.name, usage.last_used, key.host))
             });
         let refusals = refusals.iter().filter(|(_, last)| now.0 - last.0 < REFUSAL_SECONDS);
         clients.chain(refusals.map(|(at, last)| format!("{at} (refused this node's certificate at {last})"))).collect()
@@ -230,6 +256,12 @@ impl Credentials {
 }
 
 impl Trusted {
+    /// The last second in which the certificate is accepted.
+    #[must_use]
+    pub fn not_after(&self) -> UnixTime {
+        self.not_after
+    }
+
     /// The certificate in DER.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {
@@ -275,8 +307,8 @@ impl fmt::Debug for Trusted {
 
 impl Drop for Trusted {
     fn drop(&mut self) {
-        let Some(name) = self.client.take() else { return };
-        lock(self.tls.users()).on_disconnect(&ClientKey { name, authority: self.authority.take() });
+        let Some(key) = &self.client else { return };
+        lock(self.tls.users()).on_disconnect(key);
     }
 }
 
@@ -287,5 +319,32 @@ impl fmt::Display for Lapse {
             Lapse::Expired(at) => write!(f, "expired at {at}"),
             Lapse::Distrusted => f.write_str("is from an authority that is no longer trusted"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the old CA is listed after one short connection for each host and CA.
+    fn lists_old(connections: &[(u8, &str)]) -> bool {
+        let mut users = Users::default();
+        for &(host, authority) in connections {
+            let key = ClientKey {
+                name: "job".to_owned(),
+                host: [10, 0, 0, host].into(),
+                authority: Some(authority.to_owned()),
+            };
+            users.on_connect(key.clone());
+            users.on_disconnect(&key);
+        }
+        users.clients.keys().any(|key| key.authority.as_deref() == Some("old"))
+    }
+
+    #[test]
+    fn a_client_is_listed_until_it_has_left_the_old_authority_everywhere() {
+        assert!(!lists_old(&[(1, "old"), (1, "new")]));
+        assert!(lists_old(&[(1, "old"), (2, "new")]));
+        assert!(lists_old(&[(1, "new"), (1, "old"), (1, "new")]), "two programs behind one address");
     }
 }

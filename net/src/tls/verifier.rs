@@ -91,6 +91,7 @@ pub(super) fn unsupported(error: &Error) -> Option<&'static str> {
         // rustls has no variants for these webpki errors, so they are matched by their text.
         CertificateError::Other(OtherError(cause)) => match cause.to_string().as_str() {
             "UnsupportedCriticalExtension" => Some("the chain has a critical extension that graven does not support"),
+            "EndEntityUsedAsCa" => Some("its issuer is no authority (CA:TRUE)"),
             "NameConstraintViolation" => Some("the name constraints of an authority exclude one of its names"),
             "PathLenConstraintViolated" => Some("the chain has more intermediates than one of them allows"),
             _ => None,
@@ -171,7 +172,7 @@ impl ClientCertVerifier for Clients {
     ) -> Result<ClientCertVerified, Error> {
         let verified = self
             .inner
-            .verify_client_cert(end_entity, intermediates, now)
+            .verify_client_cert(end_entity, &signers(intermediates), now)
             .map_err(|cause| explain(cause, end_entity, intermediates, self.cluster))?;
         check_identity(end_entity, self.cluster)?;
         Ok(verified)
@@ -235,10 +236,11 @@ impl ServerCertVerifier for Servers {
     ) -> Result<ServerCertVerified, Error> {
         let verified = self
             .inner
-            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+            .verify_server_cert(end_entity, &signers(intermediates), server_name, ocsp_response, now)
             .map_err(|cause| {
                 self.note_other_node(&cause, end_entity);
                 self.unknown_authority(&cause, end_entity)
+                    .filter(|_| chain::check_signers(intermediates).is_ok())
                     .unwrap_or_else(|| explain(cause, end_entity, intermediates, self.cluster))
             })?;
 
@@ -254,6 +256,11 @@ impl ServerCertVerifier for Servers {
     }
 
     signature_checks_of_inner!();
+}
+
+/// The intermediates that may sign certificates. Unlike OpenSSL, rustls ignores their key usage.
+fn signers<'a>(intermediates: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
+    intermediates.iter().filter(|der| chain::may_sign(der)).cloned().collect()
 }
 
 /// Checks that a certificate belongs to `cluster`, and returns its holder. A valid signature is not
@@ -294,8 +301,7 @@ fn explain(cause: Error, der: &CertificateDer<'_>, intermediates: &[CertificateD
         }
         (CertificateError::Expired | CertificateError::ExpiredContext { .. }, Some(Dates { not_after, .. })) => {
             refused(format!(
-                "certificate of {identity} expired at {not_after}; issue a new one with `graven certs {}`",
-                identity.kind()
+                "certificate of {identity} expired at {not_after}; issue a new one with `graven certs renew`"
             ))
         }
         (
@@ -306,6 +312,9 @@ fn explain(cause: Error, der: &CertificateDer<'_>, intermediates: &[CertificateD
         )),
         _ if identity.cluster() != cluster => refused(of_another(&identity, cluster)),
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => {
+            if let Err(why) = chain::check_signers(intermediates) {
+                return refused(format!("certificate of {identity} is refused: {why}"));
+            }
             let issuer = chain::issuer(intermediates.last().unwrap_or(der)).unwrap_or_default();
             refused(format!(
                 "certificate of {identity} was not signed by this cluster's authority, or an intermediate is missing; \
@@ -319,8 +328,8 @@ fn explain(cause: Error, der: &CertificateDer<'_>, intermediates: &[CertificateD
         (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, _) => {
             refused(of_unexpected(&identity))
         }
-        (other, _) => {
-            let why = unsupported(&cause).map_or_else(|| other.to_string(), str::to_owned);
+        _ => {
+            let why = unsupported(&cause).map_or_else(|| reason(&cause), str::to_owned);
             refused(format!("certificate of {identity} is refused: {why}"))
         }
     }

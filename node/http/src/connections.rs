@@ -170,13 +170,18 @@ async fn serve(
     peer.certificate = chain.as_ref().and_then(|chain| Verified::of_chain(chain).ok());
     let leaf = chain.as_ref().and_then(|chain| chain.first()).map(|leaf| &leaf[..]);
     peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf, origin.address.into()));
-    let drain = presented.drain(peer.certificate.as_ref().map(|certificate| certificate.not_after));
+    let drain = presented.drain(chain.as_ref().map(|chain| tls.current().not_after_of(chain)));
+    let host = peer.origin.map(|origin| origin.address.0);
 
     // Wait for the node to start, and use the node's TLS identity. That identity picks up renewed
     // certificates, unlike the identity that the HTTP port loaded at its own start.
     let lapse = async {
         let tls = port.node.wait().await.tls();
-        lapsed(chain.map(|chain| tls.trust_chain(&chain)).as_ref()).await
+        let trusted = chain.map(|chain| match host {
+            Some(host) => tls.trust_from(host, &chain),
+            None => tls.trust_chain(&chain),
+        });
+        lapsed(trusted.as_ref()).await
     };
     tokio::select! {
         () = serve_http(Arc::clone(&port), stream, peer, drain, stop) => {}

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use graven_net::tls::UnixTime;
-use graven_node::handle::NodeHandle;
+use graven_node::handle::{NodeHandle, certificate_label, presented};
 use graven_protocol::NodeState;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -91,11 +91,11 @@ async fn checks(node: &NodeHandle) -> Vec<Check> {
         None => Ok(()),
     };
 
-    let ends = node.tls().current().not_after();
-    let certificate = if ends > UnixTime::now() {
-        Ok(())
-    } else {
-        Err(format!("it expired at {ends}; make a new one with `graven certs node`"))
+    let certificate = match presented(node.tls()).find(|presented| presented.dates.not_after <= UnixTime::now()) {
+        Some(ended) => {
+            Err(format!("it expired at {} ({}); renew it", ended.dates.not_after, certificate_label(&ended)))
+        }
+        None => Ok(()),
     };
 
     let mut checks =

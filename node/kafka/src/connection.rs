@@ -133,7 +133,7 @@ async fn serve(
     stream.set_nodelay(true)?;
     let greet = async {
         let Secured { mut link, certificate, presented } = secure(port, stream, address).await?;
-        let caller_not_after = certificate.as_ref().map(|(verified, _)| verified.not_after);
+        let caller_not_after = certificate.as_ref().map(|(_, trusted)| trusted.not_after());
 
         // If this node lags or has no leader, reset a connection that begins with `ApiVersions`.
         // Most clients begin so, and then try another node. Other connections are served: kafkajs
@@ -217,7 +217,7 @@ async fn secure<'a>(port: &KafkaPort, stream: &'a mut TcpStream, address: Socket
     let stream = TlsAcceptor::from(presented.config.clone()).accept(stream).await.inspect_err(report_failure)?;
 
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let certificate = Verified::of_chain(chain).ok().map(|verified| (verified, tls.trust_chain(chain)));
+    let certificate = Verified::of_chain(chain).ok().map(|verified| (verified, tls.trust_from(address.ip(), chain)));
     let link = Link { socket: Box::new(stream), buffer: BytesMut::new() };
     Ok(Secured { link, certificate, presented: Some(presented) })
 }

@@ -38,8 +38,8 @@ pub(super) fn cluster(global: &Global) -> CliResult<Facts> {
 
 async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<ClusterFacts> {
     let credentials = Credentials {
-        certificate_expires: health::expires_soon(&config.certificate),
-        ca_expires: health::expires_soon(&config.ca),
+        certificate_expires: health::expires_soon(&config.certificate, &config.ca),
+        ca_expires: health::expires_soon(&config.ca, &config.ca),
         readable_keys: health::readable_keys([config.key.as_path()]),
     };
 
@@ -152,8 +152,8 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
         place: health::place(&config),
         syncs,
         credentials: Credentials {
-            certificate_expires: health::expires_soon(&config.tls.certificate),
-            ca_expires: health::expires_soon(&config.tls.ca),
+            certificate_expires: health::expires_soon(&config.tls.certificate, &config.tls.ca),
+            ca_expires: health::expires_soon(&config.tls.ca, &config.tls.ca),
             // Leave this list empty, because `health::place` already checks the permissions of the
             // node's private key.
             readable_keys: Vec::new(),

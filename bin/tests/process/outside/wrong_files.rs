@@ -23,6 +23,7 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
     company.issue("good", ISSUING, P256, &extensions(&names, BOTH), CURRENT);
     company.issue("rsa", ISSUING, RSA, &extensions(&names, BOTH), CURRENT);
     company.reissue("expired", ISSUING, POLICY, AUTHORITY, EXPIRED);
+    company.reissue("no-signer", ISSUING, POLICY, &AUTHORITY.replace("keyCertSign", "cRLSign"), CURRENT);
     let variants = [
         ("no-uri", extensions("DNS:n1.node.graven.internal", BOTH)),
         ("no-name", extensions(&names.replace("DNS:n1.", "DNS:other."), BOTH)),
@@ -52,6 +53,7 @@ fn wrong_files(site: &Site) -> Vec<Wrong> {
         chain(&["good", POLICY, ISSUING], "the intermediates are in the wrong order"),
         chain(&[ISSUING, "good", POLICY], "the certificates are in the wrong order"),
         chain(&["good", "expired", POLICY], "the intermediate \"CN=issuing\" expired"),
+        chain(&["good", "no-signer", POLICY], "lacks the key usage keyCertSign"),
         chain(&["no-uri", ISSUING, POLICY], "no graven:// name"),
         chain(&["no-name", ISSUING, POLICY], "lacks the DNS name n1.node.graven.internal"),
         chain(&["no-client", ISSUING, POLICY], "clientAuth"),
@@ -82,8 +84,11 @@ fn each_wrong_file_is_named_and_the_old_pair_stays_in_use() {
     for wrong in &cases {
         install(wrong);
         let checked = run(["certs", "check", text(&ca), text(&certificate)]).expect(5).stderr;
-        let started = run(["start", "--config", text(&config)]).expect(2).stderr;
-        assert!(is_named(&checked, wrong) && is_named(&started, wrong), "{}: {checked}{started}", wrong.says);
+        assert!(is_named(&checked, wrong), "{}: {checked}", wrong.says);
+        if !wrong.says.ends_with("expired") {
+            let started = run(["start", "--config", text(&config)]).expect(2).stderr;
+            assert!(is_named(&started, wrong), "{}: {started}", wrong.says);
+        }
     }
 
     // Only the data directory shows that a certificate is for another cluster.
@@ -165,4 +170,40 @@ fn warnings_follow_the_lifetime_of_each_link() {
         super::curl(&site.company.root(), &["-H", &authorization, &format!("https://{}/metrics", site.address(1, 2))]);
     let metrics = metrics.expect(0).text();
     assert!(metrics.contains("graven_chain_lifetime_seconds{certificate=\"node intermediate 1\"} 9000"), "{metrics}");
+}
+
+#[test]
+fn a_start_waits_for_the_renewal_of_an_intermediate() {
+    let Some(mut site) = Site::made(1, &[]) else { return };
+    let certificate = site.bare.path(1, "node.crt");
+    let log = site.bare.dir.join("n1.log");
+    let renewed = read(&certificate);
+    site.company.reissue(ISSUING, ISSUING, POLICY, AUTHORITY, EXPIRED);
+    site.company.certify(&site.bare.path(1, "node.csr"), CURRENT);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_for("the node's complaint", || fs::read_to_string(&log).ok().filter(|said| said.contains("expired")));
+            write(&certificate, &renewed);
+        });
+        site.bare.start(1, &[]);
+    });
+}
+
+#[test]
+fn an_expired_cross_signed_copy_of_the_root_stops_nothing() {
+    let Some(mut site) = Site::made(1, &[]) else { return };
+    let company = &site.company;
+    company.issue("older", "root", P256, AUTHORITY, CURRENT);
+    company.openssl("req -new -key root.key -subj /CN=root -out root.csr");
+    company.reissue("cross", "root", "older", AUTHORITY, EXPIRED);
+    for file in [site.bare.path(1, "node.crt"), site.bare.dir.join("client.crt")] {
+        write(&file, &(read(&file) + &company.chain(&["cross"])));
+        run(["certs", "check", text(&company.root()), text(&file)]).expect(0);
+    }
+
+    site.bare.start(1, &[]);
+    site.bare.run(&["append"], b"accepted\n").expect(0);
+    let findings = site.bare.run(&["doctor"], b"").text();
+    assert!(!findings.contains("expired"), "{findings}");
 }
