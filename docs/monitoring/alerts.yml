@@ -160,7 +160,7 @@ groups:
           summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: >-
             Its renewal is overdue. The label `certificate` says which one it is.
-            Get a new one from its authority, or with `graven certs node`, and copy it to its host; no restart is needed: docs/install/certificates.md.
+            Get a new one from its authority, or with `graven certs renew`, and copy it to its host; no restart is needed: docs/install/certificates.md.
 
       # The last tenth, at most 3 days.
       - alert: GravenCertificateEnds
@@ -174,7 +174,7 @@ groups:
           summary: "A certificate of {{ $labels.instance }} is about to end"
           description: >-
             When it has ended, the other nodes, clients or Prometheus refuse {{ $labels.instance }}.
-            Get a new one now, from its authority or with `graven certs node`, and copy it to its host; no restart is needed: docs/install/certificates.md.
+            Get a new one now, from its authority or with `graven certs renew`, and copy it to its host; no restart is needed: docs/install/certificates.md.
 
       # All lags of the last two minutes are larger than those of two earlier minutes: a burst is made up for, and the lag falls again.
       - alert: GravenFollowerFallsBehind

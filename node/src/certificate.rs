@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use graven_net::task;
-use graven_net::tls::{InUse, Port, Purpose, Reload, TlsError, TlsFiles, TlsIdentity, UnixTime};
+use graven_net::tls::{InUse, Port, Purpose, Reload, TlsError, TlsFiles, TlsIdentity, UnixTime, is_own_authority};
 use tracing::{info, warn};
 
 use crate::config::{NodeConfig, split_address};
@@ -98,19 +98,27 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
              does, or set advertise.kafka"
         ));
     }
-    if config.http.listen.is_none() || config.http.plain || tls.has_own_chain(Port::Http) {
+    if config.http.plain {
         return None;
     }
 
-    let (host, _) = split_address(&config.advertise.client).ok()?;
-    let host = host.trim_end_matches('.');
-    if tls.current().names_host(host) {
-        return None;
-    }
-    Some(format!(
-        "the certificate of {name} does not name {host}, so HTTP clients reject the node; create one that does with \
-        `graven certs node {name} --address {host} --dir DIR`"
-    ))
+    let http = config.http.listen.map(|_| (Port::Http, &config.advertise.client));
+    let kafka = config.kafka.listen.and(config.kafka.advertise.as_ref()).map(|address| (Port::Kafka, address));
+    http.into_iter().chain(kafka).filter(|(port, _)| !tls.has_own_chain(*port)).find_map(|(port, address)| {
+        let host = split_address(address).ok()?.0.trim_end_matches('.');
+        let request = if is_own_authority(tls.current().authority()) { "" } else { " --request" };
+        (!tls.current().names_host(host)).then(|| {
+            format!(
+                "the certificate of {name} does not name {host}, so {port} clients reject the node; create one that \
+                 does with `graven certs renew {name} --dir DIR{request}`"
+            )
+        })
+    })
+}
+
+/// The addresses whose hosts HTTP and Kafka clients expect in the node's certificate.
+pub fn advertised(config: &NodeConfig) -> impl Iterator<Item = &String> {
+    [&config.advertise.client].into_iter().chain(&config.kafka.advertise)
 }
 
 /// Whether a TLS handshake has failed because the client refused this node's certificate. OpenSSL
@@ -211,6 +219,6 @@ fn warnings(config: &NodeConfig, tls: &TlsIdentity) -> Vec<String> {
 }
 
 /// Advice on renewing a certificate, to append to the text of a [`warning`].
-pub const RENEW: &str = "get a new one from its authority, or with `graven certs node NAME --address HOST --dir DIR`";
+pub const RENEW: &str = "get a new one from its authority, or with `graven certs renew NAME --dir DIR`";
 pub const RELOAD_EVERY: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);

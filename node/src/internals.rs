@@ -5,13 +5,13 @@ pub use crate::log_place::STDERR_FILE;
 pub use crate::open::check_may_start;
 pub use crate::replace_file::{replace_file, replace_users_file};
 pub use crate::service::status_fields::{
-    ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_LISTS, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL,
+    ADVERTISED, ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_LISTS, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL,
     CERTIFICATE_AUTHORITY, CERTIFICATE_WARNING, COMMIT_PROBLEM, FIELDS as STATUS_FIELDS, FIRST_CERTIFICATE_EXPIRES,
-    MACHINE_PROBLEM, MACHINE_STATE, OLD_AUTHORITY_CLIENTS, RECENT_ELECTIONS, ROUND_TRIP_MS, StatusField,
-    TRANSACTION_FIELDS, TRUSTED_AUTHORITIES,
+    MACHINE_PROBLEM, MACHINE_STATE, NEWEST_NODE_ID, OLD_AUTHORITY_CLIENTS, RECENT_ELECTIONS, ROUND_TRIP_MS,
+    SHARED_SETTINGS, StatusField, TRANSACTION_FIELDS, TRUSTED_AUTHORITIES,
 };
 
-/// Whether the node was compiled with optimisation, as it is for tests and with `--release`.
+/// Whether the node was compiled with optimisation, as it is with `--release`.
 pub const IS_OPTIMISED: bool = !cfg!(unoptimised);
 
 /// The thread that writes the log. It is exported so that `graven bench` can measure it in

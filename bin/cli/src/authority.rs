@@ -18,14 +18,13 @@ use graven_net::client::{Client, ClientConfig, MemberEntry, NodeValue};
 use graven_net::tls::{
     self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, CLUSTER_ID, Holder, Replacement, Role, Signer,
 };
-use graven_node::config::NodeConfig;
 use graven_node::internals::replace_users_file;
 use graven_node::internals::{CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, TRUSTED_AUTHORITIES};
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::certs::{NAME_THE_DIR, replace};
+use super::certs::{NAME_THE_DIR, addresses_of, replace};
 use super::context::{self, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::status::text_of;
@@ -141,7 +140,7 @@ impl Replace {
         if root.as_ref().is_some_and(|root| !second.is(root)) {
             return Err(Failure::new(ErrorCode::Conflict, "there is another second authority; --cancel comes first"));
         }
-        let requests = if second.authority().is_none() { self.write_requests(&second)? } else { Vec::new() };
+        let requests = if second.authority().is_none() { self.write_requests(global)? } else { Vec::new() };
 
         let ca = self.publish()?;
         let dir = quoted(&self.dir);
@@ -179,31 +178,60 @@ impl Replace {
     }
 
     /// Writes a certificate signing request for the admin and for each node in the cluster's
-    /// directory, unless the requests for the new CA `second` were already written. Returns the
-    /// requests' paths.
-    fn write_requests(&self, second: &Signer) -> CliResult<Vec<String>> {
-        let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut files: Vec<_> =
-            homes.map(|home| home.path().join("graven.toml")).filter(|file| file.exists()).collect();
-        files.sort();
+    /// directory, unless the requests for the new CA were already written. Returns their paths.
+    fn write_requests(&self, global: &Global) -> CliResult<Vec<String>> {
+        // A root whose life was only extended vouches for the present certificates.
+        let mut certificates = self.certificates();
+        certificates.retain(|file| !is_signed(file, &self.second()));
 
         // A repeated `--renew` must not generate new keys, because the external CA may already have
         // the signing requests for the existing keys.
         if !self.second().join(REQUESTED).exists() {
-            for file in &files {
-                let config = NodeConfig::load(file).map_err(Failure::config)?;
-                let node = requests::node_in(&file.with_file_name(""))?;
-                let hosts = [&config.advertise.client].into_iter().chain(&config.kafka.advertise);
-                let holder = Holder::node(second.cluster(), &node.name, node.node, hosts).map_err(Failure::usage)?;
-                requests::write_request(&holder, &file.with_file_name("node.crt"))?;
-            }
-            if self.has_admin() {
-                let admin = Holder::client(second.cluster(), "admin", Role::Admin, None).map_err(Failure::usage)?;
-                requests::write_request(&admin, &self.dir.join("client.crt"))?;
+            for file in &certificates {
+                requests::write_request(&self.holder_of(file, global)?, file)?;
             }
             self.mark(REQUESTED)?;
         }
-        Ok(requests::beside(&files, Some(&self.dir.join("client.toml"))))
+
+        let requests = certificates.iter().map(|file| file.with_extension("csr")).filter(|request| request.exists());
+        Ok(requests.map(|request| request.display().to_string()).collect())
+    }
+
+    /// Undoes [`Replace::write_requests`]. Other programs than graven use the first key in a file.
+    fn withdraw_requests(&self, first: &Signer) -> CliResult {
+        for file in self.certificates().iter().filter(|file| file.exists() && file.with_extension("csr").exists()) {
+            let request = requests::write_renewal(&Holder::of_certificate(file).map_err(Failure::usage)?, file)?;
+            if first.authority().is_some() {
+                written(&request, fs::remove_file(&request))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The paths of the nodes' certificates in the cluster's directory, and then of the admin's.
+    fn certificates(&self) -> Vec<PathBuf> {
+        let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut files =
+            Vec::from_iter(homes.filter(|home| home.join("graven.toml").exists()).map(|home| home.join("node.crt")));
+        files.sort();
+        files.extend(self.has_admin().then(|| self.dir.join("client.crt")));
+        files
+    }
+
+    /// The holder of one of [`Replace::certificates`]. A node may have only a request so far.
+    fn holder_of(&self, file: &Path, global: &Global) -> CliResult<Holder> {
+        let present = Holder::of_certificate(file);
+        if !file.ends_with("node.crt") {
+            return present.map_err(Failure::usage);
+        }
+
+        let node = requests::node_in(&file.with_file_name(""))?;
+        let hosts = addresses_of(&self.dir, &node.name, global);
+        let holder = match present {
+            Ok(holder) => holder.with_hosts(hosts),
+            Err(_) => Holder::node(node.cluster, &node.name, node.node, hosts),
+        };
+        holder.map_err(Failure::usage)
     }
 
     async fn switch(&self, global: &Global) -> CliResult {
@@ -229,14 +257,11 @@ impl Replace {
         self.reissue_own()?;
 
         let dir = quoted(&self.dir);
-        let renew = |member: &MemberEntry| {
-            let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
-            match second.authority() {
-                Some(_) => format!("   graven certs node {} --address {host} --dir {dir}\n", member.name),
-                None => {
-                    let request = quoted(&self.dir.join(&member.name).join("node.csr"));
-                    format!("   have {request} signed, and save the chain as node.crt beside it\n")
-                }
+        let renew = |member: &MemberEntry| match second.authority() {
+            Some(_) => format!("   graven certs renew {} --dir {dir}\n", member.name),
+            None => {
+                let request = quoted(&self.dir.join(&member.name).join("node.csr"));
+                format!("   have {request} signed, and save the chain as node.crt beside it\n")
             }
         };
         let (option, own) = match second.authority() {
@@ -247,8 +272,8 @@ impl Replace {
             "1. Renew ONE node's certificate, and copy its node.key and node.crt to its host. `graven status --json` then\n   \
              shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. Give those the new ca.crt and restart them.\n   \
              When no new ones appear, go on with the others.\n{}\
-             2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}{option}` with the\n   \
-             same role and restrictions as before. {own}\n\
+             2. For each client, run `graven certs renew NAME --dir {dir}{option}`, and copy its files to its host.\n   \
+             {own}\n\
              3. graven certs authority --retire --dir {dir}\n",
             members.iter().map(renew).collect::<String>()
         );
@@ -379,7 +404,7 @@ impl Replace {
         }
         if !nodes.is_empty() {
             let next = format!(
-                "1. Renew the certificates that the second one has signed, with `graven certs node` and `graven certs client`.\n   \
+                "1. Renew the certificates that the second one has signed, with `graven certs renew`.\n   \
                  nodes: {}\n2. graven certs authority --cancel --dir {}\n",
                 nodes.join(", "),
                 quoted(&self.dir)
@@ -392,6 +417,9 @@ impl Replace {
             );
         }
 
+        if self.second().join(REQUESTED).exists() {
+            self.withdraw_requests(&first)?;
+        }
         self.remove_second()?;
         let next = format!(
             "1. Copy {} over the ca.crt of every node and client. Clients with certificates of the second need new ones.\n",

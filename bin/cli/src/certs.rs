@@ -1,6 +1,8 @@
 //! `graven certs`: creates certificates for nodes and clients. The certificate authority in
 //! `DIR/ca` signs them, or the command writes signing requests for an external authority.
 
+mod renew;
+
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,13 +12,15 @@ use clap::{Args, Subcommand};
 use graven_net::client::{Client, ClientConfig};
 use graven_net::text_file;
 use graven_net::tls::{Authority, Holder, Issued, Leaves, Role, Scope, Signer, UnixTime};
-use graven_node::config::NodeConfig;
+use graven_node::certificate::advertised;
+use graven_node::config::{NodeConfig, split_address};
 use graven_node::init::{NewNode, node_validity};
-use graven_node::internals::replace_users_file;
+use graven_node::internals::{ADVERTISED, replace_users_file};
 use serde_json::json;
 
 use super::client_file::endpoints_line;
 use super::error::{CliResult, Failure};
+use super::status::text_of;
 use super::{Global, certs_check, context, init, out, requests};
 
 /// Create and check certificates
@@ -51,6 +55,16 @@ enum Action {
         role: Role,
         #[command(flatten)]
         restriction: Restriction,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Renew the certificate of a node or a client, with the same names, role and restrictions
+    #[command(
+        after_help = "Example: graven certs renew n1 --dir cluster\n\nA node's certificate also gets the hosts that the running node advertises. Copy the key and then the certificate to their host. With --request, the key stays the same."
+    )]
+    Renew {
+        /// The node or the client; `admin` is the directory's own client
+        name: String,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -144,6 +158,7 @@ impl Certs {
             Action::Client { name, role, restriction, cluster } => {
                 cluster.issue_client(name, *role, restriction.scope()?, global)
             }
+            Action::Renew { name, cluster } => renew::renew(cluster, name, global),
             Action::Authority(replace) => replace.run(global),
             Action::Check { files, port } => {
                 certs_check::check(files, if *port { Leaves::Ports } else { Leaves::Identities }, global)
@@ -207,7 +222,13 @@ impl Cluster {
             return Err(Failure::usage(format!("{} belongs to another cluster or node", certificate.display())));
         }
 
-        let holder = Holder::node(current.cluster, name, current.node, [&node.host]).map_err(Failure::usage)?;
+        // The given address replaces that for clients, so only a host of Kafka's own is added.
+        let addresses = addresses_of(&self.dir, name, global);
+        let mut hosts = addresses.iter().filter_map(|address| Some(split_address(address).ok()?.0));
+        let replaced = hosts.next();
+        let hosts = [node.host.as_str()].into_iter().chain(hosts.filter(|host| Some(*host) != replaced));
+
+        let holder = Holder::node(current.cluster, name, current.node, hosts).map_err(Failure::usage)?;
         let Some(authority) = authority else {
             return print_files("request", &requests::write_request(&holder, &certificate)?, None, global);
         };
@@ -246,7 +267,7 @@ impl Cluster {
         let shown = home.display();
         fs::DirBuilder::new().mode(0o700).create(&home).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::usage(format!(
-                "{shown} exists already; use the client.toml in it, or move it away to make a new certificate for {name}"
+                "{shown} exists already; use the client.toml in it, renew it with `graven certs renew {name}`, or move it away"
             )),
             _ => Failure::usage(format!("cannot make {shown}: {error}")),
         })?;
@@ -269,12 +290,7 @@ impl Cluster {
     /// The `endpoints = ..` line for client.toml, listing the current members; `None` if the
     /// cluster does not answer quickly.
     fn members(&self, global: &Global) -> Option<String> {
-        let config = ClientConfig::load(self.dir.join("client.toml")).ok()?;
-        let ask = async {
-            let members = async { Client::connect(config).await.ok()?.members().await.ok() };
-            Ok(tokio::time::timeout(MEMBERS_TIMEOUT, members).await.ok().flatten())
-        };
-        let members = context::block_on_this_thread(global, ask).ok()??.members;
+        let members = ask(&self.dir, global, async |client| client.members().await.ok())?.members;
         Some(endpoints_line(members.into_iter().map(|member| (member.name, member.address)).collect()) + "\n")
     }
 
@@ -303,9 +319,31 @@ impl Cluster {
     }
 }
 
-/// Timeout for fetching the list of members. It allows for two connection attempts and a request,
-/// at a round-trip time of 600 ms.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
+/// Asks the cluster of the directory `dir`; `None` if it does not answer quickly.
+fn ask<T>(dir: &Path, global: &Global, question: impl AsyncFnOnce(Client) -> Option<T>) -> Option<T> {
+    let config = ClientConfig::load(dir.join("client.toml")).ok()?;
+    let answer = async { question(Client::connect(config).await.ok()?).await };
+    context::block_on_this_thread(global, async { Ok(tokio::time::timeout(ASK_TIMEOUT, answer).await.ok().flatten()) })
+        .ok()?
+}
+
+/// The addresses that the running node `name` advertises, first that for clients.
+fn advertised_by(dir: &Path, name: &str, global: &Global) -> Option<Vec<String>> {
+    let nodes = ask(dir, global, async |client| Some(client.status().await.nodes))?;
+    let addresses = text_of(nodes.iter().find(|node| node.name == name)?, ADVERTISED)?;
+    Some(addresses.split(' ').map(str::to_owned).collect())
+}
+
+/// Like [`advertised_by`], but falls back on the copy of the node's graven.toml in `dir`.
+pub(crate) fn addresses_of(dir: &Path, name: &str, global: &Global) -> Vec<String> {
+    advertised_by(dir, name, global).unwrap_or_else(|| {
+        NodeConfig::load(dir.join(name).join("graven.toml")).iter().flat_map(advertised).cloned().collect()
+    })
+}
+
+/// Timeout of a question to the cluster. It allows for two connection attempts and a request, at a
+/// round-trip time of 600 ms.
+const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
 /// Appends a dummy port to an address that has no port, so that it parses as `HOST:PORT`.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use graven_net::tls::{self, Holder, Identity, NodeIdentity, OutsideRoot};
+use graven_net::tls::{self, Holder, Identity, NodeIdentity, OutsideRoot, Requested};
 use graven_node::internals::replace_users_file;
 
 use super::Global;
@@ -19,9 +19,19 @@ pub(crate) fn load_root(file: Option<&Path>) -> CliResult<Option<OutsideRoot>> {
 /// returns the request's path. If a certificate already exists, its key stays in the key file,
 /// after the new key.
 pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<PathBuf> {
+    let requested = holder.request().map_err(Failure::internal)?;
+    save(&requested.keeping_key_of(certificate, &certificate.with_extension("key")), certificate)
+}
+
+/// Like [`write_request`], but for the key of the present certificate.
+pub(crate) fn write_renewal(holder: &Holder, certificate: &Path) -> CliResult<PathBuf> {
+    let requested = holder.request_renewal(certificate, &certificate.with_extension("key"));
+    save(&requested.map_err(Failure::internal)?, certificate)
+}
+
+fn save(requested: &Requested, certificate: &Path) -> CliResult<PathBuf> {
     let key = certificate.with_extension("key");
     let request = certificate.with_extension("csr");
-    let requested = holder.request().map_err(Failure::internal)?.keeping_key_of(certificate, &key);
     for (path, pem, mode) in [(&key, &requested.key_pem, 0o600), (&request, &requested.request_pem, 0o644)] {
         replace_users_file(path, pem.as_bytes(), mode)
             .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;

@@ -311,7 +311,7 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     let left = OffsetDateTime::parse(expires, &Rfc3339).ok()? - now;
     (left < EXPIRES_SOON).then(|| {
         let name = &node.name;
-        let next = format!("create another with `graven certs node {name} --address HOST --dir DIR`");
+        let next = format!("create another with `graven certs renew {name} --dir DIR`");
         format!("certificate of {name} expires {expires}; {next}")
     })
 }

@@ -100,3 +100,23 @@ fn files_that_the_next_start_would_refuse_are_reported() {
     wait_for("the doctor's finding", || dev.run(&["doctor"]).text().contains("node.key").then_some(()));
     assert!(dev.status()["nodes"][0].to_string().contains("node.key"));
 }
+
+#[test]
+fn a_renewed_client_keeps_its_role_and_its_restriction() {
+    let dev = Dev::start(1, &[]);
+    certs(&dev, &["client", "shop", "--role", "append", "--only", "shop/"]).expect(0);
+    let certificate = || std::fs::read(dev.dir.join("client-shop/client.crt")).expect("a certificate");
+    let before = certificate();
+
+    certs(&dev, &["renew", "shop"]).expect(0);
+
+    assert_ne!(certificate(), before);
+    let file = dev.dir.join("client-shop/client.toml");
+    as_client(&file, &["key", "put", "shop/open", "1"]).expect(0);
+    as_client(&file, &["key", "put", "bank/open", "1"]).expect(5);
+
+    new_client(&dev, "n1");
+    for name in ["n1", "nobody", "../n1"] {
+        certs(&dev, &["renew", name]).expect(2);
+    }
+}

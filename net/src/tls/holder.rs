@@ -8,12 +8,12 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpos
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
-use super::credentials::read_small;
+use super::credentials::{parse_certificates, read_small};
 use super::identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name};
-use super::{AuthorityError, Role, Scope, key};
+use super::{AuthorityError, Role, Scope, TlsError, chain, key};
 
 /// A node or a client, with the names and usages that its certificate needs.
 #[derive(Debug, Clone)]
@@ -37,19 +37,59 @@ impl Holder {
         if id == 0 {
             return Err(AuthorityError::NodeZero);
         }
-        let mut sans = vec![dns(&server_name(name))?];
-        for address in addresses {
-            let san = san_of(address.as_ref())?;
-            if !sans.contains(&san) {
-                sans.push(san);
-            }
-        }
+        let own_name = dns(&server_name(name))?;
 
         let identity = Identity::Node(NodeIdentity { cluster, node: id, name: name.to_owned() });
         let mut holder = Holder::named(name, &identity.uri())?;
-        holder.params.subject_alt_names.extend(sans);
+        holder.params.subject_alt_names.push(own_name);
         holder.params.extended_key_usages.insert(0, ExtendedKeyUsagePurpose::ServerAuth);
+        holder.with_hosts(addresses)
+    }
+
+    /// The holder of the first certificate in `file`, with its names, role and restriction. The
+    /// certificate is not verified.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or does not begin with the certificate of a node or a client.
+    pub fn of_certificate(file: &Path) -> Result<Holder, TlsError> {
+        let unusable = |why: String| TlsError::Unusable { file: file.to_owned(), why };
+        let leaf = &parse_certificates(file, &read_small(file)?)?[0];
+        let (identity, scope) =
+            Identity::with_scope(leaf).map_err(|cause| TlsError::Identity { file: file.to_owned(), cause })?;
+
+        let holder = match identity {
+            Identity::Node(node) => Holder::node(node.cluster, &node.name, node.node, [""; 0]),
+            Identity::Client(client) => Holder::client(client.cluster, &client.name, client.role, scope.as_ref()),
+            Identity::Authority { .. } => return Err(unusable("it is the certificate of an authority".to_owned())),
+        };
+        let mut holder = holder.map_err(|cause| unusable(cause.to_string()))?;
+
+        let parsed = chain::parse(leaf).map_err(unusable)?;
+        let names = parsed.subject_alternative_name().ok().flatten();
+        for host in names.iter().flat_map(|names| &names.value.general_names).filter_map(host_in) {
+            holder.add_name(host);
+        }
         Ok(holder)
+    }
+
+    /// Adds host names or IP addresses, with or without ports.
+    ///
+    /// # Errors
+    /// When an address is not ASCII.
+    pub fn with_hosts<A: AsRef<str>>(
+        mut self,
+        addresses: impl IntoIterator<Item = A>,
+    ) -> Result<Holder, AuthorityError> {
+        for address in addresses {
+            self.add_name(san_of(address.as_ref())?);
+        }
+        Ok(self)
+    }
+
+    fn add_name(&mut self, name: SanType) {
+        if !self.params.subject_alt_names.contains(&name) {
+            self.params.subject_alt_names.push(name);
+        }
     }
 
     /// A client of `cluster`, restricted to `scope` if there is one.
@@ -78,8 +118,24 @@ impl Holder {
     /// # Errors
     /// [`AuthorityError::Generate`] when the system gives no random bytes.
     pub fn request(&self) -> Result<Requested, AuthorityError> {
-        let key = generate_key().map_err(AuthorityError::Generate)?;
-        let request = self.params.serialize_request(&key).and_then(|request| request.pem());
+        self.request_for(&generate_key().map_err(AuthorityError::Generate)?)
+    }
+
+    /// Like [`Holder::request`], but keeps the key of the present certificate, so that every
+    /// program can go on using the files `certificate` and `key`. If that key is missing or not in
+    /// PKCS 8, the request has a new one, as with [`Requested::keeping_key_of`].
+    ///
+    /// # Errors
+    /// As [`Holder::request`].
+    pub fn request_renewal(&self, certificate: &Path, key: &Path) -> Result<Requested, AuthorityError> {
+        match key::section_in_use(certificate, key).and_then(|pem| KeyPair::from_pem(&pem).ok()) {
+            Some(present) => self.request_for(&present),
+            None => Ok(self.request()?.keeping_key_of(certificate, key)),
+        }
+    }
+
+    fn request_for(&self, key: &KeyPair) -> Result<Requested, AuthorityError> {
+        let request = self.params.serialize_request(key).and_then(|request| request.pem());
         Ok(Requested { request_pem: request.map_err(AuthorityError::Generate)?, key_pem: key.serialize_pem() })
     }
 }
@@ -130,6 +186,16 @@ pub(super) fn parameters(uri: &str, common_name: &str) -> Result<CertificatePara
     let uri = uri.try_into().map_err(|_| AuthorityError::Address(uri.to_owned()))?;
     params.subject_alt_names = vec![SanType::URI(uri)];
     Ok(params)
+}
+
+/// A certificate's alternative name, if it is a host name or an IP address.
+fn host_in(name: &GeneralName<'_>) -> Option<SanType> {
+    match *name {
+        GeneralName::DNSName(name) => name.try_into().ok().map(SanType::DnsName),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(SanType::IpAddress([a, b, c, d].into())),
+        GeneralName::IPAddress(bytes) => Some(SanType::IpAddress(<[u8; 16]>::try_from(bytes).ok()?.into())),
+        _ => None,
+    }
 }
 
 fn dns(name: &str) -> Result<SanType, AuthorityError> {

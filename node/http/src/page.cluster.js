@@ -82,12 +82,12 @@ const NODE_ALARMS = [
     "Appends go on. Read “Trouble” in docs/operate/bucket.md, and see:", "graven bucket status"],
   (node) => node.certificate_warning && [
     `Renew a certificate: ${node.certificate_warning}.`,
-    "Get a new one from its authority, or make one:", `graven certs node ${node.name} --address HOST --dir DIR`],
+    "Get a new one from its authority, or make one:", `graven certs renew ${node.name} --dir DIR`],
   // Nodes of earlier versions do not judge their certificates.
   (node) => !node.first_certificate_expires &&
     Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
     `The certificate of ${node.name} is valid until ${node.certificate_expires.slice(0, 10)} only.`,
-    "Make a new one:", `graven certs node ${node.name} --address HOST --dir DIR`],
+    "Make a new one:", `graven certs renew ${node.name} --dir DIR`],
 ];
 
 /// In whole minutes, because an alarm whose text changes is announced again.

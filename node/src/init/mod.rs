@@ -32,6 +32,7 @@ use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 use self::certify::certify;
 #[doc(hidden)]
 pub use self::certify::node_validity;
+use crate::certificate::advertised;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
 
 /// The name and address of a node to create, as given on the command line.
@@ -463,11 +464,10 @@ fn stage_node(
     first: &[Frame],
 ) -> Result<(), InitError> {
     make_dir(dir, 0o700)?;
-    write_node_certificates(dir, signer, &node.name, identity.node, &node.host)?;
-
     let text = node.toml(settings);
     let config = NodeConfig::parse(&text, &dir.join("graven.toml")).map_err(InitError::Setting)?;
     write_file(&dir.join("graven.toml"), text.as_bytes())?;
+    write_node_certificates(dir, signer, &config, identity.node)?;
 
     make_dir(&config.data_dir, 0o700)?;
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
@@ -477,11 +477,11 @@ fn stage_node(
 
 /// Writes the CA certificate, a key, and a certificate or a signing request into a node's directory
 /// `dir`. The parent of `dir` must be the cluster's directory.
-fn write_node_certificates(dir: &Path, signer: &Signer, name: &str, id: u64, host: &str) -> Result<(), InitError> {
+fn write_node_certificates(dir: &Path, signer: &Signer, config: &NodeConfig, id: u64) -> Result<(), InitError> {
     write_file(&dir.join("ca.crt"), signer.trusted_pem().as_bytes())?;
-    let holder = Holder::node(signer.cluster(), name, id, [host])?;
+    let holder = Holder::node(signer.cluster(), &config.name, id, advertised(config))?;
     let cluster_dir = dir.parent().filter(|_| signer.authority().is_some());
-    let validity = cluster_dir.map(|cluster_dir| node_validity(cluster_dir, name)).transpose()?;
+    let validity = cluster_dir.map(|cluster_dir| node_validity(cluster_dir, &config.name)).transpose()?;
     certify(dir, "node", signer, &holder, validity)
 }
 

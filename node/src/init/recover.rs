@@ -304,8 +304,7 @@ impl RecoveryDir {
 
         let signer = Signer::create(identity.cluster, outside)?;
         write_client_files(at, &signer, &[new_node(config)?])?;
-        let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
-        write_node_certificates(&node, &signer, &config.name, identity.node, host)?;
+        write_node_certificates(&node, &signer, config, identity.node)?;
 
         // Keep a copy of the node's configuration next to its certificate. Nodes that join later
         // take their settings from this copy, and reissuing this node's certificate needs the

@@ -12,6 +12,7 @@ use graven_protocol::zones::{LEADER_ZONES, PEER_ZONES, ZONE};
 use graven_protocol::{NodeValue, NodeValues, VALUES_MAX, space};
 use graven_raft::Index;
 
+use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::disk_calls::size_bytes;
 use crate::threads::log::SYNC_DURATION;
@@ -66,6 +67,14 @@ pub const CERTIFICATE_WARNING: &str = "certificate_warning";
 pub const TRUSTED_AUTHORITIES: &str = "trusted_authorities";
 /// The name of the status field with the fingerprint of the authority of a node's own certificate.
 pub const CERTIFICATE_AUTHORITY: &str = "certificate_authority";
+
+/// The name of the status field with the addresses that a node's certificate must name.
+pub const ADVERTISED: &str = "advertised";
+/// The name of the status field with the highest id that any member has had.
+pub const NEWEST_NODE_ID: &str = "newest_node_id";
+/// The name of the status field with the settings that all members should share, as `KEY=VALUE`
+/// with spaces between them.
+pub const SHARED_SETTINGS: &str = "shared_settings";
 
 /// The status fields with statistics of a node's archive.
 pub const ARCHIVE_FIELDS: [&str; 5] =
@@ -138,6 +147,23 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| {
             context.local.config.kafka.advertise.clone().filter(|_| !context.local.is_embedded).map(NodeValue::Text)
         },
+    },
+    StatusField {
+        name: ADVERTISED,
+        heading: None,
+        read: |context| {
+            Some(NodeValue::Text(Vec::from_iter(certificate::advertised(&context.local.config).cloned()).join(" ")))
+        },
+    },
+    StatusField {
+        name: NEWEST_NODE_ID,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.log.members.borrow().newest_id())),
+    },
+    StatusField {
+        name: SHARED_SETTINGS,
+        heading: None,
+        read: |context| Some(NodeValue::Text(shared_settings(&context.local.config))),
     },
     StatusField { name: ZONE, heading: None, read: |context| context.zones.own().map(NodeValue::Text) },
     StatusField {
@@ -401,6 +427,22 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| Some(NodeValue::Number(context.staged.open().held_offset?.0)),
     },
 ];
+
+/// The settings by which a leader deletes records, or by which a node refuses what another accepts.
+fn shared_settings(config: &NodeConfig) -> String {
+    let NodeConfig { retention, archive, limits, kafka, .. } = config;
+    let settings = [
+        ("retention.bytes", retention.bytes.map(|bytes| bytes.to_string())),
+        ("retention.age", retention.age.map(|age| format!("{age:?}"))),
+        ("archive.after", archive.after.map(|age| format!("{age:?}"))),
+        ("bucket.keep", config.bucket.as_ref().map(|bucket| format!("{:?}", bucket.keep))),
+        ("limits.max_record_bytes", Some(limits.max_record_bytes.to_string())),
+        ("limits.direct_appends", Some(limits.direct_appends.to_string())),
+        ("kafka.auto_create_topics", Some(kafka.rules.auto_create_topics.to_string())),
+        ("kafka.partitions", Some(kafka.rules.partitions.to_string())),
+    ];
+    settings.map(|(key, value)| format!("{key}={}", value.as_deref().unwrap_or("none"))).join(" ")
+}
 
 /// All status fields and metrics of this node by name.
 pub(crate) fn values(context: &NodeContext) -> Response {

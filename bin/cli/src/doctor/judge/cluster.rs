@@ -25,7 +25,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         let advice = "`graven certs check` shows the certificates; make a new one with `graven certs`";
         found.add(Level::Error, "certificate_refused", None, refused.clone(), advice);
     }
-    found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs client`");
+    found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs renew`");
 
     // Do not report a missing leader if a node has refused this client's connection, because that
     // node may be the leader.
@@ -355,7 +355,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         found.add(Level::Error, "disowned", name, trouble.clone(), "stop the process that runs on a copy of the data");
     }
 
-    let renew = format!("make a new one with `graven certs node {} --address HOST --dir DIR`", node.name);
+    let renew = format!("make a new one with `graven certs renew {} --dir DIR`", node.name);
     if let Some(problem) = text_of(node, CERTIFICATE_PROBLEM) {
         found.add(Level::Warning, "certificate", name, problem, super::COPY_CERTIFICATE);
     }

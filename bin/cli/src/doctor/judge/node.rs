@@ -72,7 +72,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
         found.syncs(name, syncs);
     }
 
-    let renew = format!("make a new one with `graven certs node {name} --address HOST --dir DIR`");
+    let renew = format!("make a new one with `graven certs renew {name} --dir DIR`");
     match &files.certificate {
         CertificateIs::Usable => {}
         CertificateIs::Incomplete(what) => {
