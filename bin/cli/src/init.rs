@@ -27,6 +27,9 @@ pub(crate) struct Init {
     /// Create the directory of one more node of the cluster in DIR, for `graven member add`
     #[arg(long, value_name = "NAME=HOST:PORT", conflicts_with_all = ["nodes", "address"])]
     join: Option<String>,
+    /// With --join: the node gets the name of a member whose disk is lost; moves DIR/NAME aside
+    #[arg(long, requires = "join", conflicts_with_all = ["nodes", "address"])]
+    replace: bool,
 }
 
 /// The options of `init` and `restore` for the files of a cluster.
@@ -75,18 +78,45 @@ impl Init {
         }
 
         let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
-        let made = joining.create().map_err(failure)?;
+        let source = joining.settings_file().map(|file| file.display().to_string());
+        let created = if self.replace { joining.create_in_place() } else { joining.create().map(|made| (made, None)) };
+        let (made, aside) = created.map_err(|error| match error {
+            InitError::Exists { .. } if !self.replace => {
+                Failure::usage(format!("{error}; if the member {name} has lost its disk, add --replace"))
+            }
+            error => failure(error),
+        })?;
+        let aside = aside.map(|dir| dir.display().to_string());
+
         let requests = requests::beside(std::slice::from_ref(&made.node_file), None);
         if global.json {
             let file = made.node_file.display().to_string();
-            return out::print_json(&with_requests(json!({"id": made.id, "name": name, "node": file}), requests));
+            let value =
+                json!({"id": made.id, "name": name, "node": file, "settings_from": source, "moved_aside": aside});
+            return out::print_json(&with_requests(value, requests));
         }
 
+        let source = source.map_or("the defaults".to_owned(), |file| format!("from {file}"));
+        note(global, format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket]"));
+        if let Some(aside) = aside {
+            note(global, format_args!("the earlier directory of {name} is now {aside}"));
+        }
         requests::note_signing(&requests, global);
         let first = if is_local { "run it:" } else { COPY };
         note(global, format_args!("created node {name}, id {}; {first}", made.id));
         out::print(&format!("graven start --config {}\n", quoted(&made.node_file)))?;
-        note(global, format_args!("then add it to the cluster with `graven member add {name} --address {address}`"));
+        if self.replace {
+            note(global, format_args!("then run `graven member replace {name} {name} --address {address}`"));
+        } else {
+            note(
+                global,
+                format_args!("then add it to the cluster with `graven member add {name} --address {address}`"),
+            );
+            note(
+                global,
+                format_args!("or let it succeed a member, with `graven member replace OLD {name} --address {address}`"),
+            );
+        }
         note(global, if is_local { NO_COPY } else { ONE_PLACE });
         Ok(())
     }

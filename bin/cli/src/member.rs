@@ -1,5 +1,7 @@
 //! `graven member`: shows and changes the membership of the cluster.
 
+mod same_name;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -63,16 +65,16 @@ enum Action {
     },
     /// Replace a member by a running new node
     #[command(
-        after_help = "Example: graven member replace n1 n4 --address 10.0.0.4:5470\n\nThe new node is added as a learner, catches up, and becomes a voter in the same step in which the old one is removed. An interrupted replacement can be repeated."
+        after_help = "Example: graven member replace n1 n4 --address 10.0.0.4:5470\n\nThe new node is added as a learner, catches up, and becomes a voter in the same step in which the old one is removed. An interrupted replacement can be repeated.\n\nAfter a lost disk, both may have one name: `graven member replace n2 n2`, for a node from `graven init --join n2=.. --replace`. The old one must be down, and is removed first."
     )]
     Replace {
         /// The member to remove
         old: String,
         /// The new node
         new: String,
-        /// The new node's address for peers; clients use PORT+1
+        /// The new node's address for peers; clients use PORT+1 [default: the member's]
         #[arg(long, value_name = "HOST:PORT")]
-        address: String,
+        address: Option<String>,
         /// The new node's zone, if its graven.toml names none
         #[arg(long, value_name = "NAME", value_parser = parse_zone)]
         zone: Option<String>,
@@ -122,7 +124,12 @@ impl Member {
             if matches!(self.action, Action::List | Action::FinishUpgrade | Action::ForgetMachine) {
                 return self.execute(&client, global).await;
             }
-            let before = client.members().await?.members;
+            let before = match client.members().await {
+                Err(error) if matches!(self.action, Action::Replace { .. }) => {
+                    return Err(same_name::advise_without_leader(error.into()));
+                }
+                listed => listed?.members,
+            };
             self.execute(&client, global).await?;
             // Ignore a failure to list the members, for example after a leader change: the
             // membership change is already committed.
@@ -162,8 +169,16 @@ impl Member {
                 print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
             }
             Action::Replace { old, new, address, zone, loss } => {
+                let address = &match address {
+                    Some(address) => address.clone(),
+                    None => default_address(client, old, new).await?,
+                };
                 maybe_assign_zone(client, new, address, zone.as_deref(), global).await?;
                 let text = match replace(client, old, new, address, *loss, global).await? {
+                    Replaced::Now if old == new => format!("the new {new} is a voter"),
+                    Replaced::Before if old == new => {
+                        format!("nothing was changed: the {new} that answers is a voter already")
+                    }
                     Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
                     Replaced::Before => {
                         format!("nothing was changed: {new} is a voter already, and {old} is no member")
@@ -221,22 +236,9 @@ fn table(members: &MemberList) -> String {
 
 /// Adds a node as a learner and returns its id. With `old`, the new node takes over the address of
 /// the member `old`, which the new node is going to replace.
-///
-/// The id and incarnation are fetched from the new node itself. Its certificate proves its cluster
-/// and name.
 async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, global: &Global) -> CliResult<u64> {
-    let node = NewNode::at(name, address).map_err(Failure::usage)?;
-    let report = ask_new_node(&node, global, async |client| client.node_report(name).await).await?;
-    let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; upgrade it"));
-    let id = report.status.id.ok_or_else(unclear)?;
-    let incarnation = report.status.incarnation.as_deref().and_then(|hex| u128::from_str_radix(hex, 16).ok());
-    let new = NewMember {
-        id,
-        name: name.to_owned(),
-        peer_address: node.peer_address(),
-        client_address: node.client_address(),
-        incarnation: incarnation.ok_or_else(unclear)?.to_le_bytes(),
-    };
+    let new = describe(&NewNode::at(name, address).map_err(Failure::usage)?, global).await?;
+    let id = new.id;
 
     let change = match old {
         Some(old) => MemberChange::AddInPlace { old: old.to_owned(), new },
@@ -244,6 +246,39 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
     };
     client.change_members(&change).await?;
     Ok(id)
+}
+
+/// Fetches the id and the incarnation of a new node from the node itself. Its certificate proves
+/// its cluster and name.
+async fn describe(node: &NewNode, global: &Global) -> CliResult<NewMember> {
+    let name = &node.name;
+    let report = ask_new_node(node, global, async |client| client.node_report(name).await).await?;
+    let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; upgrade it"));
+    let incarnation = report.status.incarnation.as_deref().and_then(|hex| u128::from_str_radix(hex, 16).ok());
+    Ok(NewMember {
+        id: report.status.id.ok_or_else(unclear)?,
+        name: name.clone(),
+        peer_address: node.peer_address(),
+        client_address: node.client_address(),
+        incarnation: incarnation.ok_or_else(unclear)?.to_le_bytes(),
+    })
+}
+
+/// The address for peers at which `new` replaces `old`, if the command names none.
+async fn default_address(client: &Client, old: &str, new: &str) -> CliResult<String> {
+    let members = client.members().await?.members;
+    if let Some(member) = find(&members, new).or(find(&members, old)) {
+        return Ok(member.peer_address.clone());
+    }
+
+    // After an interruption neither may be a member, but the client's file still leads to the node.
+    if client.nodes().iter().any(|node| node == new)
+        && let Ok(report) = client.node_report(new).await
+        && let Some(address) = report.status.peer_address
+    {
+        return Ok(address);
+    }
+    Err(Failure::usage(format!("no member is called {old}; name the new node's address with --address")))
 }
 
 /// Tells the user if `moved` took another member's address, in which case the two have swapped
@@ -430,12 +465,12 @@ async fn replace(
     loss: Loss,
     global: &Global,
 ) -> CliResult<Replaced> {
-    let at = NewNode::at(new, address).map_err(Failure::usage)?.peer_address();
+    let node = NewNode::at(new, address).map_err(Failure::usage)?;
     if old == new {
-        let next = format!("if its address changed: `graven member update {old} --address {address}`");
-        return Err(Failure::usage(format!("{old} cannot replace itself; {next}")));
+        return same_name::replace(client, &node, loss, global).await;
     }
 
+    let at = node.peer_address();
     let members = client.members().await?.members;
     match (find(&members, old), find(&members, new)) {
         // The new node is already a member at this address: an earlier replacement was interrupted

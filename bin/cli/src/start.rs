@@ -146,29 +146,28 @@ impl Replacement {
         let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());
         let cluster = cluster.as_deref();
 
-        let old = &config.name;
+        let name = &config.name;
         let address = &config.advertise.peer;
-        let new = fresh_name(old, |name| cluster.is_some_and(|dir| dir.join(name).exists()));
         let dir = cluster.map_or_else(|| "DIR".to_owned(), quoted);
         let client = match cluster.map(|dir| dir.join("client.toml")).filter(|file| file.is_file()) {
             Some(file) => format!(" --client {}", quoted(&file)),
             None => String::new(),
         };
 
-        let file =
-            cluster.map_or_else(|| format!("DIR/{new}/graven.toml"), |dir| quoted(&dir.join(&new).join("graven.toml")));
-        let is_of_service = has_systemd && config.file == Path::new(SERVICE_DIR).join(old).join("graven.toml");
+        let file = cluster
+            .map_or_else(|| format!("DIR/{name}/graven.toml"), |dir| quoted(&dir.join(name).join("graven.toml")));
+        let is_of_service = has_systemd && config.file == Path::new(SERVICE_DIR).join(name).join("graven.toml");
         let start = if is_of_service {
-            format!("systemctl enable --now graven@{new}")
+            format!("systemctl restart graven@{name}")
         } else {
             format!("graven start --config {file}")
         };
-        let service_dir = is_of_service.then(|| Path::new(SERVICE_DIR).join(&new));
+        let service_dir = is_of_service.then(|| Path::new(SERVICE_DIR).join(name));
 
         let commands = [
-            format!("graven init --join {new}={address} --dir {dir}"),
+            format!("graven init --join {name}={address} --dir {dir} --replace"),
             start,
-            format!("graven member replace {old} {new} --address {address}{client}"),
+            format!("graven member replace {name} {name} --address {address}{client}"),
         ];
         Replacement { commands, needs_dir: cluster.is_none(), service_dir }
     }
@@ -198,7 +197,7 @@ impl Replacement {
         }
         match &self.service_dir {
             Some(dir) => notes.push(format!(
-                "before you start the new node, copy its directory to {0} and run `chown -R graven: {0}`",
+                "before you start the new node, move {0} away, copy the new directory there, and run `chown -R graven: {0}`",
                 quoted(dir)
             )),
             None if self.needs_dir => {
@@ -215,26 +214,6 @@ impl Replacement {
 
 /// The directory in which the systemd unit `graven@NAME` expects the node's directory `NAME`.
 const SERVICE_DIR: &str = "/var/lib/graven";
-
-/// Derives an unused node name from `old`: `n2` becomes `n2-2`, and `n2-2` becomes `n2-3`.
-fn fresh_name(old: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let (stem, number) = match old.rsplit_once('-') {
-        Some((stem, number)) if !stem.is_empty() => match number.parse::<u32>() {
-            Ok(number) => (stem, number),
-            Err(_) => (old, 1),
-        },
-        _ => (old, 1),
-    };
-    // Shortens the name so that any numeric suffix fits. Names are ASCII, so they can be truncated
-    // at any byte.
-    let stem = stem.get(..NAME_STEM_MAX).unwrap_or(stem).trim_end_matches(['-', '_']);
-    let names = (number.saturating_add(1)..=u32::MAX).map(|number| format!("{stem}-{number}"));
-    names.into_iter().find(|name| !is_taken(name)).unwrap_or_else(|| "NEW".to_owned())
-}
-
-/// Maximum length of a node name before its numeric suffix: the limit of 40 bytes, minus a hyphen
-/// and ten digits.
-const NAME_STEM_MAX: usize = 29;
 
 fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) -> Failure {
     let dir = data_dir.display();
@@ -330,19 +309,10 @@ mod tests {
             Replacement::on_host(&config, has_systemd).next_step()
         };
         let service = next_step("/var/lib/graven/n2/graven.toml", true);
-        assert!(service.contains("\n  systemctl enable --now graven@n2-2\n"), "{service}");
-        assert!(service.contains("`chown -R graven: /var/lib/graven/n2-2`"), "{service}");
+        assert!(service.contains("\n  systemctl restart graven@n2\n"), "{service}");
+        assert!(service.contains("`chown -R graven: /var/lib/graven/n2`"), "{service}");
         for by_hand in [next_step("/srv/n2/graven.toml", true), next_step("/var/lib/graven/n2/graven.toml", false)] {
-            assert!(by_hand.contains("\n  graven start --config DIR/n2-2/graven.toml\n"), "{by_hand}");
+            assert!(by_hand.contains("\n  graven start --config DIR/n2/graven.toml\n"), "{by_hand}");
         }
-    }
-
-    #[test]
-    fn a_fresh_name_is_a_name_and_is_not_taken() {
-        let free = |old: &str| fresh_name(old, |_| false);
-        assert_eq!((free("n2").as_str(), free("n2-2").as_str(), free("log-a").as_str()), ("n2-2", "n2-3", "log-a-2"));
-        assert_eq!(fresh_name("n2", |name| name == "n2-2"), "n2-3");
-        let long = free(&"x".repeat(40));
-        assert!(graven_node::config::check_name(&long).is_ok(), "{long}");
     }
 }

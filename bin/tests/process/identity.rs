@@ -6,7 +6,9 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::common::{Dev, Done, PATIENCE, finish, free_base_port, graven, isolated, run, wait_for, wait_for_exit};
+use crate::common::{
+    Dev, Done, PATIENCE, client_command, finish, free_base_port, graven, isolated, run, wait_for, wait_for_exit,
+};
 use crate::member::{Load, is_whole, voters};
 
 /// A node that a test started itself. Dropping it kills the process.
@@ -86,11 +88,11 @@ fn a_wiped_node_comes_back_by_the_lines_that_its_start_prints_and_no_append_fail
     finish(&mut typed(&lines[0]), b"").expect(0);
     let _node = Started::ready(&mut typed(&lines[1]));
     finish(&mut typed(&lines[2]), b"").expect(0);
-    assert_eq!(voters(&dev), ["n1", "n3", "n2-2"]);
+    assert_eq!(voters(&dev), ["n1", "n3", "n2"]);
     // A repeated command, as after a lost answer, succeeds without a change.
     finish(&mut typed(&lines[2]), b"").expect(0);
     let written = load.end();
-    is_whole(&dev, "n2-2", written);
+    is_whole(&dev, "n2", written);
     // The new node's vote counts: it forms a majority with one other node.
     dev.kill(if dev.leader() == "n1" { "n1" } else { "n3" });
     dev.run_with(&["append"], b"after\n").expect(0);
@@ -104,8 +106,8 @@ fn without_the_authority_beside_it_the_lines_name_what_only_the_operator_knows()
     std::fs::remove_dir_all(host.path().join("n1/data")).expect("wiped");
     let lines = advised_commands(&host.path().join("n1/graven.toml"));
     let address = format!("127.0.0.1:{}", dev.base_port);
-    assert_eq!(lines[0], format!("graven init --join n1-2={address} --dir DIR"));
-    assert_eq!(lines[2], format!("graven member replace n1 n1-2 --address {address}"));
+    assert_eq!(lines[0], format!("graven init --join n1={address} --dir DIR --replace"));
+    assert_eq!(lines[2], format!("graven member replace n1 n1 --address {address}"));
 }
 
 /// Copies n3's whole directory and gives the copy its own ports. Returns its configuration and its
@@ -168,4 +170,34 @@ fn a_second_process_from_a_copied_directory_is_refused_by_the_cluster_and_ends()
     assert_eq!((&after["leader"], &after["nodes"][0]["term"]), (&Value::from(leader), &before["nodes"][0]["term"]));
     assert_eq!(after["nodes"][2]["pid"], before["nodes"][2]["pid"]);
     assert_eq!(after["nodes"][2]["trouble"], Value::Null);
+}
+
+#[test]
+fn a_name_goes_to_a_new_node_only_while_the_old_one_is_silent_and_never_back() {
+    let mut dev = Dev::start(3, &[]);
+    let dir = dev.dir.to_str().expect("UTF-8").to_owned();
+    let address = format!("127.0.0.1:{}", free_base_port(1));
+    let init = || run(["init", "--join", &format!("n2={address}"), "--dir", &dir, "--replace"]);
+    let start_old =
+        || Started::ready(graven().args(["start", "--config", &format!("{dir}/n2.replaced/by-4/graven.toml")]));
+    let stale_client = dev.dir.join("stale.toml");
+    copy(&dev.client, &stale_client);
+
+    assert!(init().expect(2).stderr.contains("stop it first"));
+    dev.kill("n2");
+    assert!(init().expect(0).stderr.contains("n2/graven.toml; add"));
+    let old = start_old();
+    dev.start_node("n2");
+    dev.run(&["read", "--node", "n2", "--linearizable"]).expect(0);
+    let replace = |address: &str| dev.run(&["member", "replace", "n2", "n2", "--address", address]);
+    assert!(replace(&address).expect(4).stderr.contains("still hears"));
+
+    drop(old);
+    replace(&address).expect(0);
+    dev.run_with(&["append"], b"new\n").expect(0);
+
+    let _old = start_old();
+    replace(&format!("127.0.0.1:{}", dev.base_port + 10)).expect(4);
+    assert_eq!(voters(&dev), ["n1", "n3", "n2"]);
+    assert_eq!(finish(&mut client_command(&stale_client, &["read"]), b"").expect(0).text(), "new\n");
 }

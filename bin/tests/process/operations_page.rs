@@ -69,7 +69,7 @@ fn the_example_of_a_wiped_directory_does_what_the_page_says() {
     assert_eq!(*last, START);
     before.iter().for_each(|line| drop(terminal.types(line).expect(0)));
     let refused = terminal.types(last).expect(2);
-    for told in ["graven init --join n2-2=", "graven start --config ", "graven member replace n2 n2-2 "] {
+    for told in ["graven init --join n2=", "graven start --config ", "graven member replace n2 n2 "] {
         assert!(refused.stderr.lines().any(|line| line.trim_start().starts_with(told)), "{told}: {}", refused.stderr);
     }
 }

@@ -9,9 +9,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::{self, CertReport, Signer};
-use graven_wal::Identity;
+use graven_wal::{Disk as _, Identity, RealDisk};
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
+use crate::config::NodeConfig;
 use crate::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that holds the highest node id assigned so
@@ -51,11 +52,54 @@ impl JoiningNode {
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
     /// attempt may be used up.
     pub fn create(&self) -> Result<JoinFiles, InitError> {
-        Setting::check_zones(&self.settings, std::slice::from_ref(&self.node))?;
-        let home = self.dir.join(&self.node.name);
+        let home = self.home();
         if !is_free(&home).map_err(InitError::io("look at", &home))? {
             return Err(InitError::Exists { path: home });
         }
+        let id = self.stage()?;
+        self.put_in_place(id)
+    }
+
+    /// Like [`JoiningNode::create`], for a new node under the name of a member that has lost its
+    /// data. If the cluster directory has that member's directory, it moves to the returned path.
+    ///
+    /// # Errors
+    /// As [`JoiningNode::create`]; also if a node runs in that directory.
+    pub fn create_in_place(&self) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
+        let home = self.home();
+        if is_free(&home).map_err(InitError::io("look at", &home))? {
+            return Ok((self.create()?, None));
+        }
+        if home.join("client.toml").exists() {
+            return Err(InitError::Exists { path: home });
+        }
+        let data_dir = NodeConfig::load(home.join("graven.toml")).map_or(home.join("data"), |config| config.data_dir);
+        if let Ok(Some(pid)) = RealDisk::open(data_dir).lock_holder("LOCK") {
+            return Err(InitError::Request(format!("process {pid} runs a node in {}; stop it first", home.display())));
+        }
+
+        let id = self.stage()?;
+        // One level down, where nothing takes it for the directory of a node.
+        let replaced = home.with_extension("replaced");
+        let aside = replaced.join(format!("by-{id}"));
+        fs::create_dir_all(&replaced)
+            .and_then(|()| fs::rename(&home, &aside))
+            .map_err(InitError::io("move aside", &home))?;
+        sync_dir(&replaced)?;
+        Ok((self.put_in_place(id)?, Some(aside)))
+    }
+
+    fn home(&self) -> PathBuf {
+        self.dir.join(&self.node.name)
+    }
+
+    fn staging(&self) -> PathBuf {
+        self.dir.join(format!(".graven-join-{}", self.node.name))
+    }
+
+    /// Writes the node's files under a temporary name, and returns the node's id.
+    fn stage(&self) -> Result<u64, InitError> {
+        Setting::check_zones(&self.settings, std::slice::from_ref(&self.node))?;
         let ca = self.dir.join("ca");
         if !ca.is_dir() {
             return Err(InitError::NoAuthority { dir: self.dir.clone() });
@@ -63,7 +107,7 @@ impl JoiningNode {
 
         let signer = Signer::load(&ca)?;
         let id = self.take_id(&ca)?;
-        let staging = self.dir.join(format!(".graven-join-{}", self.node.name));
+        let staging = self.staging();
         remove(&staging, fs::remove_dir_all)?;
 
         let identity = Identity { cluster: signer.cluster(), node: id, incarnation: rand::random() };
@@ -75,7 +119,12 @@ impl JoiningNode {
 
         stage_node(&staging, &signer, &self.node, identity, &settings, &[])?;
         sync_tree(&staging)?;
-        move_into_place(&staging, &home)?;
+        Ok(id)
+    }
+
+    fn put_in_place(&self, id: u64) -> Result<JoinFiles, InitError> {
+        let home = self.home();
+        move_into_place(&self.staging(), &home)?;
         sync_dir(&self.dir)?;
         Ok(JoinFiles { id, node_file: home.join("graven.toml") })
     }
@@ -107,27 +156,46 @@ impl JoiningNode {
         reports.filter_map(|report: CertReport| report.node()).max().unwrap_or(0)
     }
 
-    /// The cluster-wide settings, read from an existing node's configuration in the cluster's
-    /// directory. Empty if there is no such node.
-    fn shared_settings(&self) -> Vec<Setting> {
+    /// The `graven.toml` in the cluster's directory from which the new node gets its settings: that
+    /// of its own name, or else the first one.
+    #[must_use]
+    pub fn settings_file(&self) -> Option<PathBuf> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut files: Vec<PathBuf> = entries.map(|entry| entry.path().join("graven.toml")).collect();
-        files.sort();
-        let tables = files.iter().filter_map(|file| fs::read_to_string(file).ok()?.parse::<toml::Table>().ok());
-        let Some(table) = tables.into_iter().next() else { return Vec::new() };
-
-        let sections = SHARED_SECTIONS.iter().filter_map(|name| Some((name, table.get(*name)?.as_table()?)));
-        let pairs = sections.flat_map(|(name, section)| {
-            section.iter().map(move |(key, value)| Setting { key: format!("{name}.{key}"), value: value.clone() })
-        });
-        pairs.collect()
+        let nodes = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+        let files = nodes.map(|entry| entry.path().join("graven.toml")).filter(|file| read_table(file).is_some());
+        files.min_by_key(|file| (!file.starts_with(self.home()), file.clone()))
     }
+
+    /// The cluster-wide settings in [`JoiningNode::settings_file`]. A node that replaces another
+    /// one at its address also gets its zone, its sockets and its other addresses.
+    fn shared_settings(&self) -> Vec<Setting> {
+        let Some(file) = self.settings_file() else { return Vec::new() };
+        let table = read_table(&file).unwrap_or_default();
+        let is_in_place = file.starts_with(self.home())
+            && NodeConfig::load(&file).is_ok_and(|old| old.advertise.peer == self.node.peer_address());
+
+        let mut settings = Vec::new();
+        for (name, value) in table {
+            let is_of_host = ["zone", "listen", "advertise"].contains(&name.as_str());
+            let is_kept = SHARED_SECTIONS.contains(&name.as_str()) || (is_of_host && is_in_place);
+            match value {
+                _ if !is_kept => {}
+                toml::Value::Table(section) => settings
+                    .extend(section.into_iter().map(|(key, value)| Setting { key: format!("{name}.{key}"), value })),
+                value => settings.push(Setting { key: name, value }),
+            }
+        }
+        settings
+    }
+}
+
+fn read_table(file: &Path) -> Option<toml::Table> {
+    fs::read_to_string(file).ok()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::NodeConfig;
     use crate::init::NewCluster;
 
     #[test]

@@ -1,0 +1,126 @@
+//! `graven member replace NAME NAME`: a new node under the name of a member whose disk is lost.
+//!
+//! Two members cannot have one name, so the old one is removed first, and then the new one is added
+//! and promoted. Their ids tell them apart, so an interrupted replacement can be repeated.
+
+use graven_net::client::{Client, MemberChange, MemberEntry, MemberRole, NewMember, NodeRole, NodeValue};
+use graven_node::init::NewNode;
+use graven_node::internals::NEWEST_NODE_ID;
+use tokio::time::{Duration, Instant};
+
+use super::{Loss, RETRY_EVERY, Replaced, describe, find, remove, when_caught_up};
+use crate::Global;
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::out::note;
+
+/// A leader takes less than this to notice that a follower has died.
+const SILENCE_WAIT: Duration = Duration::from_secs(10);
+
+pub(super) async fn replace(client: &Client, node: &NewNode, loss: Loss, global: &Global) -> CliResult<Replaced> {
+    let name = &node.name;
+    let new = describe(node, global).await?;
+    let members = client.members().await?.members;
+
+    match find(&members, name) {
+        Some(same) if same.id == new.id => {
+            // Ids count from 1, so a node that has succeeded another one follows a gap.
+            if members.iter().filter(|member| member.id <= new.id).count() as u64 == new.id {
+                return Err(replaces_itself(node));
+            }
+            if same.role == MemberRole::Voter {
+                return Ok(Replaced::Before);
+            }
+        }
+        Some(old) => {
+            check_members(old, &new, &members)?;
+            check_at_leader(client, old, &new, global).await?;
+            // Another run of this command may have gone ahead during those checks.
+            if client.members().await?.members.iter().any(|member| member.id == old.id) {
+                remove(client, name, loss, global).await?;
+            }
+            note(
+                global,
+                format_args!("the old {name}, id {}, is removed; repeat this command if it fails now", old.id),
+            );
+        }
+        None => {}
+    }
+
+    let id = new.id;
+    client.change_members(&MemberChange::Add(new)).await?;
+    note(global, format_args!("{name} is a learner, id {id}"));
+    when_caught_up(client, &MemberChange::Promote { name: name.clone() }, loss, global).await?;
+    Ok(Replaced::Now)
+}
+
+fn replaces_itself(node: &NewNode) -> Failure {
+    let name = &node.name;
+    let address = node.peer_address();
+    Failure::usage(format!(
+        "{name} cannot replace itself; make a new node with `graven init --join {name}={address} --dir DIR --replace`, \
+         or if only its address changed: `graven member update {name} --address {address}`"
+    ))
+}
+
+fn refuse(message: String) -> CliResult {
+    Err(Failure::new(ErrorCode::Conflict, message))
+}
+
+fn check_members(old: &MemberEntry, new: &NewMember, members: &[MemberEntry]) -> CliResult {
+    let NewMember { name, peer_address, .. } = new;
+    if old.role == MemberRole::Learner {
+        let next = format!("`graven member remove {name}`, then `graven member add {name} --address {peer_address}`");
+        return refuse(format!("{name} is a learner and has no vote to hand over; {next}"));
+    }
+    if members.iter().filter(|member| member.role != MemberRole::Learner).count() < 3 {
+        return refuse(format!("without {name}, the voters have no majority; {WITHOUT_MAJORITY}"));
+    }
+    match members.iter().find(|other| other.id != old.id && other.peer_address == *peer_address) {
+        Some(other) => refuse(format!("{peer_address} is the address of {}; each node needs its own", other.name)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the leader would accept the id of `new`, and that it does not hear `old`.
+async fn check_at_leader(client: &Client, old: &MemberEntry, new: &NewMember, global: &Global) -> CliResult {
+    let NewMember { name, id, .. } = new;
+    let deadline = Instant::now() + global.timeout.min(SILENCE_WAIT);
+    loop {
+        let nodes = client.status().await.nodes;
+        let leader = nodes.iter().filter(|node| node.role == NodeRole::Leader).max_by_key(|node| node.term);
+        if let Some(leader) = leader {
+            // An older leader does not report the ids of removed members.
+            let newest = match leader.more.get(NEWEST_NODE_ID) {
+                Some(Some(NodeValue::Number(newest))) => *newest,
+                _ => client.members().await?.members.iter().map(|member| member.id).max().unwrap_or(0),
+            };
+            if *id <= newest {
+                let next = "stop it, and run `graven init --join` with --replace again";
+                return refuse(format!("the {name} that answers has id {id}, which is not above {newest}; {next}"));
+            }
+
+            let peers = client.node_health(&leader.name).await?.peers;
+            if leader.id != Some(old.id) && !peers.iter().any(|peer| peer.id == old.id && peer.up) {
+                return Ok(());
+            }
+        }
+
+        match leader {
+            _ if Instant::now() < deadline => tokio::time::sleep(RETRY_EVERY).await,
+            Some(_) => return refuse(format!("the leader still hears the old {name}, id {}; stop it first", old.id)),
+            None => return Err(Failure::new(ErrorCode::Unavailable, "no leader answers; nothing was changed")),
+        }
+    }
+}
+
+/// Adds the remaining remedies to the failure to find a leader.
+pub(super) fn advise_without_leader(mut failure: Failure) -> Failure {
+    if let Failure::Error(error) = &mut failure
+        && matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+    {
+        error.message += &format!("; if no majority of the voters is left, {WITHOUT_MAJORITY}");
+    }
+    failure
+}
+
+const WITHOUT_MAJORITY: &str = "use `graven recover` on a survivor, or `graven restore`";
