@@ -15,6 +15,17 @@ pub fn rebuilds_machine(state_offset: Option<u64>, log_front: u64) -> bool {
     state_offset.unwrap_or(0) >= log_front
 }
 
+/// Asks a node whether it has the checkpoint with which a backup of its log would begin.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CanBeginBackup;
+
+impl Operation for CanBeginBackup {
+    const NAME: &'static str = "inventory.backup";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = bool;
+}
+
 /// Asks the leader which snapshots, named or of the embedded state machine, have too few copies. A
 /// snapshot is listed if no majority of the voters has it, or if a running member lacks it. The
 /// reply also lists a checkpoint that a follower needs and that the leader has lost.

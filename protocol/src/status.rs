@@ -115,7 +115,8 @@ pub struct FollowerLag {
     /// Entries of the leader's log that are not known to be durable on the follower.
     pub lag_entries: u64,
     /// Number of checkpoints (Raft snapshots) that the current leader has sent to this follower,
-    /// because the leader had already deleted the entries that the follower needed.
+    /// because the leader had already deleted the entries that the follower needed. It returns to
+    /// 0 when the follower has kept up for ten seconds.
     pub checkpoints: u64,
     /// How long the lag has been growing, in milliseconds; 0 if it is not growing.
     pub growing_ms: u64,

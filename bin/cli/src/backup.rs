@@ -16,6 +16,7 @@ use graven_protocol::archive::ArchiveRange;
 use graven_protocol::inventory::rebuilds_machine;
 use graven_replica::LogOffset;
 use graven_replica::disk::replay::ReplayedState;
+use graven_snapshot::Checkpoint;
 use serde_json::{Value, json};
 
 use super::context::{self, Signals, quoted};
@@ -206,7 +207,13 @@ async fn update(
         earlier = Some(writer.start_over(old, stream.checkpoint()).map_err(failure)?);
     }
     if earlier.is_none() {
-        stream.skip_to(at.index + 1, at.chain)?;
+        let base = Checkpoint::decode(stream.checkpoint()).map(|checkpoint| checkpoint.base);
+        let is_other_base = base.is_ok_and(|base| base.index == at.index && base.chain != at.chain);
+        if is_other_base || !stream.continue_after(at.index, at.chain).await? {
+            let what = format!("{} has entries that the cluster's history lacks", quoted(&args.dir));
+            let message = format!("{what}, as after a return to a cold copy; move it away, and make a new backup");
+            return Err(Failure::new(ErrorCode::Conflict, message));
+        }
     }
 
     let manifest = copier.complete(stream, writer).await.map_err(copy_failure)?;

@@ -226,3 +226,18 @@ fn damage_is_found_in_every_file_of_a_stopped_node() {
         well();
     }
 }
+
+#[test]
+fn a_setting_that_differs_is_reported_until_the_members_agree() {
+    let mut dev = Dev::start(3, &["retention.bytes=1G"]);
+    let config = std::fs::read_to_string(dev.config("n2")).expect("a configuration");
+
+    for (value, differs) in [("2G", true), ("1024M", false)] {
+        dev.kill("n2");
+        std::fs::write(dev.config("n2"), config.replace("1G", value)).expect("written");
+        dev.start_node("n2");
+        wait_for("the doctor's verdict", || {
+            (dev.run(&["doctor"]).text().contains("retention.bytes differs") == differs).then_some(())
+        });
+    }
+}

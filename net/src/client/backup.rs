@@ -5,6 +5,7 @@
 //! also after a change of nodes. The first entry's chain can only be verified against the
 //! checkpoint, which is left to the caller.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use tokio::time::Instant;
 
 use super::error::RequestError;
+use super::link::Need;
 use super::reader::{End, Reader};
 use super::subscription::ACCEPT_TIMEOUT;
 use super::{Client, Inner};
@@ -36,8 +38,8 @@ pub struct BackupStream {
     prev: Option<Chain>,
     /// When the last entry arrived, or the backup started. The timeout is measured from this time.
     progress: Instant,
-    /// The node that was tried last. A reconnect prefers any other node.
-    avoid: Option<String>,
+    /// The nodes that have failed since the last entry arrived. A reconnect prefers the others.
+    avoid: BTreeSet<String>,
     source: Option<String>,
     /// Why the last download stream was lost. This error is returned to the user if no other node
     /// sends entries in time.
@@ -67,7 +69,7 @@ impl Client {
             next: 0,
             prev: None,
             progress: Instant::now(),
-            avoid: None,
+            avoid: BTreeSet::new(),
             source: None,
             last_error: None,
             notices: Vec::new(),
@@ -118,6 +120,23 @@ impl BackupStream {
         self.prev = Some(prev);
         self.reader = None;
         Ok(())
+    }
+
+    /// Like [`BackupStream::skip_to`], but first compares the earlier backup's last entry with the
+    /// log's, if the log still has that. Returns false if they are of different histories.
+    ///
+    /// # Errors
+    /// As [`BackupStream::skip_to`] and [`BackupStream::next`].
+    #[doc(hidden)]
+    pub async fn continue_after(&mut self, index: u64, chain: Chain) -> Result<bool, RequestError> {
+        if index < self.head.first {
+            return self.skip_to(index + 1, chain).map(|()| true);
+        }
+
+        self.next = index;
+        self.prev = None;
+        self.reader = None;
+        Ok(self.next().await.transpose()?.is_some_and(|frame| frame.header().chain == chain))
     }
 
     /// Extends the backup to the entries committed at the time of the call. [`BackupStream::next`]
@@ -187,6 +206,7 @@ impl BackupStream {
             match received.unwrap_or_else(|cause| Err(End::Lost(cause))) {
                 Ok(frame) => {
                     self.progress = Instant::now();
+                    self.avoid.clear();
                     self.next += 1;
                     self.prev = Some(frame.header().chain);
                     return Some(Ok(frame));
@@ -209,7 +229,7 @@ impl BackupStream {
 
     async fn lost(&mut self, failure: Failure) {
         let Some(reader) = self.reader.take() else { return };
-        self.avoid = Some(reader.link.name.clone());
+        self.avoid.insert(reader.link.name.clone());
         if self.notices.len() < NOTICES_MAX {
             self.notices.push(format!("{}; continuing at entry {}", reader.link.lost(&failure.message), self.next));
         }
@@ -246,7 +266,7 @@ impl BackupStream {
         let pool = self.inner.pool.clone();
         let link = match &self.node {
             Some(node) => pool.link_to(node).await,
-            None => pool.any_link(self.avoid.as_deref()).await,
+            None => pool.any_link_for(Need::Quic, |name| self.avoid.contains(name)).await,
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
@@ -255,7 +275,11 @@ impl BackupStream {
             ErrorCode::Unauthenticated if self.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
-        self.avoid = Some(link.name.clone());
+        if self.avoid.contains(&link.name) {
+            // Every node that answers has had its turn.
+            self.avoid.clear();
+        }
+        self.avoid.insert(link.name.clone());
 
         let opened = async {
             let link = pool.link_for_transfer(link.clone()).await;
@@ -286,7 +310,7 @@ impl BackupStream {
 
         // The remote node has accepted the backup and retains the log entries for it. So it becomes
         // the backup's source, and a reconnect no longer prefers other nodes.
-        self.source = self.avoid.take();
+        self.source = self.avoid.take(&link.name);
         self.reader = Some(reader);
         Ok((head, checkpoint))
     }

@@ -9,6 +9,7 @@ use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup, Request};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
+use graven_protocol::inventory::CanBeginBackup;
 use graven_raft::Index;
 use graven_replica::{LogOffset, Replica, View};
 use graven_wal::{ReadError, RealDisk};
@@ -58,18 +59,12 @@ pub(super) async fn open(
     };
 
     context.archive.note_backup();
-    let state =
-        |replica: &Replica| (replica.view(), replica.archive().front(), replica.transactional_ids().first_needed());
-    let (view, archived, first_staged) = look(&context.log, state).await?;
-    check(&view)?;
-
-    let for_thread = Arc::clone(context);
-    let begun = task::spawn_blocking(move || match first {
-        Some(first) => Ok(Extent { first, last, checkpoint: Vec::new() }),
-        None => begin(&for_thread, &view, archived, first_staged),
-    });
-    let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
-    let Extent { first, last, checkpoint } = begun.await.map_err(stopping)??;
+    let front = Front::of(context).await?;
+    let view = front.view;
+    let Extent { first, last, checkpoint } = match first {
+        Some(first) => Extent { first, last, checkpoint: Vec::new() },
+        None => front.plan(context).await??,
+    };
 
     // A backup has at least one entry, and an idle cluster may have deleted them all. Opening a
     // session writes one. The client repeats its request.
@@ -114,14 +109,49 @@ struct Extent {
     checkpoint: Vec<u8>,
 }
 
-/// Chooses the entries of a new backup, which may be none. `archived` is the offset up to which the
-/// log is archived. `first_staged` is the oldest log entry that a Kafka transaction still needs.
-fn begin(
-    context: &NodeContext,
-    view: &View,
+/// The replica's state that decides where a backup begins.
+struct Front {
+    view: View,
+    /// The offset up to which the log is archived.
     archived: LogOffset,
+    /// The oldest log entry that a Kafka transaction still needs.
     first_staged: Option<Index>,
-) -> Result<Extent, Failure> {
+}
+
+impl Front {
+    async fn of(context: &NodeContext) -> Result<Front, Failure> {
+        let read = |replica: &Replica| Front {
+            view: replica.view(),
+            archived: replica.archive().front(),
+            first_staged: replica.transactional_ids().first_needed(),
+        };
+        let front = look(&context.log, read).await?;
+        check(&front.view)?;
+        Ok(front)
+    }
+
+    /// Runs [`begin`] on the blocking pool. The outer error says that the node is stopping.
+    async fn plan(self, context: &Arc<NodeContext>) -> Result<Result<Extent, Failure>, Failure> {
+        let context = Arc::clone(context);
+        let planned = task::spawn_blocking(move || begin(&context, self)).await;
+        planned.map_err(|_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one"))
+    }
+}
+
+impl Execute for CanBeginBackup {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<bool, Refused> {
+        // A trim may replace the checkpoint during the first attempt.
+        for _ in 0..2 {
+            if Front::of(context).await?.plan(context).await?.is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Chooses the entries of a new backup, which may be none.
+fn begin(context: &NodeContext, Front { view, archived, first_staged }: Front) -> Result<Extent, Failure> {
     let base = context.storage.reader.first_index() - 1;
     let last = Index(view.readable_index);
     if base == 0 {
@@ -138,7 +168,7 @@ fn begin(
     if let Some(found) = found.filter(|found| first_staged.is_none_or(|first| Index(found.base.index) < first)) {
         return Ok(Extent { first: Index(found.base.index).next(), last, checkpoint: found.encode() });
     }
-    let message = "this node has no checkpoint for the start of its log; ask another one";
+    let message = "this node has no checkpoint for the start of its log; `graven archive now` gives it one";
     Err(Failure::refused(ErrorCode::Unavailable, message))
 }
 

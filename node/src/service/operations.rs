@@ -36,6 +36,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<graven_protocol::bucket::VerifyBucket>(),
     entry::<graven_protocol::first_append::CreateForAppend>(),
     entry::<graven_protocol::first_append::UndoCreation>(),
+    entry::<graven_protocol::inventory::CanBeginBackup>(),
     entry::<graven_protocol::inventory::ChangeAllowingLoss>(),
     entry::<graven_protocol::inventory::ForgetMachine>(),
     entry::<graven_protocol::inventory::ListShortfalls>(),

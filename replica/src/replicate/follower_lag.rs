@@ -12,6 +12,8 @@ use graven_raft::{Follower, Index, NodeId, ProgressState, Tick};
 use crate::context::Context;
 
 const LOOK_US: u64 = 500_000;
+/// The checkpoints of a follower are forgotten once it has kept up for this long.
+const KEPT_UP_US: u64 = 10_000_000;
 
 /// How far one follower is behind, as measured by its leader twice a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -19,7 +21,7 @@ pub struct Lag {
     /// Entries in the leader's log that the follower has not confirmed as durable.
     pub entries: u64,
     /// How many checkpoints this leader has offered the follower, because the entries that the
-    /// follower needed were already deleted.
+    /// follower needed were already deleted. It returns to 0 when the follower keeps up again.
     pub checkpoints: u64,
     /// How long the follower's lag has been growing, in microseconds; 0 if the lag is not growing.
     pub growing_us: u64,
@@ -43,6 +45,8 @@ pub(crate) fn entries_lacking(follower: &Follower, last: Index) -> Option<u64> {
 pub(crate) struct FollowerLags {
     followers: BTreeMap<NodeId, Watched>,
     looked: Option<Tick>,
+    /// The end of the leader's log at the previous measurement.
+    last: Index,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,6 +57,8 @@ struct Watched {
     low: u64,
     /// The highest lag, in entries, since the lag began to grow.
     peak: u64,
+    /// Since when the follower has lacked only entries that are newer than the measurement before.
+    keeps_up_since: Option<Tick>,
 }
 
 impl Watched {
@@ -72,6 +78,14 @@ impl Watched {
         self.since = Some(since);
         self.lag.growing_us = now.since(since);
     }
+
+    /// Call this after each measurement, with the number of entries added since the previous one.
+    fn maybe_forget_checkpoints(&mut self, now: Tick, added: u64) {
+        self.keeps_up_since = (self.lag.entries <= added).then(|| self.keeps_up_since.unwrap_or(now));
+        if self.keeps_up_since.is_some_and(|since| now.since(since) >= KEPT_UP_US) {
+            self.lag.checkpoints = 0;
+        }
+    }
 }
 
 impl FollowerLags {
@@ -80,7 +94,9 @@ impl FollowerLags {
     }
 
     pub(crate) fn offered(&mut self, to: NodeId) {
-        self.followers.entry(to).or_default().lag.checkpoints += 1;
+        let watched = self.followers.entry(to).or_default();
+        watched.lag.checkpoints += 1;
+        watched.keeps_up_since = None;
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, Lag)> + '_ {
@@ -97,12 +113,15 @@ impl FollowerLags {
 
         self.looked = Some(now);
         let last = ctx.log.last().index;
+        let added = last.since(std::mem::replace(&mut self.last, last));
         let seen: BTreeMap<NodeId, Option<u64>> =
             ctx.core.progress().map(|follower| (follower.node, entries_lacking(&follower, last))).collect();
         self.followers.retain(|node, _| seen.contains_key(node));
         for (node, entries) in seen.into_iter().filter(|(node, _)| *node != ctx.id()) {
             if let Some(entries) = entries {
-                self.followers.entry(node).or_default().look(now, entries);
+                let watched = self.followers.entry(node).or_default();
+                watched.look(now, entries);
+                watched.maybe_forget_checkpoints(now, added);
             }
         }
     }
@@ -153,6 +172,18 @@ mod tests {
         assert_eq!(lacking(ProgressState::Snapshot, 0, 31, 1), Some(70), "its log ends at 30");
         assert_eq!(lacking(ProgressState::Probe, 90, 95, 1), Some(10), "down since it had 90");
         assert_eq!(lacking(ProgressState::Replicate, 99, 101, 7), Some(1));
+    }
+
+    #[test]
+    fn checkpoints_are_forgotten_only_when_the_follower_has_kept_up() {
+        let mut watched = Watched { lag: Lag { checkpoints: 2, ..Lag::default() }, ..Watched::default() };
+        let counts = [(0, 900), (20, 900), (21, 5), (30, 5), (31, 5)].map(|(second, entries)| {
+            let now = Tick(second * 1_000_000);
+            watched.look(now, entries);
+            watched.maybe_forget_checkpoints(now, 100);
+            watched.lag.checkpoints
+        });
+        assert_eq!(counts, [2, 2, 2, 2, 0]);
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub(super) struct ClusterFacts {
     /// The snapshots, of applications or of the embedded state machine, that too few members have.
     /// Holds the error message if no leader was available to list them.
     pub(super) shortfalls: Result<Vec<graven_protocol::inventory::Shortfall>, String>,
+    /// The nodes that lack the checkpoint with which a backup would begin.
+    pub(super) without_checkpoint: Vec<String>,
     /// A breakdown of the leader's disk usage; empty if the leader did not report it.
     pub(super) space: SpaceUse,
     /// Whether a node has refused to send its health report, because this client lacks the
@@ -73,6 +75,7 @@ impl ClusterFacts {
             uncompacted: Default::default(),
             tables: Vec::new(),
             shortfalls: Ok(Vec::new()),
+            without_checkpoint: Vec::new(),
             space: SpaceUse::default(),
             lacks_rights: false,
             cursors: Vec::new(),

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use graven_net::client::{Client, ClientConfig, ClusterStatus, DialRefusal};
 use graven_net::tls::{Purpose, TlsError};
 use graven_net::wall_clock::now_ms;
@@ -14,7 +15,7 @@ use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
-use graven_protocol::inventory::ListShortfalls;
+use graven_protocol::inventory::{CanBeginBackup, ListShortfalls};
 use graven_protocol::space::DescribeSpace;
 use graven_protocol::stream_retention::DescribeFront;
 use graven_protocol::tables::DescribeTables;
@@ -101,6 +102,12 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
             _ => {}
         }
     }
+
+    // A failure is no finding: the node is older or under repair, or the caller is no admin.
+    let plan = |name| tokio::time::timeout(REFUSAL_TIMEOUT, client.run_at(name, &CanBeginBackup));
+    let plans = join_all(facts.nodes.keys().map(String::as_str).map(plan)).await;
+    let lacking = facts.nodes.keys().zip(plans).filter(|(_, plan)| matches!(plan, Ok(Ok(false))));
+    facts.without_checkpoint = lacking.map(|(name, _)| name.clone()).collect();
     Ok(facts)
 }
 

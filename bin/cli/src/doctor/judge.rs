@@ -7,6 +7,7 @@ mod inventory;
 mod machine;
 mod network;
 mod node;
+mod settings;
 mod space;
 mod tables;
 
@@ -55,6 +56,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
         inventory::judge(&cluster.shortfalls, &mut found);
+        inventory::judge_checkpoints(&cluster.without_checkpoint, &mut found);
         machine::judge(&cluster.status.nodes, &mut found);
         tables::judge(&cluster.tables, &mut found);
         space::judge(cluster, &mut found);

@@ -50,6 +50,8 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
                     "run doctor as an admin without a restriction",
                 );
             }
+            // A node that repairs its log at its start reports only its status.
+            None if matches!(node.state, Some(NodeState::Recovering | NodeState::Damaged)) => {}
             None if node.reachable => {
                 let what = "it does not report the state of its disk, clock and peers";
                 let advice = "upgrade it, or try again when it is less busy";
@@ -61,6 +63,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
 
     clocks(cluster, found);
     differences(cluster, found);
+    super::settings::judge(&cluster.status.nodes, found);
     peers(cluster, found);
     missing_archive_files(cluster, found);
     archive(cluster, found);

@@ -15,6 +15,19 @@ pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Fou
     }
 }
 
+pub(super) fn judge_checkpoints(lacking: &[String], found: &mut Found) {
+    for name in lacking {
+        let what = "it lacks the checkpoint at which its log begins, and so cannot send a backup";
+        found.add(
+            Level::Warning,
+            "no_checkpoint",
+            Some(name),
+            what,
+            "run `graven archive now`, which deletes no record",
+        );
+    }
+}
+
 fn judge_item(shortfall: &Shortfall, found: &mut Found) {
     let Shortfall { item, copies, voters, is_lost, lacking, is_checkpoint } = shortfall;
     if *is_checkpoint {

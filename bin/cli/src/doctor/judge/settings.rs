@@ -1,0 +1,27 @@
+//! Reports settings on which the members disagree.
+
+use std::collections::BTreeMap;
+
+use graven_net::client::NodeStatus;
+use graven_node::internals::SHARED_SETTINGS;
+
+use super::{Found, Level};
+use crate::status::text_of;
+
+pub(super) fn judge(members: &[NodeStatus], found: &mut Found) {
+    // The members' names, by setting and value.
+    let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    for member in members {
+        let pairs = text_of(member, SHARED_SETTINGS).unwrap_or_default().split(' ');
+        for (key, value) in pairs.filter_map(|pair| pair.split_once('=')) {
+            settings.entry(key).or_default().entry(value).or_default().push(&member.name);
+        }
+    }
+
+    for (key, values) in settings.iter().filter(|(_, values)| values.len() > 1) {
+        let each = Vec::from_iter(values.iter().map(|(value, names)| format!("{value} on {}", names.join(" and "))));
+        let what = format!("{key} differs between the members: {}", each.join(", "));
+        let advice = "give it one value in each graven.toml, and restart the changed nodes one by one";
+        found.add(Level::Warning, "settings_differ", None, what, advice);
+    }
+}
