@@ -3,7 +3,7 @@
 //!
 //! An operator who moves one node edits only its `graven.toml`, because the node tells its peers
 //! the new address. When all nodes move at once, they find each other through `peers.toml`, and the
-//! leader that they elect updates the log.
+//! leader that they elect updates the log. A cluster's only member records its own addresses.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,11 +11,13 @@ use std::time::Duration;
 use graven_net::server::{MemberChange, Request, Response, ask_leader};
 use graven_net::task;
 use graven_raft::Role;
-use tokio::sync::mpsc;
+use graven_replica::View;
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use super::peers_file::{MovedPeers, moved_alike};
 use super::service::change_members;
+use crate::config::Advertise;
 use crate::context::{NodeContext, ReplicatedLog};
 
 /// Capacity of the queue that reports members reached at a new address. A cluster never has more
@@ -35,6 +37,33 @@ pub(crate) struct Reached {
 /// Starts the task that records members' new addresses in the log. It ends with the node.
 pub(crate) fn start(context: &NodeContext, reached: mpsc::Receiver<Reached>, moved: MovedPeers) {
     task::spawn(write_addresses(Arc::downgrade(&context.log), reached, moved));
+    task::spawn(write_own_addresses(Arc::downgrade(&context.log), context.log.view.clone()));
+}
+
+/// Records the addresses that this node advertises, if it is the only member when it first leads.
+async fn write_own_addresses(log: Weak<ReplicatedLog>, mut view: watch::Receiver<View>) {
+    if view.wait_for(|view| view.role == Role::Leader).await.is_err() {
+        return;
+    }
+
+    for _ in 0..ATTEMPTS_MAX {
+        let Some(log) = log.upgrade() else { return };
+        let Some(change) = own_change(&log) else { return };
+        if change_members(&log, change).await.is_ok() {
+            return info!("this node's new addresses are in the log");
+        }
+        drop(log);
+        tokio::time::sleep(ASK_AGAIN).await;
+    }
+    warn!("this node's new addresses are not in the log; record them with `graven member update`");
+}
+
+fn own_change(log: &ReplicatedLog) -> Option<MemberChange> {
+    let members = log.members.borrow();
+    let [only] = Vec::from_iter(members.present())[..] else { return None };
+    let Advertise { peer, client } = log.local.config.advertise.clone();
+    let has_moved = only.peer_address != peer || only.client_address != client;
+    has_moved.then(|| MemberChange::Move { name: only.name.clone(), peer_address: peer, client_address: client })
 }
 
 async fn write_addresses(log: Weak<ReplicatedLog>, mut reached: mpsc::Receiver<Reached>, moved: MovedPeers) {

@@ -57,11 +57,13 @@ impl Recover {
 
         if !self.accept_data_loss {
             if !global.json {
-                out::print(&plan(&survivor, lacks, &config, false))?;
+                out::print(&plan(&survivor, lacks, &config, tokens, false))?;
             }
             let authority = self.authority.as_ref().map(|file| format!(" --authority {}", quoted(file)));
             let authority = authority.unwrap_or_default();
-            let command = format!("graven recover --config {}{authority} --accept-data-loss", quoted(&self.config));
+            let tokens = if self.keep_tokens { " --keep-tokens" } else { "" };
+            let command =
+                format!("graven recover --config {}{authority}{tokens} --accept-data-loss", quoted(&self.config));
             let message = if survivor.interrupted {
                 format!("a recovery of this node was interrupted, and its log cannot be used; `{command}` completes it")
             } else {
@@ -90,7 +92,7 @@ impl Recover {
         }
 
         if !survivor.interrupted {
-            out::print(&plan(&survivor, lacks, &config, true))?;
+            out::print(&plan(&survivor, lacks, &config, tokens, true))?;
         }
         super::restore::note_voided(&voided, global);
         requests::note_signing(&requests, global);
@@ -132,7 +134,7 @@ fn mark_cold_copy(config: &NodeConfig, tokens: Tokens, global: &Global) -> CliRe
 
 /// Describes the steps of a recovery, and what may be lost. `lacks` is the offset before which the
 /// surviving node lacks archived records, from [`archive_lacks`].
-fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool) -> String {
+fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, tokens: Tokens, done: bool) -> String {
     if survivor.interrupted {
         return String::new();
     }
@@ -155,9 +157,12 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
 
     text.push_str("may lose\n");
     text.push_str("  acknowledged records that this node never received; their number cannot be known here\n");
-    text.push_str(
-        "  the revocation of an access token among them; so all tokens become void, unless you add --keep-tokens\n",
-    );
+    text.push_str(match tokens {
+        Tokens::Keep => "  the revocation of an access token among them; all tokens are kept, so revoke those again\n",
+        _ => {
+            "  the revocation of an access token among them; so all tokens become void, unless you add --keep-tokens\n"
+        }
+    });
     if let Some(cut) = survivor.was_cut {
         text.push_str(&format!(
             "  entries after {last_index}, up to {} or more: this log had a damaged end, which was cut\n",

@@ -10,6 +10,7 @@ use graven_net::tls::UnixTime;
 use graven_node::backup::{Backup, Prefix, Until};
 use graven_node::bucket::restore::Loss;
 use graven_node::init::NewCluster;
+use graven_node::init::join::SHARED_SECTIONS;
 use graven_node::init::restore::{Restoration, RestoreError};
 use graven_node::range::parse_time;
 use graven_replica::disk::replay::Undone;
@@ -167,6 +168,7 @@ impl Restore {
             value["voided_tokens"] = json!(voided);
             value["trimmed_later"] = json!(undone.trimmed);
             value["dropped_later"] = json!(undone.dropped);
+            value["default_settings"] = json!(default_sections(cluster));
             value["losses"] = losses::to_json(losses);
             return out::print_json(&value);
         }
@@ -181,6 +183,11 @@ impl Restore {
             init::next_steps_of_machines(global, &created, done)?;
         } else {
             init::next_steps(global, cluster, &created, done)?;
+        }
+        let sections = default_sections(cluster).join("], [");
+        if !sections.is_empty() {
+            let next = "copy what the old nodes had into each graven.toml before you start them, also `zone`";
+            out::note(global, format_args!("a backup has no settings, so [{sections}] have their defaults; {next}"));
         }
         losses::print(losses, global)?;
         if has_consumers {
@@ -200,6 +207,12 @@ impl Restore {
         }
         Ok(())
     }
+}
+
+/// The sections of graven.toml for which the new cluster was given no setting.
+fn default_sections(cluster: &NewCluster) -> Vec<&'static str> {
+    let is_given = |section| cluster.settings.iter().any(|setting| setting.key.split('.').next() == Some(section));
+    SHARED_SECTIONS.into_iter().filter(|section| !is_given(*section)).collect()
 }
 
 pub(crate) fn note_voided(tokens: &[String], global: &Global) {

@@ -39,6 +39,10 @@ impl Start {
     /// Runs the node until it stops. A fatal error is printed through the log's writing thread, so
     /// that a full stderr pipe cannot block the exit.
     pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
+        // Huge pages would multiply an idle node's memory. Best effort, before any thread starts.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+
         let log = NodeLog::start().map_err(|cause| Failure::internal(format!("cannot start a thread: {cause}")))?;
         let ended = self.run_node(global, &log);
         let last = match &ended {
@@ -61,7 +65,8 @@ impl Start {
         if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
             let again = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
             let dir = config.data_dir.display();
-            return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again")));
+            let options = "with --keep-tokens and --authority if it had them";
+            return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again, {options}")));
         }
 
         let data_dir = config.data_dir.clone();

@@ -19,7 +19,8 @@ use crate::replace_file::replace_file;
 /// far, in decimal.
 pub(super) const NEWEST_FILE: &str = "newest-node";
 /// Sections of the configuration that are the same on all nodes.
-const SHARED_SECTIONS: [&str; 10] =
+#[doc(hidden)]
+pub const SHARED_SECTIONS: [&str; 10] =
     ["raft", "wal", "limits", "retention", "archive", "snapshot", "log", "http", "kafka", "bucket"];
 
 /// The input of `graven init --join`: a node to create for an existing cluster.
