@@ -1,5 +1,6 @@
 //! Private parts of the node that the commands and the daemon use. Not a stable interface.
 
+pub use crate::dir_entries::names_in;
 pub use crate::disk_calls::{free_bytes, with_timeout};
 pub use crate::log_place::STDERR_FILE;
 pub use crate::open::check_may_start;

@@ -27,6 +27,7 @@ pub mod config;
 mod context;
 pub mod daemon;
 mod damage;
+mod dir_entries;
 mod disk_calls;
 pub mod embedded;
 mod errors;

@@ -449,6 +449,10 @@ impl Disk for RealDisk {
             }
             None => File::open(path)?,
         };
+        #[cfg(target_os = "linux")]
+        if mode.is_some() {
+            crate::xfs::unshare(&file);
+        }
         Ok(RealFile::new(file, mode.unwrap_or_default()))
     }
 

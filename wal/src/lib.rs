@@ -48,6 +48,8 @@ mod torn_tail;
 mod types;
 mod view;
 mod walk;
+#[cfg(target_os = "linux")]
+mod xfs;
 
 pub use bytes::Bytes;
 #[allow(deprecated, reason = "old names stay usable")]

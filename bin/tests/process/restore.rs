@@ -60,3 +60,22 @@ fn a_restore_voids_all_tokens_unless_told_to_keep_them() {
     bare.start_all();
     assert_eq!(bare.run(&["certs", "token", "list"], b"").expect(0).text(), "");
 }
+
+#[test]
+fn a_directory_with_only_lost_and_found_is_empty() {
+    let mut bare = Bare::made(1, &[]);
+    bare.start_all();
+    let new_disk = |name: &str| {
+        std::fs::create_dir_all(bare.dir.join(name).join("lost+found")).expect("made");
+        bare.dir.join(name).display().to_string()
+    };
+
+    let backup = new_disk("backup");
+    bare.run(&["backup", &backup], b"").expect(0);
+    let restore = ["restore", &backup, "--dir", &new_disk("restored"), "--node", "n1=127.0.0.1:9"];
+    assert!(bare.run(&restore, b"").expect(0).stderr.contains("[retention]"));
+
+    let node = new_disk("n2");
+    bare.run(&["init", "--join", "n2=127.0.0.1:9", "--dir", &bare.dir.display().to_string()], b"").expect(0);
+    bare.run(&["wal", "verify", &format!("{node}/data")], b"").expect(0);
+}

@@ -26,6 +26,7 @@ use super::{
     Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile, earlier,
     frames_name, later_checkpoint_name,
 };
+use crate::dir_entries::names_in;
 
 /// Writes a backup into an empty directory, or updates a finished one.
 ///
@@ -682,11 +683,9 @@ fn state_in(checkpoint: &[u8], cluster: u128) -> Result<ReplayedState, BackupErr
 /// Creates the backup directory, accessible only to its owner. An existing directory must be empty.
 /// Returns whether this call created the directory.
 fn claim(dir: &Path) -> Result<bool, BackupError> {
-    match fs::read_dir(dir) {
-        Ok(mut entries) => match entries.next() {
-            None => Ok(false),
-            Some(_) => Err(BackupError::NotEmpty { dir: dir.to_owned() }),
-        },
+    match names_in(dir) {
+        Ok(names) if names.is_empty() => Ok(false),
+        Ok(_) => Err(BackupError::NotEmpty { dir: dir.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if let Some(parent) = parent_of(dir) {
                 fs::create_dir_all(parent).map_err(BackupError::io("make", parent))?;

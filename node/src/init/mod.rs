@@ -34,6 +34,7 @@ use self::certify::certify;
 pub use self::certify::node_validity;
 use crate::certificate::advertised;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
+use crate::dir_entries::names_in;
 
 /// The name and address of a node to create, as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -607,7 +608,7 @@ fn is_free(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error),
-        Ok(meta) if meta.is_dir() => Ok(fs::read_dir(path)?.next().is_none()),
+        Ok(meta) if meta.is_dir() => Ok(names_in(path)?.is_empty()),
         Ok(_) => Ok(false),
     }
 }
@@ -630,12 +631,37 @@ fn remove<'a>(path: &'a Path, how: fn(&'a Path) -> io::Result<()>) -> Result<(),
     }
 }
 
-/// Renames `from` to `to`, which must be missing or an empty directory.
+/// Moves `from` to `to`, which must be missing or an empty directory.
 fn move_into_place(from: &Path, to: &Path) -> Result<(), InitError> {
-    if to.is_dir() {
-        fs::remove_dir(to).map_err(InitError::io("replace", to))?;
+    // A directory that is a mount point, or has lost+found, cannot be replaced.
+    if to.is_dir() && fs::remove_dir(to).is_err() {
+        copy_into(from, to).map_err(InitError::io("copy the new files into", to))?;
+        return remove(from, fs::remove_dir_all);
     }
     fs::rename(from, to).map_err(InitError::io("move into place", to))
+}
+
+/// Durably copies the content of `from` into `to`, and overwrites nothing. `graven.toml` comes
+/// last, so that no node starts from a partial copy.
+fn copy_into(from: &Path, to: &Path) -> io::Result<()> {
+    fs::set_permissions(to, fs::metadata(from)?.permissions())?;
+    let mut names = names_in(from)?;
+    names.sort_by_key(|name| name == "graven.toml");
+
+    for name in names {
+        let source = from.join(&name);
+        let copy = to.join(&name);
+        if source.is_dir() {
+            fs::create_dir(&copy)?;
+            copy_into(&source, &copy)?;
+        } else {
+            let file = fs::File::create_new(&copy)?;
+            fs::copy(&source, &copy)?;
+            file.sync_all()?;
+        }
+        fs::File::open(to)?.sync_all()?;
+    }
+    Ok(())
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<(), InitError> {

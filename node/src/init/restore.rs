@@ -43,6 +43,7 @@ use super::restored::{End, RestoredLog};
 use super::{Created, InitError, NewCluster, OutsideRoot, STAGING};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
+use crate::dir_entries::names_in;
 
 /// The subdirectory for the files that are fetched from a bucket.
 const FETCHED: &str = ".graven-fetched";
@@ -130,12 +131,11 @@ impl Restoration {
     /// # Errors
     /// [`RestoreError::Files`]: the nodes cannot form a cluster, or the directory is not empty.
     pub fn prepare(cluster: NewCluster) -> Result<Restoration, RestoreError> {
-        let dir_existed = match fs::read_dir(&cluster.dir) {
+        let dir_existed = match names_in(&cluster.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             Err(error) => return Err(InitError::io("list", &cluster.dir)(error).into()),
-            Ok(entries) => {
-                let mut names = entries.flatten().map(|entry| entry.file_name());
-                if names.any(|name| name != STAGING && name != FETCHED) {
+            Ok(names) => {
+                if names.iter().any(|name| name != STAGING && name != FETCHED) {
                     return Err(InitError::Exists { path: cluster.dir }.into());
                 }
                 true

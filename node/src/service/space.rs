@@ -31,7 +31,8 @@ impl Execute for DescribeSpace {
             let hurried = compacted.filter(|topic| compaction_lag(topic.settings()).is_some_and(|lag| lag < after));
             hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect()
         };
-        let holds = survey_holds(&context.log, &context.storage, local_bytes(context)).await?;
+        let mut holds = survey_holds(&context.log, &context.storage, local_bytes(context)).await?;
+        holds.extend(unused_ends(context));
         Ok(SpaceUse { holds, hurried_topics: report(&context.log, find_hurried).await? })
     }
 }
@@ -47,6 +48,20 @@ async fn survey_holds(log: &ReplicatedLog, storage: &Storage, local_bytes: u64) 
     let holds = with_permit(&storage.disk_reads.old, measure).await?;
     storage.space.publish_largest_hold(holds.first().cloned());
     Ok(holds)
+}
+
+/// The space at the ends of sealed segments, where the next entry did not fit. `None` unless that
+/// is more than a node's reserve of 20 MiB and a twentieth of its log.
+fn unused_ends(context: &NodeContext) -> Option<Hold> {
+    let log = context.storage.reader.stats();
+    let sealed_bytes = log.segments.saturating_sub(1) * context.local.config.wal.segment_bytes;
+    let bytes = sealed_bytes.saturating_sub(log.bytes);
+    (bytes > (log.bytes / 20).max(20 << 20)).then(|| Hold {
+        kind: "segments".to_owned(),
+        name: "unused ends".to_owned(),
+        bytes,
+        remedy: "raise wal.segment_bytes, or append in smaller batches".to_owned(),
+    })
 }
 
 /// The size of the newest archive files that stay on the disk after their upload.

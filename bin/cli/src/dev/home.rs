@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use graven_node::config::NodeConfig;
 use graven_node::init::{NewCluster, NewNode, Setting, restore_client_files};
+use graven_node::internals::names_in;
 use graven_node::internals::replace_file;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -373,13 +374,10 @@ pub(crate) fn node_name(index: u16) -> String {
 }
 
 fn entries(dir: &Path) -> CliResult<Vec<String>> {
-    let list = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        list => list.map_err(|error| cannot("use", dir, &error))?,
-    };
-    list.map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
-        .collect::<io::Result<_>>()
-        .map_err(|error| cannot("use", dir, &error))
+    match names_in(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| cannot("use", dir, &error)),
+    }
 }
 
 fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
