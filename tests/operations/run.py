@@ -18,6 +18,7 @@ import paused_disk
 import procedures
 import reserves
 import soak
+import standby
 
 from nodes import Cluster, Skipped, shell
 
@@ -27,6 +28,7 @@ SHORT = (
     paused_disk.paused_leader,
     paused_disk.fenced_first_appends,
     procedures.procedures,
+    standby.standby,
 )
 LONG = (
     reserves.lagging_node,
