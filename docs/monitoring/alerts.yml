@@ -213,6 +213,62 @@ groups:
             {{ $labels.instance }} has been fetching missing entries from the other nodes for 10 minutes, and does not vote.
             Stop no other node. Run `graven status`, and read the node's log on its host (journalctl -u 'graven@*'): "Bit rot" in docs/operate/operations.md.
 
+      - alert: GravenArchiveLost
+        expr: min by (job) (graven_archive_missing_files) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Every running node of {{ $labels.job }} lacks archive files"
+          description: >-
+            Their records may be unreadable, and archiving, backups and retention stop.
+            Start all nodes, and run `graven doctor`: "Lost archive file" in docs/operate/operations.md.
+
+      - alert: GravenSnapshotLost
+        expr: max by (job) (graven_lost_snapshots) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No running node of {{ $labels.job }} has one of its snapshots"
+          description: >-
+            Backups fail, and the voters cannot change.
+            Run `graven doctor`, which names the snapshot: "Lost snapshot" in docs/operate/operations.md.
+
+      # Lengthen `for` if your machine takes longer to restore its state.
+      - alert: GravenMachineStopped
+        expr: graven_machine_applies == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The state machine of {{ $labels.instance }} does not apply the log"
+          description: >-
+            It has failed, is stuck, or still restores its state.
+            Run `graven doctor`, which names the cause: "Health" in docs/use/embedding.md.
+
+      - alert: GravenNotDurable
+        expr: graven_disk_volatile == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A power failure would lose the records of {{ $labels.instance }}"
+          description: >-
+            Its data directory is in memory, or wal.sync is "none".
+            Run `graven doctor`, which names the remedy.
+
+      - alert: GravenClockWrong
+        expr: abs(graven_clock_timestamp_seconds - timestamp(graven_clock_timestamp_seconds)) > 5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from that of Prometheus"
+          description: >-
+            Certificates, the timestamps of records and retention by age depend on it.
+            Set up time synchronisation on both hosts.
+
       # An upgrade causes up to three.
       - alert: GravenLeaderChanges
         expr: max by (job) (increase(graven_server_leader_changes_seen_total[1h])) >= 5

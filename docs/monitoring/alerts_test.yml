@@ -280,3 +280,44 @@ tests:
       - expr: *alerts
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="GravenBucketLags"}', value: 1 }]
+
+  - name: an archive file is missing on one node, and then on all
+    interval: 15s
+    input_series:
+      - { series: 'graven_archive_missing_files{job="graven",instance="n1"}', values: "1x40" }
+      - { series: 'graven_archive_missing_files{job="graven",instance="n2"}', values: "0x20 1x20" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenArchiveLost"}', value: 1 }] }
+
+  - name: a snapshot is lost
+    interval: 15s
+    input_series:
+      - { series: 'graven_lost_snapshots{job="graven",instance="n1"}', values: "0x20 1x20" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenSnapshotLost"}', value: 1 }] }
+
+  - name: a machine stops
+    interval: 15s
+    input_series:
+      - { series: 'graven_machine_applies{job="graven",instance="n1"}', values: "1x20 0x20" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenMachineStopped",instance="n1"}', value: 1 }] }
+
+  - name: syncs are turned off
+    interval: 15s
+    input_series:
+      - { series: 'graven_disk_volatile{job="graven",instance="n1"}', values: "0x20 1x20" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenNotDurable",instance="n1"}', value: 1 }] }
+
+  - name: a clock jumps
+    interval: 15s
+    input_series:
+      - { series: 'graven_clock_timestamp_seconds{job="graven",instance="n1"}', values: "0+15x20 400+15x20" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="GravenClockWrong",instance="n1"}', value: 1 }] }

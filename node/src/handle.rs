@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure, LeaderView, Request, Response};
 use graven_net::task::Supervisor;
 use graven_net::tls::TlsIdentity;
+use graven_protocol::inventory::Shortfall;
 use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_protocol::work::CursorInfo;
@@ -47,7 +48,8 @@ pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{
-    AppendForwarder, AppendRounds, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+    AppendForwarder, AppendRounds, cluster_status, keys, list_shortfalls, locks, stalled_ms, streams, subscriptions,
+    work,
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -300,6 +302,11 @@ impl NodeHandle {
     /// Returns one page of the cursors with the largest lag, from this node's local state.
     pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
         Box::pin(work::info::lagging(&self.context, None))
+    }
+
+    /// The snapshots that have too few copies; none unless this node leads.
+    pub fn shortfalls(&self) -> BoxFuture<'_, Result<Vec<Shortfall>, Failure>> {
+        Box::pin(async { Ok(list_shortfalls(&self.context).await?.unwrap_or_default()) })
     }
 
     /// Asks all members for their status.

@@ -114,6 +114,14 @@ pub struct StorageHealth {
     pub readable_keys: Vec<String>,
 }
 
+impl StorageHealth {
+    /// Whether the file system loses its content with the power.
+    #[must_use]
+    pub fn is_in_memory(&self) -> bool {
+        matches!(self.filesystem.as_str(), "tmpfs" | "ramfs")
+    }
+}
+
 /// The former name of [`StorageHealth`].
 #[deprecated(note = "renamed to `StorageHealth`")]
 pub type PlaceHealth = StorageHealth;

@@ -51,6 +51,8 @@ while :; do (while sleep 0.05; do echo "a record"; done) | "$GRAVEN" append -q -
 # ---- Prometheus, with the alerts at a faster pace: seconds instead of minutes and hours
 
 sed -E 's/^( *for:) .*/\1 1s/; s/\[1h\]/[10s]/; s/\[[0-9]+[mh]\]/[5s]/; s/offset [0-9]+m/offset 6s/; s/24 \* 3600/10/' "$FILES/alerts.yml" >alerts.yml
+# This cluster's disk is in memory all the time.
+sed -i 's/graven_disk_volatile == 1/graven_disk_volatile == 0/' alerts.yml
 cat >prometheus.yml <<END
 global: { scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s }
 rule_files: [alerts.yml]

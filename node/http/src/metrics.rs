@@ -15,7 +15,7 @@ use graven_node::handle::{NodeHandle, open_files, process_usage};
 use graven_protocol::tables::TableUsage;
 use graven_protocol::topic_info::{GroupInfo, TopicInfo};
 use graven_protocol::work::CursorInfo;
-use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
+use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, StorageHealth, bucket_of};
 use graven_raft::Role;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -34,10 +34,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     let for_disk = node.clone();
     // Queries the disk space on another thread, with a timeout: metrics must still be served when
     // the disk hangs.
-    let disk = task::spawn_blocking(move || {
-        let storage = for_disk.storage();
-        DiskSpace { total_bytes: storage.total_bytes, free_bytes: storage.free_bytes }
-    });
+    let disk = task::spawn_blocking(move || for_disk.storage());
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
 
     // Only the leader reports cursors, groups and topics, so that the cluster exports only one time
@@ -47,7 +44,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     } else {
         Default::default()
     };
-    let tables = in_time(node.table_usage()).await;
+    let (tables, shortfalls) = tokio::join!(in_time(node.table_usage()), in_time(node.shortfalls()));
 
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
@@ -59,6 +56,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         groups,
         topics,
         tables,
+        lost_snapshots: shortfalls.iter().filter(|shortfall| shortfall.is_lost).count() as u64,
     }));
     let mut of_process = Registry::with_prefix("process");
     of_process.register_collector(Box::new(ProcessMetrics { started: port.started }));
@@ -84,18 +82,14 @@ async fn in_time<T>(list: BoxFuture<'_, Result<Vec<T>, Failure>>) -> Vec<T> {
 struct NodeMetrics {
     node: NodeHandle,
     /// The disk's size and free space; `None` if the disk did not answer in time.
-    disk: Option<DiskSpace>,
+    disk: Option<StorageHealth>,
     followers: usize,
     requests: Vec<(&'static str, u64)>,
     cursors: Vec<CursorInfo>,
     groups: Vec<GroupInfo>,
     topics: Vec<TopicInfo>,
     tables: Vec<TableUsage>,
-}
-
-struct DiskSpace {
-    total_bytes: u64,
-    free_bytes: u64,
+    lost_snapshots: u64,
 }
 
 impl fmt::Debug for NodeMetrics {
@@ -262,6 +256,17 @@ impl NodeMetrics {
             u64::from(is_recovering),
         )?;
 
+        out.gauge(
+            "lost_snapshots",
+            "Snapshots that no running member has, as known to the leader.",
+            self.lost_snapshots,
+        )?;
+        if let Some(health) = self.node.check_machine() {
+            out.gauge("machine_applies", "Whether the embedded machine applies the log.", u64::from(health.is_ok()))?;
+        }
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        out.gauge("clock_timestamp_seconds", "The node's clock, in seconds since 1970.", now)?;
+
         out.gauge("disk_full", "Whether the disk is too full for new records.", u64::from(view.disk_full))?;
         if let Some(balance) = self.node.balance() {
             out.gauge("disk_owed_bytes", "Free space that is set aside for accepted work.", balance.owed_bytes)?;
@@ -275,6 +280,8 @@ impl NodeMetrics {
         if let Some(disk) = &self.disk {
             out.gauge("disk_size_bytes", "Size of the file system of the log.", disk.total_bytes)?;
             out.gauge("disk_free_bytes", "Free space in the file system of the log.", disk.free_bytes)?;
+            let is_volatile = disk.is_in_memory() || disk.sync == "none";
+            out.gauge("disk_volatile", "Whether the log is in memory, or is not synced.", u64::from(is_volatile))?;
         }
         let stalled = self.node.stalled_ms() as f64 / 1e3;
         out.gauge("disk_stalled_seconds", "How long the oldest write has been waiting for the disk.", stalled)?;

@@ -94,10 +94,14 @@ impl Execute for ForgetMachine {
 
 impl Execute for ListShortfalls {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<Shortfall>, Refused> {
-        let started = context.local.started;
-        let list = move |replica: &Replica| replica.shortfalls(Tick(started.elapsed().as_micros() as u64));
-        Ok(look(&context.log, list).await?.ok_or(Rejection::NotLeader { leader: None })?)
+        Ok(list_shortfalls(context).await?.ok_or(Rejection::NotLeader { leader: None })?)
     }
+}
+
+/// The snapshots that have too few copies; `None` unless this node leads.
+pub(crate) async fn list_shortfalls(context: &NodeContext) -> Result<Option<Vec<Shortfall>>, Failure> {
+    let started = context.local.started;
+    look(&context.log, move |replica: &Replica| replica.shortfalls(Tick(started.elapsed().as_micros() as u64))).await
 }
 
 /// Lists the cluster's members. Only the leader answers, because a partitioned node may have an

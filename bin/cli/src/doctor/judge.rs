@@ -160,7 +160,7 @@ impl Found {
         let node = Some(name);
         let filesystem = &place.filesystem;
         match filesystem.as_str() {
-            "tmpfs" | "ramfs" => {
+            _ if place.is_in_memory() => {
                 let what = format!("its data directory is in memory ({filesystem}): a power failure loses all of it");
                 self.add(Level::Error, "memory_disk", node, what, "put data_dir on a disk, by replacing the node");
             }
