@@ -1,4 +1,6 @@
 //! Snapshot files: round trips, damage, power failures, full disks, and resumed transfers.
+
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
 use std::io::{Read, Write};
@@ -281,7 +283,7 @@ fn power_cut_at_every_call_leaves_the_old_one_or_the_new_one() {
 
 /// Each call fails once: the final name has only a complete file, no temporary file remains, and
 /// the next attempt works.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn any_call_that_fails_leaves_nothing_half() {
     let bytes = body(2 * MIB + 77, 2);
     for fault in [Fault::Io, Fault::Full, Fault::Short] {
@@ -399,7 +401,7 @@ fn a_big_body_is_written_in_small_synced_steps() {
     assert_eq!(paced.iter().sum::<usize>() as u64, written.file_bytes());
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_receiver_killed_ten_times_asks_for_nothing_twice() {
     let (from, to) = (SimDisk::new(1), SimDisk::new(2));
     let bytes = body(21 * MIB + 5, 9);
@@ -423,7 +425,7 @@ fn a_receiver_killed_ten_times_asks_for_nothing_twice() {
 
 /// Power fails at every call of a transfer: the transfer resumes, and synced chunks are not
 /// requested again.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn power_cut_at_every_call_of_a_transfer_loses_no_more_than_a_step() {
     let from = SimDisk::new(1);
     let bytes = body(5 * MIB + 5, 9);
@@ -545,7 +547,7 @@ fn a_partly_received_file_is_verified_before_it_is_resumed() {
 
 /// After a failed sync none of the received bytes are used, because they cannot be told from
 /// durable ones.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_receiver_starts_again_after_a_disk_error() {
     let from = SimDisk::new(1);
     let bytes = body(3 * MIB, 9);
@@ -582,7 +584,7 @@ fn a_receiver_starts_again_after_a_disk_error() {
 }
 
 /// Space is freed in steps, but not of a file that is open for reading or has another name.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_space_of_a_removed_snapshot_is_freed_in_steps() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path());

@@ -8,7 +8,6 @@ use graven_wal::LogBase;
 use graven_wal::sim::SimDisk;
 
 const CHECKPOINT: &[u8] = include_bytes!("golden/checkpoint-000000000000012c");
-const SNAPSHOT: &[u8] = include_bytes!("golden/snapshot-1122334455667788");
 /// The record of each version, which both blocks begin with.
 const RELEASED: [&[u8]; 2] = [include_bytes!("golden/released-v1"), include_bytes!("golden/released-v2")];
 const BLOCK_BYTES: usize = 4096;
@@ -59,6 +58,8 @@ mod changed_files {
     use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
     use super::*;
+
+    const SNAPSHOT: &[u8] = include_bytes!("golden/snapshot-1122334455667788");
 
     /// Valid bytes with a few changes, or truncated.
     fn changed(valid: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {

@@ -4,6 +4,8 @@
 //! A run depends on its seed alone, byte for byte. Faults are injected for some thousand events;
 //! then all faults end and all requests must complete. All checkers of [`check`] run after every
 //! event.
+
+#![cfg_attr(all(test, not(feature = "all-tests")), allow(dead_code, reason = "slow tests need the feature"))]
 #![doc = include_str!("../README.md")]
 
 #[cfg(feature = "node")]

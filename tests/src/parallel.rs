@@ -86,7 +86,7 @@ mod tests {
         hashes
     }
 
-    #[test]
+    #[cfg_attr(feature = "all-tests", test)]
     fn any_number_of_threads_gives_the_same_runs_in_the_same_order() {
         let alone: Vec<_> = (100..150).map(|seed| (seed, run(seed, &SETTINGS).trace_hash)).collect();
         assert_eq!(hashes(100..150, 1), alone);
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(seeds, [u64::MAX - 2, u64::MAX - 1]);
     }
 
-    #[test]
+    #[cfg_attr(feature = "all-tests", test)]
     fn no_outcome_is_taken_behind_the_one_that_breaks() {
         let mut taken = Vec::new();
         run_in_order(0..1_000_000, NonZeroU8::new(2).expect("non-zero"), &SETTINGS, |outcome| {

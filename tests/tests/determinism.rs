@@ -1,6 +1,8 @@
 //! A seed has the same trace, byte for byte, in one thread, in two parallel threads, and in two
 //! processes with different hash maps and addresses.
 
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
+
 #[path = "common/child.rs"]
 mod child;
 #[path = "common/watchdog.rs"]
@@ -16,7 +18,7 @@ use crate::child::isolated;
 /// One seed of almost every profile.
 const SEEDS: std::ops::Range<u64> = 0..13;
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn one_seed_run_in_two_threads_at_once_gives_the_same_trace_byte_for_byte() {
     for seed in SEEDS {
         let settings = Settings { steps: 4_000, trace: TraceTo::Memory, ..Settings::default() };

@@ -1,5 +1,7 @@
 //! Scenarios: single faults, after which the cluster must reach a certain state.
 
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
+
 use graven_tests::check::Checked;
 use graven_tests::cluster::Cluster;
 use graven_tests::profile::Profile;
@@ -110,7 +112,7 @@ fn a_single_node_that_crashes_keeps_what_it_acknowledged() {
 
 /// One disk is full, on the leader or on a follower. The cluster continues, and the node has all
 /// entries once there is free space.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_cluster_with_one_full_disk_goes_on() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 3);
@@ -136,7 +138,7 @@ fn a_cluster_with_one_full_disk_goes_on() {
 
 /// The disk of the leader stalls: for five seconds, after which the node is a follower, or for more
 /// than half a minute, after which its process ends.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_leader_whose_disk_hangs_is_followed_by_another() {
     for (seed, hangs, ends) in (0..3).flat_map(|seed| [(seed, 5_000_000, false), (seed, 33_000_000, true)]) {
         let mut cluster = cluster(seed, 3);

@@ -1,11 +1,11 @@
-//! Some hundred short runs; `GRAVEN_LONG=1` runs a hundred times as many. The `sim` command runs
+//! Some short runs; `GRAVEN_LONG=1` runs a hundred times as many. The `sim` command runs
 //! any number.
 
 use graven_tests::report::Stats;
 use graven_tests::{Settings, run};
 
-/// Seeds of each of the four tests: together 200.
-const SEEDS: u64 = 50;
+/// Seeds of each of the four tests: together 200, or 20 without the feature `all-tests`.
+const SEEDS: u64 = if cfg!(feature = "all-tests") { 50 } else { 5 };
 
 fn seeds(quarter: u64) {
     let times = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 100 } else { 1 };

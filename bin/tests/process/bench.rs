@@ -1,7 +1,6 @@
 //! `graven bench`: the structure of its output, its warnings, and its clean-up. No test depends on
 //! a figure.
 
-use std::path::Path;
 use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use serde_json::Value;
 use tempfile::tempdir;
 
 use crate::bench_fsync::{is_empty, positive};
-use crate::common::{Dev, PATIENCE, finish, graven, run, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, finish, graven, run, signal, wait_for};
 
 #[test]
 fn append_never_reports_more_than_its_rate() {
@@ -51,7 +50,7 @@ fn http_never_reports_more_than_its_rate_after_a_stall_in_the_warm_up() {
     assert!(report["records_per_second"].as_f64().expect("a rate") <= 100.0, "{report}");
 }
 
-/// Keeping to either schedule would take longer than [`PATIENCE`].
+/// Keeping to either schedule would take longer than a command may.
 #[test]
 fn http_ends_on_time_at_any_rate() {
     let dev = Dev::start(1, &[]);

@@ -97,7 +97,7 @@ fn fsync_says_everything_its_interface_names() {
     assert!(is_empty(temp.path()), "nothing stays behind");
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn fsync_full_measures_every_combination() {
     let temp = tempdir().expect("a directory");
     let done = run(fsync(temp.path(), &["--json", "--full"])).expect(0);

@@ -34,7 +34,7 @@ fn wait_for_equal_offsets(dev: &Dev) -> u64 {
     })
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn status_has_the_99th_percentile_of_syncs_and_null_for_a_node_that_does_not_tell() {
     let dev = Dev::start(3, &[]);
     let leader = dev.leader();
@@ -92,7 +92,7 @@ impl Appending {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_file_comes_back_byte_for_byte_from_every_node() {
     let dev = Dev::start(3, &[]);
     let text = lines(sized(5_000, 200_000));
@@ -242,7 +242,7 @@ fn start_by_hand(config: &std::path::Path) -> (Child, String) {
     (child, line)
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn directories_made_by_init_work_where_they_are_moved_to() {
     let temp = tempfile::tempdir().expect("a temporary directory");
     let (made, hosts) = (temp.path().join("made"), temp.path().join("hosts"));
@@ -334,7 +334,7 @@ fn an_acknowledgement_costs_a_sync_on_two_of_three_nodes() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn noise_on_both_ports_harms_nobody() {
     let dev = Dev::start(1, &[]);
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::common::{Dev, PATIENCE, finish, is_running, signal, wait_for, wait_for_exit};
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn records_come_back_in_order_and_survive_a_restart_of_all() {
     let mut dev = Dev::start(3, &["raft.election_ms=300"]);
     let done = dev.run_with(&["append", "--json"], b"one\n\ntwo\r\nthr\0ee\n\xff\nlast").expect(0);
@@ -52,7 +52,7 @@ fn a_second_dev_and_contradicting_flags_are_refused() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_killed_node_is_started_by_hand_and_left_alone() {
     let mut dev = Dev::start(3, &["raft.election_ms=300"]);
     dev.run_with(&["append"], b"before\n").expect(0);
@@ -69,7 +69,7 @@ fn a_killed_node_is_started_by_hand_and_left_alone() {
     assert!(dev.node_pid(&leader).is_some(), "what was started by hand runs on");
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn nodes_notice_that_dev_was_killed() {
     let mut dev = Dev::start(3, &[]);
     let pids: Vec<_> = ["n1", "n2", "n3"].iter().filter_map(|name| dev.node_pid(name)).collect();

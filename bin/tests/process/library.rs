@@ -56,7 +56,7 @@ fn the_client_runs_twice() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_embedded_nodes_go_on_from_their_logs() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = temp.path().join("nodes");

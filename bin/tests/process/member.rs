@@ -114,7 +114,7 @@ pub(crate) fn is_whole(dev: &Dev, node: &str, lines: u64) {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn all_nodes_are_replaced_under_load_and_no_append_fails() {
     let mut dev = Dev::start(3, &[]);
     let load = Load::start(&dev);
@@ -152,7 +152,7 @@ fn all_nodes_are_replaced_under_load_and_no_append_fails() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_node_that_was_away_while_all_others_were_replaced_comes_back() {
     let mut dev = Dev::start(3, &[]);
     dev.run_with(&["append"], b"0\n1\n2\n").expect(0);
@@ -198,7 +198,7 @@ fn what_would_lose_the_quorum_is_refused() {
     dev.run_with(&["append"], b"1\n").expect(0);
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn members_are_asked_for_by_name_and_by_who_may() {
     let mut dev = Dev::start(3, &[]);
     let unknown = dev.run(&["member", "remove", "n9"]).expect(2);
@@ -232,7 +232,7 @@ fn members_are_asked_for_by_name_and_by_who_may() {
     assert_eq!(voters(&dev), ["n1", "n2", "n3"]);
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_command_that_would_change_other_members_than_it_says_is_refused() {
     let mut dev = Dev::start(3, &[]);
     let at = |node: u16| format!("127.0.0.1:{}", dev.base_port + 10 * (node - 1));
@@ -268,7 +268,7 @@ fn move_node(dev: &Dev, name: &str, from: u16) -> u16 {
     to
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_member_that_moved_takes_part_again() {
     let mut dev = Dev::start(3, &[]);
     dev.run_with(&["append"], b"0\n").expect(0);
@@ -322,7 +322,7 @@ fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
     assert_eq!(dev.run(&["snapshot", "get", "orders"]).expect(0).stdout.len(), 8 << 20);
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_snapshot_that_nobody_has_is_named_and_passed_over_only_on_request() {
     let mut dev = Dev::start(1, &[]);
     dev.put_snapshot("orders", "0", b"state");

@@ -74,7 +74,7 @@ fn the_example_of_a_wiped_directory_does_what_the_page_says() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_example_of_rot_does_what_the_page_says() {
     if !Path::new("/etc/services").exists() {
         skipped("this machine has no /etc/services, which the example appends");

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::protocol::append::{Ack, Rejection, decode_answer, encode_prefix};
-use graven_net::protocol::{ALPN, ErrorCode, Outcome, Request, Response, StreamKind};
-use graven_net::tls::{Authority, Role};
+use graven_net::protocol::{ErrorCode, Outcome, Request, Response, StreamKind};
+use graven_net::tls::Role;
 use graven_net::wire;
 
-use crate::attacker::{Attacker, crypto, exchange, host};
+use crate::attacker::exchange;
 use crate::common::{Dev, Done, run, wait_for};
 use crate::member::{is_whole, new_node, voters};
 use crate::raw_client::connect_raw;

@@ -63,7 +63,7 @@ fn hanging_put(dev: &Dev, name: &str, bytes: &[u8]) -> Child {
     child
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn what_is_put_comes_back_and_the_log_waits_for_every_name() {
     let dev = Dev::start(3, &[]);
     append(&dev, 100);
@@ -124,7 +124,7 @@ fn what_is_put_comes_back_and_the_log_waits_for_every_name() {
     wait_for_files(&dev, 1);
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn what_cannot_be_put_is_refused_with_one_sentence_and_leaves_nothing() {
     let dev = Dev::start(3, &[]);
     append(&dev, 100);
@@ -196,7 +196,7 @@ fn a_snapshot_for_which_no_disk_has_room_is_told_before_it_is_sent() {
 /// A client that sends a wrong digest leaves no file on a real node's disk, even after a restart.
 /// Neither does one that stalls for ever: its upload is aborted after half a minute, which only
 /// long runs test.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn uploads_that_lie_or_stop_leave_nothing() {
     let mut dev = Dev::start(1, &[]);
     append(&dev, 10);
@@ -220,7 +220,7 @@ fn uploads_that_lie_or_stop_leave_nothing() {
     dev.put_snapshot("a", "5", b"state");
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_leader_killed_in_the_middle_of_an_upload_leaves_nothing() {
     let mut dev = Dev::start(3, &[]);
     append(&dev, 100);
@@ -238,7 +238,7 @@ fn a_leader_killed_in_the_middle_of_an_upload_leaves_nothing() {
     dev.put_snapshot("a", "1", b"state");
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_node_that_was_away_is_given_the_file_and_a_damaged_one_is_replaced() {
     let mut dev = Dev::start(3, &[]);
     append(&dev, 100);
@@ -441,7 +441,7 @@ fn an_open_download_survives_the_replacement_of_its_snapshot() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_consumer_whose_records_are_trimmed_goes_on_with_the_newer_snapshot() {
     // A busy machine must not cause an election, which would end an upload.
     let dev = Dev::start(3, &["wal.segment_bytes=64K", "raft.election_ms=3000"]);

@@ -36,7 +36,7 @@ const START_IN_BACKGROUND: &str = "graven start --config graven-dev/n1/graven.to
 const SHELL: &str = include_str!("../../../docs/start/shell.md");
 const RUST: &str = include_str!("../../../docs/start/rust.md");
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
     let mut terminal = Terminal::open();
     for _ in 0..2 {
@@ -45,7 +45,7 @@ fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
 }
 
 /// Only with GRAVEN_LONG=1, because it compiles the client again.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_page_for_rust_after_that_for_the_shell() {
     if std::env::var_os("GRAVEN_LONG").is_none() {
         return skipped_as_long();

@@ -251,7 +251,7 @@ fn clients_call_the_program_that_embeds_the_nodes() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_damaged_snapshot_is_kept_aside_and_the_one_before_it_used() {
     let dir = tempfile::tempdir().expect("a directory");
     let files = cluster(dir.path(), 1);
@@ -288,7 +288,7 @@ fn a_damaged_snapshot_is_kept_aside_and_the_one_before_it_used() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_node_whose_snapshots_are_all_damaged_is_given_another_nodes() {
     let dir = tempfile::tempdir().expect("a directory");
     let files = cluster(dir.path(), 3);

@@ -436,7 +436,7 @@ fn hello_bytes() -> Vec<u8> {
     hello
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
 async fn a_stalled_reader_holds_at_most_its_windows() {
     let house = House::new();
     let frames = chained(400, 100_000);
@@ -645,7 +645,7 @@ async fn ask_for(what: &str, client: &BulkClient, frames: &[Frame]) -> bool {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
 async fn a_malformed_answer_ends_only_its_own_fetch() {
     let house = House::new();
     let frames = chained(2, 20);

@@ -131,7 +131,7 @@ pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     assert!(timeout(PATIENCE, so).await.is_ok(), "timed out before {what}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
 async fn a_reader_on_a_long_path_has_larger_windows_until_it_has_caught_up() {
     let (cluster, _path, client) = filled(RECORDS).await;
     let given = || cluster.faults("n1").frames_read.load(Ordering::SeqCst);

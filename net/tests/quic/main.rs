@@ -1,10 +1,7 @@
 //! Tests of nodes and clients over real connections on loopback, with one module for each subject.
 
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 #![allow(clippy::unwrap_used, reason = "a test whose scene cannot be set has failed")]
-#![cfg_attr(
-    not(feature = "fuzzing"),
-    allow(dead_code, reason = "the tests with its seeds use the rest of the fixtures")
-)]
 
 #[cfg(feature = "peer")]
 #[allow(dead_code, reason = "tests that start processes use the rest")]

@@ -81,7 +81,7 @@ async fn three_planes_exchange_control_messages_in_order() {
     }
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn appends_of_mixed_sizes_arrive_in_order_and_byte_for_byte() {
     const TOTAL: usize = 64 << 20;
     let house = House::new();

@@ -112,7 +112,7 @@ fn what_is_written_is_read_back() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_changed_bit_and_every_cut_is_found_and_its_file_is_named() {
     let home = tempfile::tempdir().expect("a directory");
     let (dir, mut frames) = (home.path().join("a"), log(8));

@@ -73,8 +73,8 @@ use graven_net::server::{
 };
 use graven_raft::{NodeId, Role};
 pub use leader::{Again, LEADER_WAIT};
-pub(crate) use members::change_members;
-#[cfg(test)]
+pub(crate) use members::{change_members, list_shortfalls};
+#[cfg(all(test, feature = "all-tests"))]
 pub(crate) use own_appends::Confirmation;
 pub(crate) use own_appends::{LeaderLink, OwnAppends};
 pub(crate) use rights::DiskShares;

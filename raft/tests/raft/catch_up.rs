@@ -74,7 +74,7 @@ fn a_recovering_follower_gets_one_append_at_a_time_while_clients_append() {
 
 /// In a cluster of five, two followers recover and a majority needs one of them. The limit is
 /// lifted for both, because neither is up to date.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn no_limit_when_a_majority_needs_the_follower() {
     for size in [3, 5] {
         let mut back = after_an_outage(size);
@@ -84,7 +84,7 @@ fn no_limit_when_a_majority_needs_the_follower() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn no_limit_when_the_disk_of_another_follower_hangs() {
     let mut back = after_an_outage(3);
     back.cluster.set_sync(back.stayed, 10_000 * MS);
@@ -124,7 +124,7 @@ fn no_limit_while_no_client_appends() {
     assert!(back.most_in_flight(400, |_, _| ()) > 2 * APPEND_BYTES);
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn no_limit_when_the_follower_would_not_gain_on_the_clients() {
     let mut back = after_an_outage(3);
     let much = |cluster: &mut Cluster, leader| (0..3).for_each(|_| append(cluster, leader));

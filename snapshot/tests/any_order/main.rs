@@ -34,7 +34,7 @@ fn seeds(runs: u64) -> impl Iterator<Item = u64> {
 
 #[test]
 fn any_calls_on_a_simulated_disk_agree_with_the_model() {
-    for seed in seeds(12) {
+    for seed in seeds(if cfg!(feature = "all-tests") { 12 } else { 2 }) {
         let mut model = Model::new(SimDisk::new(seed), seed);
         // On a real disk, a fault would move files out of the temporary directory.
         model.invalid_directories.extend(["", "/", ".."]);

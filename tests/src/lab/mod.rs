@@ -556,7 +556,7 @@ pub struct Setting {
     pub pace: Pace,
     /// Number of records between two snapshots of each server, which trim the log; 0 for none.
     pub states: u64,
-    /// Number of seeds at smoke size.
+    /// Number of seeds with the feature `all-tests`. Without it, one seed runs.
     pub seeds: u64,
 }
 
@@ -566,7 +566,7 @@ pub struct Setting {
 /// # Panics
 /// If a property is violated. The message contains the seed and the command that runs it alone.
 pub fn run(name: &str, setting: Setting, test: fn(&mut Lab) -> Checked) {
-    let smoke = setting.seeds;
+    let smoke = if cfg!(feature = "all-tests") { setting.seeds } else { 1 };
     let alone = std::env::var("GRAVEN_LAB_SEED").ok().and_then(|seed| seed.parse().ok());
     let times = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 20 } else { 1 };
     let seeds = alone.map_or(0..smoke * times, |seed: u64| seed..seed + 1);

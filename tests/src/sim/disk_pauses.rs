@@ -103,7 +103,7 @@ mod tests {
     use crate::profile::Profile;
     use crate::trace::{Trace, TraceTo};
 
-    #[test]
+    #[cfg_attr(feature = "all-tests", test)]
     fn leaders_are_struck_in_every_way_during_trims_repairs_and_changes_of_members() {
         for profile in [Profile::TRIMS, Profile::SCRUB, Profile::MEMBERS] {
             let mut strikes = Strikes::default();

@@ -140,7 +140,7 @@ fn vote_of_a_wiped_node(seed: u64) -> Checked {
     replace_and_finish(&mut cluster, victim)
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_wiped_node_is_replaced_without_stopping_appends() {
     let stride = if std::env::var_os("GRAVEN_LONG").is_some() { 1 } else { 10 };
     for steps in (0..STEPS).step_by(stride) {
@@ -153,7 +153,7 @@ fn a_wiped_node_is_replaced_without_stopping_appends() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
     for seed in 0..20 {
         if let Err(violation) = vote_of_a_wiped_node(seed) {
@@ -162,7 +162,7 @@ fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_change_survives_a_crash_between_every_two_of_its_steps() {
     let stride = if std::env::var_os("GRAVEN_LONG").is_some() { 1 } else { 3 };
     for steps in (0..STEPS).step_by(stride) {

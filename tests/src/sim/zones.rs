@@ -208,7 +208,7 @@ const FAST_DISKS: Site = Site { round_trip_us: 200, sync_us: 0 };
 const NETWORK_DISKS: Site = Site { sync_us: 3_000, ..FAST_DISKS };
 const SLOW_DISKS: Site = Site { sync_us: 10_000, ..FAST_DISKS };
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_steady_append_does_not_wait_for_the_previous_commit() {
     for_seeds(3, |seed| {
         check_steady_load(seed, NEAR, SMALL_APPEND, 1.2)?;
@@ -221,7 +221,7 @@ fn a_steady_read_does_not_wait_for_the_previous_round_trip() {
     for_seeds(3, |seed| check_steady_load(seed, FAR, Operation::LinearizableRead, 1.1));
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn clients_share_network_disks_without_losing_throughput() {
     for_seeds(1, |seed| {
         let alone = run(seed, NETWORK_DISKS, &[BULK], BULK_US)?[0].count();
@@ -235,7 +235,7 @@ fn clients_share_network_disks_without_losing_throughput() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn the_window_covers_slow_disks() {
     for_seeds(1, |seed| {
         let fast = run(seed, FAST_DISKS, &[BULK], BULK_US)?[0].count();
@@ -244,7 +244,7 @@ fn the_window_covers_slow_disks() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn no_append_waits_for_a_single_paused_disk() {
     // These loads make about a thousand entries during the pause, and 3 MB.
     let large = Load { operation: Operation::Append { bytes: 6_000 }, ..STEADY };
@@ -276,7 +276,7 @@ fn a_leader_runs_four_mebibytes_ahead_of_its_disk() {
     });
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_slow_leader_delays_no_append_and_then_hands_over() {
     for_seeds(1, |seed| {
         let mut zones = Zones::start(seed, NEAR)?;

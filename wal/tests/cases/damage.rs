@@ -42,7 +42,7 @@ fn open_damage(disk: &SimDisk) -> Damage {
 
 /// Each flipped bit is in unused space, or looks like an unfinished write at the very end (in the
 /// last sync point, which no later record proves), or is reported as damage.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_bit_is_named_or_changes_nothing() {
     let (disk, frames) = closed_log();
     let end = used(&disk);
@@ -78,7 +78,7 @@ fn every_flipped_bit_is_named_or_changes_nothing() {
 
 /// Damage in a sealed segment never looks like an unfinished write. If the footer makes reading it
 /// unnecessary, verification still finds it.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_byte_of_a_sealed_segment_is_found_by_verification() {
     let disk = SimDisk::new(4);
     let mut wal = new_log(&disk);

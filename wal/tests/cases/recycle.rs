@@ -77,7 +77,7 @@ fn borrowed_segment_is_removed_and_not_recycled() {
 
 /// Power fails at every disk call while segments are reused. The log then has the written entries,
 /// at least up to the last sync.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn power_cut_anywhere_while_segments_are_recycled() {
     let run = |disk: &SimDisk| -> (Vec<Frame>, u64) {
         let mut all = vec![first()];

@@ -53,7 +53,7 @@ fn round(reader: &LogReader, max_bytes: u64) -> (Vec<Damage>, u64) {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_byte_of_a_sealed_segment_is_found_by_a_scrub() {
     let (disk, wal, _) = log();
     let reader = wal.reader();

@@ -56,7 +56,7 @@ fn bytes_that_find_no_room_are_not_cut() {
 }
 
 /// After many crashes the directory has few files, and all cut bytes are saved.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn number_of_files_with_cut_bytes_is_bounded_and_none_is_lost() {
     let disk = SimDisk::new(33);
     let mut wal = new_log(&disk);

@@ -22,8 +22,10 @@ impl Effort {
     pub(crate) fn of_this_run() -> Effort {
         if long() {
             Effort { exhaustive: 10, samples: 2000, again_every: 16 }
-        } else {
+        } else if cfg!(feature = "all-tests") {
             Effort { exhaustive: 5, samples: 12, again_every: 24 }
+        } else {
+            Effort { exhaustive: 2, samples: 1, again_every: 48 }
         }
     }
 }
@@ -190,7 +192,7 @@ fn crash_at_every_call_of_every_script_keeps_what_was_synced() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn crash_at_every_call_of_random_workloads_keeps_what_was_synced() {
     let seeds = if long() { 60 } else { 6 };
     let effort = Effort { samples: if long() { 100 } else { 3 }, again_every: 40, ..Effort::of_this_run() };

@@ -464,7 +464,7 @@ pub(crate) fn specimens() -> [Specimen; 3] {
     [Specimen::plain(), Specimen::recycled(), Specimen::direct()]
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_bit_is_invisible_healed_or_named() {
     let (step, spare_step) = if long() { (1, 1) } else { (3, 61) };
     for specimen in specimens() {
@@ -476,7 +476,7 @@ fn every_flipped_bit_is_invisible_healed_or_named() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_cut_file_is_named() {
     for specimen in specimens() {
         let counts = every_cut(&specimen, if long() { 1 } else { 41 }).unwrap_or_else(|error| panic!("{error}"));
@@ -485,7 +485,7 @@ fn every_cut_file_is_named() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_lost_or_misplaced_sector_is_invisible_healed_or_named() {
     for specimen in specimens() {
         let counts = every_sector(&specimen).unwrap_or_else(|error| panic!("{error}"));

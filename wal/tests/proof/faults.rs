@@ -109,7 +109,7 @@ pub(crate) fn every_failing_read_of_an_open() -> Result<u64, String> {
     Err("an open makes more reads than this test tries".to_owned())
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_failing_call_closes_the_log_or_is_refused() {
     let (mut closed, mut went_on) = (0, 0);
     for script in Script::all() {

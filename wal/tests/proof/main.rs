@@ -3,6 +3,8 @@
 //! Sizes are small by default, and complete with `GRAVEN_LONG=1`. A test that cannot run on a
 //! machine prints `SKIPPED` and the reason; with `GRAVEN_NO_SKIP=1` it fails instead.
 
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
+
 #[path = "../common/mod.rs"]
 mod common;
 

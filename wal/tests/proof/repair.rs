@@ -199,7 +199,7 @@ fn every_flip(specimen: &Specimen, step: u64) -> Result<Counts, String> {
     each(specimen, flips)
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_bit_is_repaired() {
     for specimen in specimens() {
         let counts = every_flip(&specimen, if long() { 1 } else { 7 }).unwrap_or_else(|error| panic!("{error}"));
@@ -209,7 +209,7 @@ fn every_flipped_bit_is_repaired() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_lost_sector_is_repaired() {
     for specimen in specimens() {
         let sectors = specimen.segments().into_iter().flat_map(|name| {
@@ -230,7 +230,7 @@ fn every_lost_sector_is_repaired() {
     }
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_shorter_or_lost_file_is_repaired() {
     for specimen in specimens() {
         let names = specimen.segments();
@@ -262,7 +262,7 @@ fn every_shorter_or_lost_file_is_repaired() {
 }
 
 /// Damages two, three or many random positions at once.
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn damage_at_several_places_is_repaired() {
     for (nth, specimen) in specimens().iter().enumerate() {
         let mut random = Random(41 + nth as u64);

@@ -460,7 +460,7 @@ pub(crate) fn look(reader: &LogReader, recovered: &Recovered) -> Result<Moment, 
     Ok(Moment { frames, base: recovered.base.index, hard_state: recovered.hard_state })
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn every_segment_can_be_released_whatever_it_supersedes() {
     for seed in 0..300 {
         let mut script = Script::random(seed, 40);

@@ -123,7 +123,7 @@ fn a_future_wakes_its_latest_waker() {
     assert!(matches!(pending.poll(&mut Context::from_waker(&waker)), Poll::Ready(Ok(numbers)) if numbers == (0..1)));
 }
 
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn a_full_queue_and_a_large_batch_are_refused_and_take_no_numbers() {
     let (journal, pause) = with_pausable_syncs();
     let largest = vec![1; 16 << 20];

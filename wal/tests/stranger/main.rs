@@ -1,7 +1,10 @@
 //! Seeded tests that call the public API as any program may: in any order, with extreme arguments,
 //! and keeping what it was given.
 //!
-//! `GRAVEN_SEED=N` runs one seed, and `GRAVEN_LONG=1` fifty times as many as usual.
+//! `GRAVEN_SEED=N` runs one seed, and `GRAVEN_LONG=1` fifty times as many as usual. Without the
+//! feature `all-tests`, a tenth of the seeds run.
+
+#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -21,6 +24,7 @@ use graven_frame::MAX_INDEX;
 /// Runs `test` with `count` seeds, and fails with the list of the seeds that failed.
 fn for_seeds(count: u64, test: impl Fn(u64)) {
     let is_long = std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1");
+    let count = if cfg!(feature = "all-tests") { count } else { count.div_ceil(10) };
     let seeds = match std::env::var("GRAVEN_SEED") {
         Ok(seed) => vec![seed.parse().expect("GRAVEN_SEED is a number")],
         Err(_) => (0..if is_long { 50 * count } else { count }).collect(),

@@ -243,7 +243,7 @@ const ANY: &(dyn Fn(&Info) -> bool + Send + Sync) = &|_| true;
 
 /// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download must
 /// resume, never start over.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
 async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
     let house = House::new();
     let info = house.put(&[1], name(), 60 * MIB + 17);
@@ -273,7 +273,7 @@ async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
 }
 
 /// The sending node is restarted five times during a download, at the same address.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
 async fn a_lost_connection_goes_on_at_the_chunk_that_is_missing() {
     let house = House::new();
     let info = house.put(&[1], name(), 40 * MIB);

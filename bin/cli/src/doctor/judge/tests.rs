@@ -81,6 +81,7 @@ fn well() -> ClusterFacts {
         front: None,
         uncompacted: Default::default(),
         tables: Vec::new(),
+        without_checkpoint: Vec::new(),
         shortfalls: Ok(Vec::new()),
         space: SpaceUse::default(),
         lacks_rights: false,
