@@ -192,6 +192,8 @@ def archive(site: Installation, _random: Random) -> None:
 def lose_checkpoints(site: Installation, random: Random) -> None:
     archive(site, random)
     site.append(600)
+    # Nodes keep their log for some seconds after a backup.
+    wait_for("a trimmed log", lambda: not any(Path(f"hosts/{name}/data/{1:016x}.seg").exists() for name in site.names))
     names = random.sample(site.names, random.randint(1, len(site.names)))
     for name in names:
         site.must(f"rm -f hosts/{name}/data/checkpoint-*")

@@ -200,6 +200,10 @@ impl Replace {
     /// Undoes [`Replace::write_requests`]. Other programs than graven use the first key in a file.
     fn withdraw_requests(&self, first: &Signer) -> CliResult {
         for file in self.certificates().iter().filter(|file| file.exists() && file.with_extension("csr").exists()) {
+            let key = file.with_extension("key");
+            let Some(in_use) = tls::key_in_use(file, &key) else { continue };
+            written(&key, replace_users_file(&key, in_use.as_bytes(), 0o600))?;
+
             let request = requests::write_renewal(&Holder::of_certificate(file).map_err(Failure::usage)?, file)?;
             if first.authority().is_some() {
                 written(&request, fs::remove_file(&request))?;

@@ -97,7 +97,10 @@ impl Init {
         }
 
         let source = source.map_or("the defaults".to_owned(), |file| format!("from {file}"));
-        note(global, format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket]"));
+        note(
+            global,
+            format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket] or data_dir"),
+        );
         if let Some(aside) = aside {
             note(global, format_args!("the earlier directory of {name} is now {aside}"));
         }

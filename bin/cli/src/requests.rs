@@ -23,7 +23,7 @@ pub(crate) fn write_request(holder: &Holder, certificate: &Path) -> CliResult<Pa
     save(&requested.keeping_key_of(certificate, &certificate.with_extension("key")), certificate)
 }
 
-/// Like [`write_request`], but for the key of the present certificate.
+/// Like [`write_request`], but for the key that is there already.
 pub(crate) fn write_renewal(holder: &Holder, certificate: &Path) -> CliResult<PathBuf> {
     let requested = holder.request_renewal(certificate, &certificate.with_extension("key"));
     save(&requested.map_err(Failure::internal)?, certificate)

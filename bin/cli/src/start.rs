@@ -202,7 +202,7 @@ impl Replacement {
         }
         match &self.service_dir {
             Some(dir) => notes.push(format!(
-                "before you start the new node, move {0} away, copy the new directory there, and run `chown -R graven: {0}`",
+                "before you start the new node, put its files in place of the old `data` and certificates in {0}, and run `chown -R graven: {0}`",
                 quoted(dir)
             )),
             None if self.needs_dir => {

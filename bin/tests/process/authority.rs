@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use graven_net::tls::{Authority, Role};
 use serde_json::json;
 
 use crate::common::{Dev, Done, PATIENCE, client_command, finish, run, wait_for, wait_for_exit};
@@ -116,7 +117,10 @@ fn a_renewed_client_keeps_its_role_and_its_restriction() {
     as_client(&file, &["key", "put", "bank/open", "1"]).expect(5);
 
     new_client(&dev, "n1");
-    for name in ["n1", "nobody", "../n1"] {
+    let cluster = Authority::load(dev.dir.join("ca")).expect("an authority").cluster();
+    let forged = Authority::create(cluster).and_then(|forger| forger.issue_client("shop", Role::Admin));
+    std::fs::write(dev.dir.join("client-shop/client.crt"), forged.expect("issued").certificate_pem).expect("written");
+    for name in ["shop", "n1", "nobody", "../n1"] {
         certs(&dev, &["renew", name]).expect(2);
     }
 }

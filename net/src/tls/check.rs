@@ -92,6 +92,19 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
     Ok(inspect(files, Leaves::Identities)?.into_iter().map(|inspected| inspected.report).collect())
 }
 
+/// Whether one of the authorities in the PEM text `authorities` has vouched for the chain in
+/// `file` at some time. It may have expired since.
+#[must_use]
+pub fn was_issued_by(file: &Path, authorities: &str) -> bool {
+    let Ok(authorities) = parse_certificates(file, authorities.as_bytes()) else { return false };
+    read_small(file).and_then(|pem| parse_certificates(file, &pem)).is_ok_and(|links| {
+        links
+            .iter()
+            .filter_map(|link| dates(link).ok())
+            .any(|dates| chain::verify(&links, &authorities, dates.not_after).is_ok())
+    })
+}
+
 /// The purpose of the leaf (non-CA) certificates in the checked files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leaves {

@@ -121,15 +121,16 @@ impl Holder {
         self.request_for(&generate_key().map_err(AuthorityError::Generate)?)
     }
 
-    /// Like [`Holder::request`], but keeps the key of the present certificate, so that every
-    /// program can go on using the files `certificate` and `key`. If that key is missing or not in
-    /// PKCS 8, the request has a new one, as with [`Requested::keeping_key_of`].
+    /// Like [`Holder::request`], but for the first key in the file `key`, which stays as it is. So
+    /// every program can go on using that file, and a request that waits stays valid. If the key is
+    /// missing or not in PKCS 8, the request has a new one, as with [`Requested::keeping_key_of`].
     ///
     /// # Errors
     /// As [`Holder::request`].
     pub fn request_renewal(&self, certificate: &Path, key: &Path) -> Result<Requested, AuthorityError> {
-        match key::section_in_use(certificate, key).and_then(|pem| KeyPair::from_pem(&pem).ok()) {
-            Some(present) => self.request_for(&present),
+        let sections = key::sections(&read_small(key).unwrap_or_default());
+        match sections.first().and_then(|pem| KeyPair::from_pem(pem).ok()) {
+            Some(first) => Ok(Requested { key_pem: sections.concat(), ..self.request_for(&first)? }),
             None => Ok(self.request()?.keeping_key_of(certificate, key)),
         }
     }
@@ -155,7 +156,7 @@ impl Requested {
     /// certificate arrives.
     #[must_use]
     pub fn keeping_key_of(mut self, certificate: &Path, key: &Path) -> Requested {
-        self.key_pem.extend(key::section_in_use(certificate, key));
+        self.key_pem.extend(key::key_in_use(certificate, key));
         self
     }
 }

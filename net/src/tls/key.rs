@@ -64,7 +64,8 @@ pub fn is_key_file(file: &Path) -> bool {
 }
 
 /// The PEM section of the file `key` that belongs to the certificate in the file `certificate`.
-pub(super) fn section_in_use(certificate: &Path, key: &Path) -> Option<String> {
+#[must_use]
+pub fn key_in_use(certificate: &Path, key: &Path) -> Option<String> {
     let chain = parse_certificates(certificate, &read_small(certificate).ok()?).ok()?;
     let pem = read_small(key).ok()?;
     sections(&pem).into_iter().find(|section| pair(&chain, certificate, key, section.as_bytes()).is_ok())

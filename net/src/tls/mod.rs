@@ -40,14 +40,14 @@ mod verifier;
 pub(crate) use alert::Alert;
 pub use authority::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, AuthorityError, Issued, Replacement, Validity};
 pub use chain::{fingerprint, is_own_authority};
-pub use check::{CertReport, CheckError, Inspected, Leaves, check, inspect};
+pub use check::{CertReport, CheckError, Inspected, Leaves, check, inspect, was_issued_by};
 pub use credentials::{
     Credentials, Reload, TlsError, TlsFiles, TlsIdentity, Verified, agreed_alpn, hide_keys, looks_like_key,
 };
 pub use graven_protocol::access::{Access, IdentityError, Role, SCOPE_QUERY_BYTES_MAX, Scope};
 pub use holder::{Holder, Requested, requested_identity};
 pub use identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name};
-pub use key::{check_key, is_key_file};
+pub use key::{check_key, is_key_file, key_in_use};
 pub use lifetime::{Dates, Drain};
 pub(crate) use lifetime::{next_renewal, retirement};
 #[cfg(feature = "peer")]

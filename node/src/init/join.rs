@@ -71,7 +71,7 @@ impl JoiningNode {
         if is_free(&home).map_err(InitError::io("look at", &home))? {
             return Ok((self.create()?, None));
         }
-        if home.join("client.toml").exists() {
+        if !["graven.toml", "node.crt", "data"].iter().any(|file| home.join(file).exists()) {
             return Err(InitError::Exists { path: home });
         }
         let data_dir = NodeConfig::load(home.join("graven.toml")).map_or(home.join("data"), |config| config.data_dir);

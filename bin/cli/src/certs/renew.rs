@@ -24,6 +24,14 @@ pub(super) fn renew(cluster: &Cluster, name: &str, global: &Global) -> CliResult
         return Err(Failure::usage(format!("{} belongs to another cluster", file.display())));
     }
 
+    // The file may have come from its holder, who could have written any role into it.
+    let retired = std::fs::read_to_string(cluster.dir.join("ca/retired.crt")).unwrap_or_default();
+    if !tls::was_issued_by(&file, &format!("{}\n{retired}", signer.trusted_pem())) {
+        let next = format!("make a new one with `graven certs {}`", identity.kind());
+        return Err(Failure::usage(format!("no authority of this cluster has signed {}; {next}", file.display())));
+    }
+    note(global, format_args!("renewing the certificate of {identity}"));
+
     let mut holder = Holder::of_certificate(&file).map_err(Failure::usage)?;
     let is_node = matches!(identity, Identity::Node(_));
     if is_node {
