@@ -19,6 +19,7 @@ import procedures
 import reserves
 import soak
 import standby
+import upgrade
 
 from nodes import Cluster, Skipped, shell
 
@@ -39,6 +40,7 @@ LONG = (
     crowds.crowded_leader,
     crowds.crowded_follower,
     *findings.ALL,
+    upgrade.rolling_upgrade,
     soak.soak,
 )
 SCENARIOS = {scenario.__name__: scenario for scenario in SHORT + LONG}
