@@ -74,6 +74,8 @@ mod key;
 #[cfg(feature = "all-tests")]
 mod lag;
 #[cfg(feature = "all-tests")]
+mod levels;
+#[cfg(feature = "all-tests")]
 mod local_bytes;
 #[cfg(feature = "all-tests")]
 mod lock;
