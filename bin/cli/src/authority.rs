@@ -32,6 +32,8 @@ use super::{Global, init, out, requests};
 
 /// Nodes reload changed certificate files within this time.
 const RELOAD_WAIT: Duration = Duration::from_secs(6);
+/// Nodes notice within this time that a client has exited without closing its connection.
+const DISCONNECT_WAIT: Duration = Duration::from_secs(10);
 /// A marker file in the new CA's directory. It records that the certificate signing requests for
 /// that CA have been written.
 const REQUESTED: &str = "requested";
@@ -327,11 +329,7 @@ impl Replace {
         let Probed { refused, silent, .. } = self.probe(client, members, &second, Expected::Presents).await?;
         let mut users: Vec<String> = refused.iter().map(|name| format!("node {name} (now)")).collect();
         users.extend(silent.iter().map(|name| format!("perhaps node {name}, which does not answer")));
-        for node in client.status().await.nodes {
-            if let Some(Some(NodeValue::Text(clients))) = node.more.get(OLD_AUTHORITY_CLIENTS) {
-                users.push(format!("at {}: {clients}", node.name));
-            }
-        }
+        users.extend(clients_of_first(client).await);
         Ok(users)
     }
 
@@ -570,6 +568,25 @@ async fn ask(client: &Client, members: &[MemberEntry], fingerprint: &str, expect
         }
         if probed.refused.is_empty() || is_last {
             return probed;
+        }
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
+}
+
+/// Lists each member's clients that depend on the old CA. Retries for `DISCONNECT_WAIT` while one
+/// is connected, because it may be a command that has just exited.
+async fn clients_of_first(client: &Client) -> Vec<String> {
+    let deadline = Instant::now() + DISCONNECT_WAIT;
+    loop {
+        let mut users = Vec::new();
+        for node in client.status().await.nodes {
+            if let Some(Some(NodeValue::Text(clients))) = node.more.get(OLD_AUTHORITY_CLIENTS) {
+                users.push(format!("at {}: {clients}", node.name));
+            }
+        }
+
+        if Instant::now() >= deadline || !users.iter().any(|user| user.contains("(connected)")) {
+            return users;
         }
         tokio::time::sleep(PROBE_PAUSE).await;
     }
