@@ -324,18 +324,6 @@ pub enum AppendError {
         /// The largest size in bytes: 16 MiB.
         limit: usize,
     },
-    /// The format cannot store a number. Nothing was written.
-    #[error("{what} {number} cannot be stored: the range is {min} to {max}")]
-    OutOfRange {
-        /// One of "index", "offset" and "vote".
-        what: &'static str,
-        /// The number that was refused.
-        number: u64,
-        /// The lowest legal number.
-        min: u64,
-        /// The highest legal number.
-        max: u64,
-    },
     /// The append would leave a gap after the log's last entry. Nothing was written.
     #[error("entry {index} cannot follow entry {last}")]
     Gap {
@@ -371,6 +359,18 @@ pub enum AppendError {
         index: u64,
         /// Why the read failed; in an `Arc` to keep this error cheap to clone.
         cause: Arc<ReadError>,
+    },
+    /// The format cannot store a number. Nothing was written.
+    #[error("{what} {number} cannot be stored: the range is {min} to {max}")]
+    OutOfRange {
+        /// One of "index", "offset" and "vote".
+        what: &'static str,
+        /// The number that was refused.
+        number: u64,
+        /// The lowest legal number.
+        min: u64,
+        /// The highest legal number.
+        max: u64,
     },
 }
 
