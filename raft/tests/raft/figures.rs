@@ -160,7 +160,7 @@ fn figure_3_state_machine_safety() {
 /// | follower | candidate | its leader asked it to stand (thesis 3.10) |
 /// | candidate | leader | a quorum voted for it |
 /// | any | follower | it learnt of a leader or a higher term, or lost its quorum |
-#[test]
+#[cfg_attr(feature = "all-tests", test)]
 fn figure_4_role_changes() {
     let mut seen = BTreeSet::new();
     for seed in seeds(FIRST, SEEDS) {
