@@ -86,7 +86,7 @@ def examples_compile(tree: Path, options: list[str]) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("target", type=Path, help="cargo's target directory")
-    parser.add_argument("--semver-checks", action="store_true", help="also run cargo-semver-checks")
+    parser.add_argument("--api", action="store_true", help="also compare the API; needs cargo-semver-checks")
     options = parser.parse_args()
     target = options.target.resolve()
     home = target / "releases"
@@ -95,13 +95,12 @@ def main() -> int:
     externs = libraries(target)
     results = [examples_compile(tree, externs) for tree in trees]
 
-    old = home / "api-old"
-    new = home / "api-new"
-    describe(trees[0], home / "target", old)
-    describe(ROOT, target, new)
-    results.append(keeps_api(old, new))
-    if options.semver_checks:
-        results.append(passes_semver_checks(old, new))
+    if options.api:
+        old = home / "api-old"
+        new = home / "api-new"
+        describe(trees[0], home / "target", old)
+        describe(ROOT, target, new)
+        results += [keeps_api(old, new), passes_semver_checks(old, new)]
     return int(not all(results))
 
 
