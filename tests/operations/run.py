@@ -16,6 +16,7 @@ import crowds
 import findings
 import paused_disk
 import procedures
+import refused_writes
 import reserves
 import soak
 import standby
@@ -29,6 +30,8 @@ SHORT = (
     paused_disk.paused_leader,
     paused_disk.fenced_first_appends,
     procedures.procedures,
+    refused_writes.shared_blocks,
+    refused_writes.used_up_quota,
     standby.standby,
 )
 LONG = (
