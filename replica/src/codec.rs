@@ -1,17 +1,45 @@
 //! Encoding and decoding of integers and byte strings in checkpoints and control entries.
 
 pub(crate) use graven_frame::Fields;
+use graven_protocol::wire::WireError;
 use serde::de::DeserializeOwned;
+
+/// Why a stored table cannot be decoded. Each message follows the name of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TableError {
+    /// The bytes end early, or a field or row cannot be decoded.
+    #[error("is malformed")]
+    Malformed,
+    #[error("has trailing bytes")]
+    TrailingBytes,
+    /// The decoded values break an invariant of the table.
+    #[error("is invalid: {0}")]
+    Invalid(&'static str),
+}
+
+impl From<WireError> for TableError {
+    fn from(error: WireError) -> TableError {
+        match error {
+            WireError::Trailing { .. } => TableError::TrailingBytes,
+            _ => TableError::Malformed,
+        }
+    }
+}
 
 /// Decodes bincode values that follow each other. Later versions have added fields to the end of
 /// stored tables, and omit them while they are unused. `LIMIT` bounds the memory for each value.
 pub(crate) struct Values<'a, const LIMIT: usize>(&'a [u8]);
 
 impl<'a, const LIMIT: usize> Values<'a, LIMIT> {
-    /// Lets `read` decode `bytes`; `None` if they are malformed, or go on after the last value.
-    pub(crate) fn decode<T>(bytes: &'a [u8], read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
-        let mut values = (bytes.len() <= LIMIT).then_some(Values(bytes))?;
-        read(&mut values).filter(|_| values.is_at_end())
+    /// Lets `read` decode all of `bytes`. `read` returns `None` if a value is malformed.
+    pub(crate) fn decode<T>(bytes: &'a [u8], read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, TableError> {
+        if bytes.len() > LIMIT {
+            return Err(TableError::Malformed);
+        }
+
+        let mut values = Values(bytes);
+        let decoded = read(&mut values).ok_or(TableError::Malformed)?;
+        if values.is_at_end() { Ok(decoded) } else { Err(TableError::TrailingBytes) }
     }
 
     pub(crate) fn is_at_end(&self) -> bool {

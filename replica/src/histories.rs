@@ -11,6 +11,7 @@ use graven_frame::{Frame, Kind};
 
 use crate::Replica;
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::membership::{Members, voids_sessions};
 use crate::tables::table::Table;
 pub use graven_protocol::levels::HISTORIES_LEVEL;
@@ -84,13 +85,19 @@ impl Table for Histories {
         (!self.0.is_empty()).then(|| self.0.iter().flat_map(|history| history.to_le_bytes()).collect())
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Histories> {
+    fn decode(from: &mut Fields<'_>) -> Result<Histories, TableError> {
         let mut histories = Histories::default();
         while !from.rest().is_empty() {
-            let history = from.u64().filter(|history| *history > histories.current())?;
+            let history = from.u64().ok_or(Malformed)?;
+            if history <= histories.current() {
+                return Err(Invalid("the histories are out of order"));
+            }
             histories.0.push(history);
         }
-        (1..=HISTORIES_MAX).contains(&histories.0.len()).then_some(histories)
+        if !(1..=HISTORIES_MAX).contains(&histories.0.len()) {
+            return Err(Invalid("the number of histories is out of range"));
+        }
+        Ok(histories)
     }
 }
 
@@ -129,7 +136,7 @@ mod tests {
         assert_eq!(shared, [100, 200, u64::MAX, 0]);
 
         let bytes = histories.encode().expect("not empty");
-        assert_eq!(Histories::decode(&mut Fields::new(&bytes)), Some(histories));
+        assert_eq!(Histories::decode(&mut Fields::new(&bytes)), Ok(histories));
     }
 
     #[test]

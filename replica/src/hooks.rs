@@ -8,6 +8,7 @@ use graven_frame::{Frame, FrameError, Group, GroupHeader, HeaderSpec, RecordRef}
 use graven_raft::{Index, Tick};
 
 use crate::append::placed::Placed;
+use crate::codec::TableError;
 use crate::context::{Context, ControlEntry};
 use crate::effect::{Now, Rejection, RequestId};
 use crate::features::list::OwnEntry;
@@ -50,8 +51,8 @@ pub(crate) trait TableHooks {
     /// Encodes up to `max_bytes` of the key-value table's recent changes for a checkpoint; `None`
     /// if there are none.
     fn encode_history(&self, max_bytes: usize) -> Option<Vec<u8>>;
-    /// Decodes the output of [`TableHooks::encode_history`]; `None` if it is malformed.
-    fn decode_history(&mut self, bytes: &[u8]) -> Option<()>;
+    /// Decodes the output of [`TableHooks::encode_history`].
+    fn decode_history(&mut self, bytes: &[u8]) -> Result<(), TableError>;
     /// The approximate bytes that keys, streams and the list of archive files take in a checkpoint.
     /// These tables are usually the largest.
     fn large_bytes(&self) -> u64;

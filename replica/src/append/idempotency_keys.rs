@@ -16,6 +16,7 @@ use graven_protocol::group_header::Dedup;
 use graven_raft::Index;
 
 use super::placed::Placed;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, put_varint};
 use crate::shared_map::SharedMap;
 pub use graven_protocol::group_header::KEY_BIT;
@@ -222,30 +223,34 @@ impl IdempotencyKeys {
         Some(out)
     }
 
-    /// Decodes the output of [`IdempotencyKeys::encode`]; `None` if it is malformed.
-    pub(crate) fn decode(from: &mut Fields<'_>) -> Option<IdempotencyKeys> {
+    /// Decodes the output of [`IdempotencyKeys::encode`].
+    pub(crate) fn decode(from: &mut Fields<'_>) -> Result<IdempotencyKeys, TableError> {
         let mut keys = IdempotencyKeys::default();
-        let count = from.varint_u64().filter(|count| (1..=KEYS_MAX as u64).contains(count))?;
+        let count = from.varint_u64().ok_or(Malformed)?;
+        if !(1..=KEYS_MAX as u64).contains(&count) {
+            return Err(Invalid("the number of idempotency keys is out of range"));
+        }
 
         let mut before = Placed { sequence: 0, index: Index::ZERO, first: 0, count: 0, term: 0, timestamp_ms: 0 };
         for _ in 0..count {
-            let key = from.u64()?;
-            let sequence = from.u64()?;
-            let index = Index(before.index.0.checked_add(from.varint_u64()?)?);
+            let key = from.u64().ok_or(Malformed)?;
+            let sequence = from.u64().ok_or(Malformed)?;
+            let index = Index(from.varint_u64().and_then(|delta| before.index.0.checked_add(delta)).ok_or(Malformed)?);
             // The difference between two offsets may wrap around. An append to a stream stores an
             // offset within that stream, so consecutive offsets can decrease.
-            let first = before.first.wrapping_add(from.varint_u64()?);
-            let count = u32::try_from(from.varint_u64()?).ok()?;
-            let term = before.term.checked_add(from.varint_u64()?)?;
-            let timestamp_ms = before.timestamp_ms.checked_add(from.varint_u64()?)?;
+            let first = before.first.wrapping_add(from.varint_u64().ok_or(Malformed)?);
+            let count = u32::try_from(from.varint_u64().ok_or(Malformed)?).map_err(|_| Malformed)?;
+            let term = from.varint_u64().and_then(|delta| before.term.checked_add(delta)).ok_or(Malformed)?;
+            let timestamp_ms =
+                from.varint_u64().and_then(|delta| before.timestamp_ms.checked_add(delta)).ok_or(Malformed)?;
             if key & KEY_BIT == 0 {
-                return None;
+                return Err(Invalid("an idempotency key lacks its marker bit"));
             }
 
             before = Placed { sequence, index, first, count, term, timestamp_ms };
             keys.append(key, before);
         }
-        Some(keys)
+        Ok(keys)
     }
 }
 
@@ -311,7 +316,7 @@ mod tests {
         let back = IdempotencyKeys::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!((back.encode(), &back.appends), (Some(bytes.clone()), &keys.appends));
         for end in 0..bytes.len() {
-            assert!(IdempotencyKeys::decode(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+            assert!(IdempotencyKeys::decode(&mut Fields::new(&bytes[..end])).is_err(), "cut at {end}");
         }
     }
 }

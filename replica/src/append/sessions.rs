@@ -740,7 +740,7 @@ mod tests {
         /// Malformed input must not cause a panic or excessive allocation.
         #[test]
         fn bytes_of_anybody_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            if let Some(sessions) = Sessions::decode_deltas(&mut Fields::new(&bytes)) {
+            if let Ok(sessions) = Sessions::decode_deltas(&mut Fields::new(&bytes)) {
                 prop_assert!(sessions.results <= bytes.len());
             }
         }

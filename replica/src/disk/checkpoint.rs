@@ -21,7 +21,7 @@ use graven_snapshot::Checkpoint;
 use super::log_hold::LogHold;
 use crate::append::sessions::Sessions;
 use crate::background::Outcome;
-use crate::codec::Fields;
+use crate::codec::{Fields, TableError};
 use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
@@ -83,6 +83,8 @@ enum StateProblem {
     Newer,
     #[error("it is malformed")]
     Malformed,
+    #[error("its table of sessions {0}")]
+    Sessions(TableError),
     #[error(transparent)]
     Tables(#[from] SectionError),
 }
@@ -145,8 +147,8 @@ impl State {
         let members_index = Index(from.u64().ok_or(Malformed)?);
         let members = from.u32().and_then(|len| Members::decode(from.bytes(len as usize)?).ok()).ok_or(Malformed)?;
         let sessions = match version {
-            STATE_VERSION => Sessions::decode_deltas(from).ok_or(Malformed)?,
-            _ => Sessions::decode(from).ok_or(Malformed)?,
+            STATE_VERSION => Sessions::decode_deltas(from).map_err(StateProblem::Sessions)?,
+            _ => Sessions::decode(from).map_err(StateProblem::Sessions)?,
         };
         let (mut tables, keys) =
             if version == STATE_WITHOUT_TABLES { Default::default() } else { Tables::decode(from)? };
@@ -601,6 +603,26 @@ mod tests {
         bytes.pop();
         bytes[0] = 4;
         assert!(State::decode(&bytes).expect_err("version 4").to_string().contains("newer"));
+    }
+
+    #[test]
+    fn the_error_names_the_table_and_the_cause() {
+        let members = Members { feature_level: NEWEST_LEVEL, ..Members::default() };
+        let empty = encode_state(Index(1), &members, &Sessions::default(), &Tables::default(), 0).expect("small");
+        let before_sections = &empty[..empty.len() - 4];
+
+        // The tags are those of the cursors and of the record of a state machine.
+        let cases: [(u32, &[u8], &str); 3] = [
+            (1, &[1, 0], "its table 1 is malformed"),
+            (1, &[0; 4], "its table 1 is invalid: the number of cursors is out of range"),
+            (17, &[1, 0], "its table 17 has trailing bytes"),
+        ];
+        for (tag, section, cause) in cases {
+            let header = [1, tag, section.len() as u32].map(u32::to_le_bytes);
+            let bytes = [before_sections, header.as_flattened(), section].concat();
+            let error = State::decode(&bytes).expect_err(cause);
+            assert_eq!(error.to_string(), format!("the state in a checkpoint cannot be read: {cause}"));
+        }
     }
 
     /// Golden files with a checkpoint's state in the format versions 1 to 3. An independent program

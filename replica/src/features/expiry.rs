@@ -15,6 +15,7 @@
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
@@ -48,8 +49,11 @@ impl Table for Expiry {
         (self.before > LogOffset::ZERO).then(|| self.before.0.to_le_bytes().to_vec())
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Expiry> {
-        Some(Expiry { before: LogOffset(from.u64().filter(|before| *before > 0)?) })
+    fn decode(from: &mut Fields<'_>) -> Result<Expiry, TableError> {
+        match from.u64().ok_or(Malformed)? {
+            0 => Err(Invalid("the offset is zero")),
+            before => Ok(Expiry { before: LogOffset(before) }),
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
 use crate::Replica;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, Values};
 use crate::features::streams::entry::{changes_streams, dropped_by};
 use crate::features::streams::table::{STREAMS_MAX, StreamAppend, each_append};
@@ -461,8 +462,9 @@ impl Table for Producers {
         is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted)).expect("the table is bounded"))
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Producers> {
-        let Section { rows, evicted, restored_at } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
+    fn decode(from: &mut Fields<'_>) -> Result<Producers, TableError> {
+        let Section { rows, evicted, restored_at } =
+            Values::decode(from.bytes(from.rest().len()).ok_or(Malformed)?, Section::read)?;
         let mut table = Producers { evicted, restored_at, ..Producers::default() };
         for (key, row) in rows {
             table.rows.insert(key, row);
@@ -470,7 +472,10 @@ impl Table for Producers {
         table.window.end = table.used_end();
 
         let uses: BTreeSet<LogOffset> = table.rows.values().map(|row| row.used_at).collect();
-        (uses.len() == table.rows.len()).then_some(table)
+        if uses.len() != table.rows.len() {
+            return Err(Invalid("two producers were last used at the same offset"));
+        }
+        Ok(table)
     }
 }
 

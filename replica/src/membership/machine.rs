@@ -13,6 +13,7 @@ use graven_protocol::levels::MACHINE_LEVEL;
 use graven_raft::Tick;
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Malformed};
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::replica::Replica;
@@ -61,8 +62,11 @@ impl Table for MachineRecord {
         self.is_present().then(|| vec![1])
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<MachineRecord> {
-        (from.bytes(1)? == [1]).then_some(MachineRecord::Present)
+    fn decode(from: &mut Fields<'_>) -> Result<MachineRecord, TableError> {
+        match from.bytes(1) {
+            Some([1]) => Ok(MachineRecord::Present),
+            _ => Err(Malformed),
+        }
     }
 }
 

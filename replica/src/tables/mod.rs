@@ -18,7 +18,7 @@ use graven_raft::Index;
 use self::table::LogTable;
 use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::background::Background;
-use crate::codec::Fields;
+use crate::codec::{Fields, TableError};
 use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::offsets::LogOffset;
@@ -136,21 +136,21 @@ impl Tables {
             }
             previous_tag = tag;
 
-            let malformed = SectionError::Malformed(tag);
+            let in_table = |cause| SectionError::Table(tag, cause);
             if tag == HISTORY_SECTION {
-                tables.decode_history(bytes).ok_or(malformed)?;
+                tables.decode_history(bytes).map_err(in_table)?;
                 continue;
             }
 
             let mut section = Fields::new(bytes);
             if tag == KEYS_SECTION {
-                keys = IdempotencyKeys::decode(&mut section).ok_or(malformed)?;
+                keys = IdempotencyKeys::decode(&mut section).map_err(in_table)?;
             } else {
                 let table = tables.all_mut().into_iter().find(|table| table.section_tag() == Some(tag));
-                table.ok_or(SectionError::Unknown(tag))?.read_section(&mut section).ok_or(malformed)?;
+                table.ok_or(SectionError::Unknown(tag))?.read_section(&mut section).map_err(in_table)?;
             }
             if !section.rest().is_empty() {
-                return Err(malformed);
+                return Err(in_table(TableError::TrailingBytes));
             }
         }
         Ok((tables, keys))
@@ -166,8 +166,8 @@ pub(crate) enum SectionError {
     OutOfOrder(u32),
     #[error("it has the unknown table {0}, so a newer version wrote it; upgrade first")]
     Unknown(u32),
-    #[error("its table {0} is malformed")]
-    Malformed(u32),
+    #[error("its table {0} {1}")]
+    Table(u32, TableError),
 }
 
 /// Tag of the checkpoint section that holds the idempotency keys. The idempotency keys are not a

@@ -8,7 +8,7 @@ use graven_frame::{Frame, FrameError, Kind};
 use graven_raft::Index;
 
 use crate::background::Background;
-use crate::codec::Fields;
+use crate::codec::{Fields, TableError};
 
 /// Replicated state that every node derives from the log by applying the same commands.
 ///
@@ -33,8 +33,8 @@ pub(crate) trait Table: Clone + Debug + Default + Send + Sync + 'static {
     fn apply(&mut self, command: &Self::Command);
     /// Encodes the table for a checkpoint; `None` if the table is empty.
     fn encode(&self) -> Option<Vec<u8>>;
-    /// Decodes the output of [`Table::encode`]; `None` if it is malformed.
-    fn decode(from: &mut Fields<'_>) -> Option<Self>;
+    /// Decodes the output of [`Table::encode`].
+    fn decode(from: &mut Fields<'_>) -> Result<Self, TableError>;
 }
 
 /// Two versions of a table. `visible` reflects only the entries that are committed and durable on
@@ -120,8 +120,8 @@ pub(crate) trait LogTable {
     /// nothing to store.
     fn section(&self) -> Option<(u32, Vec<u8>)>;
     fn section_tag(&self) -> Option<u32>;
-    /// Decodes this table's section of a checkpoint; `None` if it is malformed.
-    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()>;
+    /// Decodes this table's section of a checkpoint.
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Result<(), TableError>;
 }
 
 impl<T: Table> LogTable for Replicated<T> {
@@ -175,10 +175,10 @@ impl<T: Table> LogTable for Replicated<T> {
         T::SECTION
     }
 
-    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()> {
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Result<(), TableError> {
         self.visible = Arc::new(T::decode(from)?);
         self.latest = Arc::clone(&self.visible);
-        Some(())
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid};
 use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::offsets::LogOffset;
@@ -49,8 +50,8 @@ impl Table for Trims {
         None
     }
 
-    fn decode(_from: &mut Fields<'_>) -> Option<Trims> {
-        None
+    fn decode(_from: &mut Fields<'_>) -> Result<Trims, TableError> {
+        Err(Invalid("trims have no section"))
     }
 }
 

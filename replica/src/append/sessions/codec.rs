@@ -6,6 +6,7 @@ use std::sync::Arc;
 use graven_raft::Index;
 
 use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SHARED_SESSIONS_MAX, Session, Sessions};
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, put_varint};
 
 /// Flag in the delta encoding of an append result. It means that the sequence number is not the
@@ -82,36 +83,47 @@ impl Sessions {
         }
     }
 
-    /// Decodes the output of [`Sessions::encode`]; `None` if it is malformed.
-    pub(crate) fn decode(from: &mut Fields<'_>) -> Option<Sessions> {
-        let mut sessions = Sessions { fence: from.u64()?, ..Sessions::default() };
-        let count = from.u32()? as usize;
+    /// Decodes the output of [`Sessions::encode`].
+    pub(crate) fn decode(from: &mut Fields<'_>) -> Result<Sessions, TableError> {
+        let mut sessions = Sessions { fence: from.u64().ok_or(Malformed)?, ..Sessions::default() };
+        let count = from.u32().ok_or(Malformed)? as usize;
         if count > SHARED_SESSIONS_MAX {
-            return None;
+            return Err(Invalid("there are too many sessions"));
         }
 
         for _ in 0..count {
-            let id = from.u64()?;
-            let mut session =
-                Session { last_sequence: from.u64()?, active_at: Index(from.u64()?), results: VecDeque::new() };
-            for _ in 0..from.u32().filter(|results| *results as usize <= RESULTS_PER_SESSION)? {
+            let id = from.u64().ok_or(Malformed)?;
+            let mut session = Session {
+                last_sequence: from.u64().ok_or(Malformed)?,
+                active_at: Index(from.u64().ok_or(Malformed)?),
+                results: VecDeque::new(),
+            };
+            let results = from.u32().ok_or(Malformed)? as usize;
+            if results > RESULTS_PER_SESSION {
+                return Err(Invalid("there are too many results"));
+            }
+
+            for _ in 0..results {
                 session.results.push_back(Placed {
-                    sequence: from.u64()?,
-                    index: Index(from.u64()?),
-                    first: from.u64()?,
-                    count: u32::try_from(from.u64()?).ok()?,
-                    term: from.u64()?,
-                    timestamp_ms: from.u64()?,
+                    sequence: from.u64().ok_or(Malformed)?,
+                    index: Index(from.u64().ok_or(Malformed)?),
+                    first: from.u64().ok_or(Malformed)?,
+                    count: u32::try_from(from.u64().ok_or(Malformed)?).map_err(|_| Malformed)?,
+                    term: from.u64().ok_or(Malformed)?,
+                    timestamp_ms: from.u64().ok_or(Malformed)?,
                 });
             }
             sessions.results += session.results.len();
             if sessions.table.insert(id, Arc::new(session)).is_some() {
-                return None;
+                return Err(Invalid("two sessions have the same id"));
             }
         }
 
         sessions.rebuild_heaps();
-        (sessions.results <= RESULTS_MAX).then_some(sessions)
+        if sessions.results > RESULTS_MAX {
+            return Err(Invalid("there are too many results"));
+        }
+        Ok(sessions)
     }
 
     /// Delta-encodes the session table; see `snapshot/FORMAT.md`. The table must contain no
@@ -138,27 +150,34 @@ impl Sessions {
         }
     }
 
-    /// Decodes the output of [`Sessions::encode_deltas`]; `None` if it is malformed.
-    pub(crate) fn decode_deltas(from: &mut Fields<'_>) -> Option<Sessions> {
-        let mut sessions = Sessions { fence: from.varint_u64()?, ..Sessions::default() };
-        let count = from.varint_u64().filter(|count| *count <= SHARED_SESSIONS_MAX as u64)?;
+    /// Decodes the output of [`Sessions::encode_deltas`].
+    pub(crate) fn decode_deltas(from: &mut Fields<'_>) -> Result<Sessions, TableError> {
+        let mut sessions = Sessions { fence: from.varint_u64().ok_or(Malformed)?, ..Sessions::default() };
+        let count = from.varint_u64().ok_or(Malformed)?;
+        if count > SHARED_SESSIONS_MAX as u64 {
+            return Err(Invalid("there are too many sessions"));
+        }
 
         let mut before: Option<u64> = None;
         for _ in 0..count {
-            let id = before.unwrap_or(0).wrapping_add(from.varint_u64()?);
+            let id = before.unwrap_or(0).wrapping_add(from.varint_u64().ok_or(Malformed)?);
             if before.is_some_and(|before| id <= before) {
-                return None;
+                return Err(Invalid("the sessions are out of order"));
             }
             before = Some(id);
 
-            let last_sequence = from.varint_u64()?;
-            let active_at = Index(id.wrapping_add(from.varint_u64()?));
+            let last_sequence = from.varint_u64().ok_or(Malformed)?;
+            let active_at = Index(id.wrapping_add(from.varint_u64().ok_or(Malformed)?));
             let max_results = RESULTS_PER_SESSION.min(RESULTS_MAX - sessions.results);
-            let count = from.varint_u64().filter(|results| *results <= max_results as u64)?;
+            let count = from.varint_u64().ok_or(Malformed)?;
+            if count > max_results as u64 {
+                return Err(Invalid("there are too many results"));
+            }
+
             let mut results = VecDeque::new();
             let mut last = Placed::before_first(id, last_sequence, count);
             for _ in 0..count {
-                last = Placed::decode_after(&last, from)?;
+                last = Placed::decode_after(&last, from).ok_or(Malformed)?;
                 results.push_back(last);
             }
 
@@ -167,6 +186,6 @@ impl Sessions {
         }
 
         sessions.rebuild_heaps();
-        Some(sessions)
+        Ok(sessions)
     }
 }

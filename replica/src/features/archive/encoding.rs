@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::findings::Findings;
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
 use super::uploads::{BucketCommand, Claims};
-use crate::codec::Values;
+use crate::codec::{TableError, Values};
 use crate::offsets::LogOffset;
 
 /// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed
@@ -127,7 +127,8 @@ pub(crate) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
         let stored: Stored = values.required()?;
         let has_marker = matches!(stored, Stored::Offer(_)) && !values.is_at_end();
         (!has_marker || values.required::<u8>()? == ONLY_STREAMS).then_some((stored, has_marker))
-    })?;
+    })
+    .ok()?;
 
     let command = match stored {
         Stored::Offer(step) => ArchiveCommand::Offer(step_of_old(step)),
@@ -164,7 +165,7 @@ pub(super) fn encode_section(
     encoded.expect("the table is bounded")
 }
 
-pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
+pub(super) fn decode_section(bytes: &[u8]) -> Result<Section, TableError> {
     match bytes.strip_prefix(&[PACKED_SECTION]) {
         Some(bytes) => Values::decode(bytes, read_packed_section),
         None => Values::decode(bytes, read_old_section),

@@ -15,6 +15,7 @@ use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, enc
 use super::findings::Findings;
 use super::uploads::{BucketCommand, Claims};
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::expiry::is_expiry;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
@@ -655,8 +656,8 @@ impl Table for Archive {
             .then(|| encode_section(&self.list, self.offered(), &self.stream_files, &self.claims, &self.findings))
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Archive> {
-        let bytes = from.bytes(from.rest().len())?;
+    fn decode(from: &mut Fields<'_>) -> Result<Archive, TableError> {
+        let bytes = from.bytes(from.rest().len()).ok_or(Malformed)?;
         let Section { list, offered, stream_files, claims, findings } = decode_section(bytes)?;
         let mut archive = Archive {
             list: Arc::new(list),
@@ -667,7 +668,14 @@ impl Table for Archive {
         };
         archive.offer(offered.map(Arc::new));
         archive.prune();
-        (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)
+
+        if !archive.list.is_valid() {
+            return Err(Invalid("the list of archive files is inconsistent"));
+        }
+        if archive.encode().as_deref() != Some(bytes) {
+            return Err(Invalid("the encoding is not canonical"));
+        }
+        Ok(archive)
     }
 }
 
@@ -754,6 +762,6 @@ mod tests {
         assert_eq!(bytes, [&list[..], &offered].concat());
         let again = Archive::decode(&mut Fields::new(&bytes)).expect("valid");
         assert_eq!((again.list, again.offered), (archive.list, archive.offered));
-        assert!((0..bytes.len()).all(|end| Archive::decode(&mut Fields::new(&bytes[..end])).is_none()));
+        assert!((0..bytes.len()).all(|end| Archive::decode(&mut Fields::new(&bytes[..end])).is_err()));
     }
 }

@@ -12,6 +12,7 @@ use graven_protocol::receipts::Chain;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, Values};
 use crate::tables::table::Table;
 use crate::tables::tags;
@@ -163,15 +164,20 @@ impl Table for Audit {
         is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(events, &self.authorities)).expect("the table is bounded"))
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Audit> {
-        let Section { events, authorities, chains } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
+    fn decode(from: &mut Fields<'_>) -> Result<Audit, TableError> {
+        let Section { events, authorities, chains } =
+            Values::decode(from.bytes(from.rest().len()).ok_or(Malformed)?, Section::read)?;
         let is_ordered = events.first().is_none_or(|first| first.index > 0)
             && events.is_sorted_by(|one, next| one.index < next.index);
+        if !is_ordered {
+            return Err(Invalid("the audit events are out of order"));
+        }
+
         let mut audit = Audit { authorities, chains, ..Audit::default() };
         for event in events {
             audit.push(event);
         }
-        is_ordered.then_some(audit)
+        Ok(audit)
     }
 }
 

@@ -21,6 +21,7 @@ use std::ops::Bound;
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::audit::table::changes_audit;
 use crate::features::idle_time::parts::is_outage_part;
 use crate::features::keys::table::changes_keys;
@@ -234,23 +235,27 @@ impl Table for Cursors {
         Some(out)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Cursors> {
+    fn decode(from: &mut Fields<'_>) -> Result<Cursors, TableError> {
         let mut cursors = BTreeMap::new();
-        let count = from.u32()? as usize;
-        for _ in 0..Some(count).filter(|count| (1..=CURSORS_MAX).contains(count))? {
-            let [len]: [u8; 1] = from.bytes(1)?.try_into().ok()?;
-            let offset = LogOffset(from.u64()?);
-            let name = name_of(from.bytes(len.into())?)?;
+        let count = from.u32().ok_or(Malformed)? as usize;
+        if !(1..=CURSORS_MAX).contains(&count) {
+            return Err(Invalid("the number of cursors is out of range"));
+        }
+
+        for _ in 0..count {
+            let len = from.bytes(1).ok_or(Malformed)?[0];
+            let offset = LogOffset(from.u64().ok_or(Malformed)?);
+            let name = from.bytes(len.into()).and_then(name_of).ok_or(Malformed)?;
             if cursors.last_key_value().is_some_and(|(last, _)| *last >= name) {
-                return None;
+                return Err(Invalid("the cursors are out of order"));
             }
             cursors.insert(name, Cursor { offset, owner: Owner::default() });
         }
 
-        for (cursor, owner) in cursors.values_mut().zip(decode_owners(from, count)?) {
+        for (cursor, owner) in cursors.values_mut().zip(decode_owners(from, count).ok_or(Malformed)?) {
             cursor.owner = owner;
         }
-        Some(Cursors(cursors))
+        Ok(Cursors(cursors))
     }
 }
 
@@ -364,10 +369,10 @@ mod tests {
         let back = Cursors::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!(&back, cursors.visible());
         for end in 0..bytes.len() {
-            assert!(Cursors::decode(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+            assert!(Cursors::decode(&mut Fields::new(&bytes[..end])).is_err(), "cut at {end}");
         }
         let mut more = bytes;
         more[..4].copy_from_slice(&1025u32.to_le_bytes());
-        assert!(Cursors::decode(&mut Fields::new(&more)).is_none());
+        assert!(Cursors::decode(&mut Fields::new(&more)).is_err());
     }
 }

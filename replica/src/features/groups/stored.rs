@@ -117,4 +117,5 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<StoredGroup>> {
         groups.insert(0, first);
         Some(groups)
     })
+    .ok()
 }

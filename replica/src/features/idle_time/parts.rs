@@ -17,6 +17,7 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::names::CursorKey;
 use crate::tables::table::Table;
 use crate::tables::tags;
@@ -175,8 +176,11 @@ impl Table for Outages {
         (!self.0.is_empty()).then(|| wire::encode::<DECODED_BYTES_MAX>(&self.0).expect("the table is bounded"))
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Outages> {
-        let outages = Outages(wire::decode::<DECODED_BYTES_MAX, _>(from.bytes(from.rest().len())?).ok()?);
-        (1..=UNFINISHED_MAX).contains(&outages.0.len()).then_some(outages)
+    fn decode(from: &mut Fields<'_>) -> Result<Outages, TableError> {
+        let outages = Outages(wire::decode::<DECODED_BYTES_MAX, _>(from.bytes(from.rest().len()).ok_or(Malformed)?)?);
+        if !(1..=UNFINISHED_MAX).contains(&outages.0.len()) {
+            return Err(Invalid("the number of outages is out of range"));
+        }
+        Ok(outages)
     }
 }

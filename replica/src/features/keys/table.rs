@@ -32,6 +32,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::levels::KEYS_LEVEL;
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
@@ -351,30 +352,41 @@ impl Table for Keys {
         Some(out)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Keys> {
-        let mut keys = Keys { revision: from.u64().filter(|revision| *revision > 0)?, ..Keys::default() };
+    fn decode(from: &mut Fields<'_>) -> Result<Keys, TableError> {
+        let mut keys = Keys { revision: from.u64().ok_or(Malformed)?, ..Keys::default() };
+        if keys.revision == 0 {
+            return Err(Invalid("the revision is zero"));
+        }
+
         keys.forgotten = keys.revision;
-        for _ in 0..from.u32()? {
-            let revision = from.u64().filter(|revision| (1..=keys.revision).contains(revision))?;
-            let (key, value) = read_key(from)?;
+        for _ in 0..from.u32().ok_or(Malformed)? {
+            let revision = from.u64().ok_or(Malformed)?;
+            if !(1..=keys.revision).contains(&revision) {
+                return Err(Invalid("a key's revision is out of range"));
+            }
+
+            let (key, value) = read_key(from).ok_or(Malformed)?;
             let key = Arc::<str>::from(key);
             if keys.by_name.last_key().is_some_and(|last| *last >= key) {
-                return None;
+                return Err(Invalid("the keys are out of order"));
             }
             keys.bytes += KEY_COST_BYTES + key.len() + value.len();
             keys.by_name.insert(key, KeyValue { value, revision, lease: None, owner: Owner::default() });
         }
 
         if !from.rest().is_empty() {
-            keys.read_leased(from)?;
+            keys.read_leased(from).ok_or(Malformed)?;
         }
         if !from.rest().is_empty() {
             for (key, found) in keys.by_name.iter_mut() {
-                found.owner = Owner::decode(from)?;
+                found.owner = Owner::decode(from).ok_or(Malformed)?;
                 keys.usage.add(found.owner, KEY_COST_BYTES + key.len() + found.value.len());
             }
         }
-        (keys.bytes <= TOTAL_BYTES_MAX).then_some(keys)
+        if keys.bytes > TOTAL_BYTES_MAX {
+            return Err(Invalid("the size limit is exceeded"));
+        }
+        Ok(keys)
     }
 }
 
@@ -396,13 +408,16 @@ impl Keys {
         (!changes.is_empty()).then(|| encode_changes(&changes))
     }
 
-    /// Decodes the output of [`Keys::encode_history`] for this table; `None` if it is malformed.
-    pub(crate) fn decode_history(&self, bytes: &[u8]) -> Option<Vec<KeyChange>> {
-        let changes = decode_changes(bytes)?;
+    /// Decodes the output of [`Keys::encode_history`] for this table.
+    pub(crate) fn decode_history(&self, bytes: &[u8]) -> Result<Vec<KeyChange>, TableError> {
+        let changes = decode_changes(bytes).ok_or(Malformed)?;
         let is_bounded = changes.len() <= CHANGES_MAX
             && changes.len() as u64 <= self.revision
             && changes.iter().map(KeyChange::len_bytes).sum::<usize>() <= CHANGES_BYTES_MAX;
-        is_bounded.then_some(changes)
+        if !is_bounded {
+            return Err(Invalid("there are too many changes of keys"));
+        }
+        Ok(changes)
     }
 
     /// Replaces the recent key changes that are kept for watching clients. The last of `changes`
@@ -495,7 +510,7 @@ pub(super) mod tests {
 
         assert_eq!(after.changes(0).err(), Some(1));
         assert!(after.changes(1).expect("kept").eq(before.changes(1).expect("kept")));
-        assert_eq!(Keys::default().decode_history(&history), None, "more changes than revisions");
+        assert!(Keys::default().decode_history(&history).is_err(), "more changes than revisions");
     }
 
     #[test]
@@ -507,7 +522,7 @@ pub(super) mod tests {
         assert_eq!((after.encode(), after.bytes, &after.by_name), (Some(bytes.clone()), before.bytes, &before.by_name));
         assert_eq!(after.changes(3).err(), Some(4), "they are told where to begin");
         assert_eq!(after.changes(4).expect("from there on").count(), 0);
-        (0..bytes.len()).for_each(|end| assert!(Keys::decode(&mut Fields::new(&bytes[..end])).is_none()));
+        (0..bytes.len()).for_each(|end| assert!(Keys::decode(&mut Fields::new(&bytes[..end])).is_err()));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use graven_raft::Index;
 
 use super::Tables;
 use crate::append::placed::Placed;
+use crate::codec::TableError;
 use crate::features::archive::table::FILE_BYTES_MAX;
 use crate::features::expiry::is_expiry;
 use crate::features::idle_time::parts::OutagePart;
@@ -75,10 +76,10 @@ impl TableHooks for Tables {
         self.keys.visible().encode_history(max_bytes)
     }
 
-    fn decode_history(&mut self, bytes: &[u8]) -> Option<()> {
+    fn decode_history(&mut self, bytes: &[u8]) -> Result<(), TableError> {
         let changes = self.keys.visible().decode_history(bytes)?;
         self.keys.change(|keys| keys.set_history(&changes));
-        Some(())
+        Ok(())
     }
 
     fn large_bytes(&self) -> u64 {

@@ -34,6 +34,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
@@ -516,17 +517,24 @@ impl Table for Locks {
         Some(out)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Locks> {
-        let mut locks = Locks { counter: from.u64().filter(|counter| *counter > 0)?, ..Locks::default() };
-        for _ in 0..from.u32()? {
-            let id = from.u64().filter(|id| *id <= locks.counter)?;
+    fn decode(from: &mut Fields<'_>) -> Result<Locks, TableError> {
+        let mut locks = Locks { counter: from.u64().ok_or(Malformed)?, ..Locks::default() };
+        if locks.counter == 0 {
+            return Err(Invalid("the counter is zero"));
+        }
+
+        for _ in 0..from.u32().ok_or(Malformed)? {
+            let id = from.u64().ok_or(Malformed)?;
+            if id > locks.counter {
+                return Err(Invalid("a lease's id exceeds the counter"));
+            }
             if locks.leases.last_key().is_some_and(|last| *last >= id) {
-                return None;
+                return Err(Invalid("the leases are out of order"));
             }
             let lease = Lease {
-                ttl_ms: from.u32()?,
-                last_claim: from.u64()?,
-                owner: read_text(from)?,
+                ttl_ms: from.u32().ok_or(Malformed)?,
+                last_claim: from.u64().ok_or(Malformed)?,
+                owner: read_text(from).ok_or(Malformed)?,
                 claims: BTreeMap::new(),
             };
             locks.bytes += LEASE_BYTES + lease.owner.len();
@@ -534,15 +542,18 @@ impl Table for Locks {
             locks.leases.insert(id, Arc::new(lease));
         }
 
-        for _ in 0..from.u32()? {
-            let name = read_name(from)?;
+        for _ in 0..from.u32().ok_or(Malformed)? {
+            let name = read_name(from).ok_or(Malformed)?;
             if locks.locks.last_key().is_some_and(|last| *last >= name) {
-                return None;
+                return Err(Invalid("the locks are out of order"));
             }
-            let lock = locks.read_lock(&name, from)?;
+            let lock = locks.read_lock(&name, from).ok_or(Malformed)?;
             locks.locks.insert(name, Arc::new(lock));
         }
-        (locks.bytes <= LOCKS_BYTES_MAX).then_some(locks)
+        if locks.bytes > LOCKS_BYTES_MAX {
+            return Err(Invalid("the size limit is exceeded"));
+        }
+        Ok(locks)
     }
 }
 
@@ -654,7 +665,7 @@ mod tests {
         let mut again = Locks::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!((again.encode(), again.bytes), (Some(bytes.clone()), locks.bytes));
         assert_eq!((again.leases == locks.leases, again.fences == locks.fences), (true, true));
-        (0..bytes.len()).for_each(|end| assert!(Locks::decode(&mut Fields::new(&bytes[..end])).is_none()));
+        (0..bytes.len()).for_each(|end| assert!(Locks::decode(&mut Fields::new(&bytes[..end])).is_err()));
         let end = [LockCommand::End { lease: 1 }, LockCommand::End { lease: 2 }];
         assert_eq!(run(&mut again, &end), run(&mut locks, &end));
         assert_eq!((again.bytes, again.locks.len(), again.fences.len()), (0, 0, 0), "nothing is left");

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 pub use crate::features::names::{NAME_BYTES_MAX, is_name};
 use crate::offsets::LogOffset;
 use crate::tables::table::{Replicated, Table};
@@ -200,31 +201,35 @@ impl Table for SnapshotCatalogue {
         Some(out)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<SnapshotCatalogue> {
+    fn decode(from: &mut Fields<'_>) -> Result<SnapshotCatalogue, TableError> {
         let mut names = BTreeMap::new();
-        let count = from.u32()?;
+        let count = from.u32().ok_or(Malformed)?;
         for _ in 0..count {
-            let len = from.u32()? as usize;
-            let name = String::from_utf8(from.bytes(len)?.to_vec()).ok().filter(|name| is_name(name))?;
+            let len = from.u32().ok_or(Malformed)? as usize;
+            let name = from.bytes(len).ok_or(Malformed)?;
+            let name = String::from_utf8(name.to_vec()).ok().filter(|name| is_name(name)).ok_or(Malformed)?;
             let mut snapshots = [None; 2];
             for snapshot in &mut snapshots {
                 let meta = SnapshotMeta {
-                    id: from.u64()?,
-                    offset: from.u64()?,
-                    bytes: from.u64()?,
-                    digest: from.u128()?,
-                    timestamp_ms: from.u64()?,
+                    id: from.u64().ok_or(Malformed)?,
+                    offset: from.u64().ok_or(Malformed)?,
+                    bytes: from.u64().ok_or(Malformed)?,
+                    digest: from.u128().ok_or(Malformed)?,
+                    timestamp_ms: from.u64().ok_or(Malformed)?,
                 };
                 *snapshot = (meta.id > 0).then_some(meta);
             }
 
             let [current, offered] = snapshots;
-            if names.last_key_value().is_some_and(|(last, _)| *last >= name) || names.len() == NAMES_MAX {
-                return None;
+            if names.last_key_value().is_some_and(|(last, _)| *last >= name) {
+                return Err(Invalid("the snapshots are out of order"));
+            }
+            if names.len() == NAMES_MAX {
+                return Err(Invalid("there are too many snapshots"));
             }
             names.insert(name, NamedSnapshot { current, offered });
         }
-        Some(SnapshotCatalogue(names))
+        Ok(SnapshotCatalogue(names))
     }
 }
 
@@ -367,7 +372,7 @@ mod tests {
         let back = SnapshotCatalogue::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!(&back, names.visible());
         for end in 0..bytes.len() {
-            assert!(SnapshotCatalogue::decode(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+            assert!(SnapshotCatalogue::decode(&mut Fields::new(&bytes[..end])).is_err(), "cut at {end}");
         }
     }
 }

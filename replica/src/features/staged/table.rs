@@ -13,6 +13,7 @@ use graven_raft::Index;
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::groups::table::{Committed, GroupBatch, GroupChange};
 use crate::features::idle_time::parts::{OutagePart, is_outage_part};
 use crate::features::producers::ProducerBatch;
@@ -521,17 +522,20 @@ impl Table for TransactionalIds {
         (!rows.is_empty()).then(encode)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<TransactionalIds> {
-        let bytes = from.bytes(from.rest().len())?;
-        let (outages_ms, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(String, Row)>)>(bytes).ok()?;
-        if rows.is_empty() || !rows.is_sorted_by(|(id, _), (next_id, _)| id < next_id) {
-            return None;
+    fn decode(from: &mut Fields<'_>) -> Result<TransactionalIds, TableError> {
+        let bytes = from.bytes(from.rest().len()).ok_or(Malformed)?;
+        let (outages_ms, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(String, Row)>)>(bytes)?;
+        if rows.is_empty() {
+            return Err(Invalid("there are no transactional ids"));
+        }
+        if !rows.is_sorted_by(|(id, _), (next_id, _)| id < next_id) {
+            return Err(Invalid("the transactional ids are out of order"));
         }
 
         let mut table = TransactionalIds { outages_ms, ..TransactionalIds::default() };
         for (id, row) in rows {
             table.insert(id.into(), row);
         }
-        Some(table)
+        Ok(table)
     }
 }

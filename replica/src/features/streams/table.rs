@@ -37,6 +37,7 @@ use super::row::Stamp;
 pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream};
 use crate::background::Background;
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::effect::Rejection;
 pub use crate::effect::values::StreamRefusal;
 use crate::features::idle_time::CursorOutages;
@@ -759,20 +760,24 @@ impl LogTable for Streams {
         Some(SECTION)
     }
 
-    fn read_section(&mut self, from: &mut Fields<'_>) -> Option<()> {
-        let mut rows = Rows { last_id: from.u64().filter(|last| *last > 0)?, ..Rows::default() };
-        for _ in 0..from.u32()? {
-            let row = Stream::decode(from)?;
+    fn read_section(&mut self, from: &mut Fields<'_>) -> Result<(), TableError> {
+        let mut rows = Rows { last_id: from.u64().ok_or(Malformed)?, ..Rows::default() };
+        if rows.last_id == 0 {
+            return Err(Invalid("the last stream id is zero"));
+        }
+
+        for _ in 0..from.u32().ok_or(Malformed)? {
+            let row = Stream::decode(from).ok_or(Malformed)?;
             let id = row.info.id;
-            if id > rows.last_id || rows.by_name.last_key().is_some_and(|last| *last >= row.name) {
-                return None;
+            if rows.by_name.last_key().is_some_and(|last| *last >= row.name) {
+                return Err(Invalid("the streams are out of order"));
             }
             rows.by_name.insert(Arc::clone(&row.name), id);
             if row.info.source.is_some() {
                 rows.forks.insert(id);
             }
-            if rows.by_id.insert(id, Arc::new(row)).is_some() {
-                return None;
+            if id > rows.last_id || rows.by_id.insert(id, Arc::new(row)).is_some() {
+                return Err(Invalid("a stream's id is repeated or was never assigned"));
             }
         }
 
@@ -783,7 +788,7 @@ impl LogTable for Streams {
         self.latest = rows.clone();
         self.visible = rows;
         self.drops_until = None;
-        Some(())
+        Ok(())
     }
 }
 

@@ -27,6 +27,7 @@ use graven_protocol::levels::{SCOPES_LEVEL, TOKENS_LEVEL, WILDCARDS_LEVEL};
 
 use crate::append::sessions::{SessionEntry, decode_session};
 use crate::codec::Fields;
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::names::is_name;
 use crate::tables::table::Table;
 
@@ -179,19 +180,24 @@ impl Table for Tokens {
         Some(out)
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<Tokens> {
+    fn decode(from: &mut Fields<'_>) -> Result<Tokens, TableError> {
         let mut tokens = BTreeMap::new();
-        let count = from.u32()? as usize;
-        for _ in 0..Some(count).filter(|count| (1..=TOKENS_MAX).contains(count))? {
-            let [len] = *from.bytes(1)?.first_chunk::<1>()?;
-            let token = decode_token(from)?;
-            let name = std::str::from_utf8(from.bytes(len.into())?).ok().filter(|name| is_name(name))?.to_owned();
+        let count = from.u32().ok_or(Malformed)? as usize;
+        if !(1..=TOKENS_MAX).contains(&count) {
+            return Err(Invalid("the number of tokens is out of range"));
+        }
+
+        for _ in 0..count {
+            let len = from.bytes(1).ok_or(Malformed)?[0];
+            let token = decode_token(from).ok_or(Malformed)?;
+            let name = from.bytes(len.into()).ok_or(Malformed)?;
+            let name = std::str::from_utf8(name).ok().filter(|name| is_name(name)).ok_or(Malformed)?.to_owned();
             if tokens.last_key_value().is_some_and(|(last, _)| *last >= name) {
-                return None;
+                return Err(Invalid("the tokens are out of order"));
             }
             tokens.insert(name, token);
         }
-        Some(Tokens(tokens))
+        Ok(Tokens(tokens))
     }
 }
 
@@ -239,8 +245,8 @@ mod tests {
         tokens.apply(&add(2));
         assert_eq!(tokens.get("ci"), Some(&token(Role::Append, 1)));
         let bytes = tokens.encode().expect("there is one");
-        assert_eq!(Tokens::decode(&mut Fields::new(&bytes)), Some(tokens.clone()));
-        (0..bytes.len()).for_each(|end| assert_eq!(Tokens::decode(&mut Fields::new(&bytes[..end])), None));
+        assert_eq!(Tokens::decode(&mut Fields::new(&bytes)), Ok(tokens.clone()));
+        (0..bytes.len()).for_each(|end| assert_eq!(Tokens::decode(&mut Fields::new(&bytes[..end])), Err(Malformed)));
         tokens.apply(&TokenCommand::Revoke("ci".to_owned()));
         assert_eq!((tokens.get("ci"), tokens.encode()), (None, None));
         tokens.apply(&add(2));

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::order::Order;
 use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
+use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, Values};
 use crate::features::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
 use crate::features::idle_time::parts::{Outage, OutagePart, Position, is_outage_part};
@@ -568,20 +569,25 @@ impl Table for StreamCursors {
         Some(encoded.expect("the table has a budget"))
     }
 
-    fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
-        let Section { counter, rows, groups, orders } = Values::decode(from.bytes(from.rest().len())?, Section::read)?;
+    fn decode(from: &mut Fields<'_>) -> Result<StreamCursors, TableError> {
+        let Section { counter, rows, groups, orders } =
+            Values::decode(from.bytes(from.rest().len()).ok_or(Malformed)?, Section::read)?;
 
         let mut table = StreamCursors { counter, ..StreamCursors::default() };
-        if !rows.is_sorted_by(|one, next| one.0 < next.0) || orders.len() != rows.len() {
-            return None;
+        if !rows.is_sorted_by(|one, next| one.0 < next.0) {
+            return Err(Invalid("the cursors are out of order"));
         }
+        if orders.len() != rows.len() {
+            return Err(Invalid("the numbers of cursors and of their orders differ"));
+        }
+
         for ((key, row), decided) in rows.into_iter().zip(orders) {
             table.insert(key, WorkQueue { decided, ..row });
         }
         for (name, group) in groups {
             table.insert_group(name, group);
         }
-        Some(table)
+        Ok(table)
     }
 }
 

@@ -108,7 +108,7 @@ fn a_table_comes_back_from_its_bytes_and_from_no_others() {
     assert_eq!(again.section(), Some((tag, bytes.clone())));
     assert_eq!((again.ended(5_000), again.ended(5_001)), (vec![], vec![2]));
     for end in 0..bytes.len() {
-        assert!(Streams::default().read_section(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+        assert!(Streams::default().read_section(&mut Fields::new(&bytes[..end])).is_err(), "cut at {end}");
     }
 }
 
