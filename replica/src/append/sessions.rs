@@ -33,6 +33,7 @@ pub(crate) use self::opening::Opening;
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
+use crate::tables::tags;
 
 /// Maximum number of sessions if the cluster's feature level is too low for per-client shares of
 /// the session table.
@@ -57,12 +58,10 @@ fn plain_fence(group: &GroupHeader) -> Option<u64> {
     if let Fence::Token(token) = Fence::decode(group.fence) { Some(token) } else { None }
 }
 
-const FENCE_VERSION: u32 = 1;
-
 /// Encodes the body of an entry that sets the minimum fencing token. It has 16 bytes,
 /// little-endian: version 1 (`u32`), zero (`u32`), token (`u64`).
 pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
-    [u64::from(FENCE_VERSION).to_le_bytes(), fence.to_le_bytes()].concat()
+    [u64::from(tags::FENCE).to_le_bytes(), fence.to_le_bytes()].concat()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,11 +70,6 @@ pub(crate) enum SessionEntry {
     Fence(u64),
     /// The entry adds or revokes an access token; see [`crate::tokens::table`].
     Tokens,
-}
-
-impl SessionEntry {
-    /// Format version of entries that change access tokens.
-    pub(crate) const TOKENS_VERSION: u32 = 2;
 }
 
 /// Decodes the body of a `Session` entry.
@@ -87,15 +81,13 @@ pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     if let Some(opening) = Opening::decode(body) {
         return Ok(SessionEntry::Open(opening));
     }
-    if body.starts_with(&SessionEntry::TOKENS_VERSION.to_le_bytes()) {
+    if body.starts_with(&tags::TOKENS.to_le_bytes()) {
         return Ok(SessionEntry::Tokens);
     }
 
     let (head, fence) = body.split_at_checked(8).ok_or(malformed)?;
     match fence.try_into() {
-        Ok(fence) if head == u64::from(FENCE_VERSION).to_le_bytes() => {
-            Ok(SessionEntry::Fence(u64::from_le_bytes(fence)))
-        }
+        Ok(fence) if head == u64::from(tags::FENCE).to_le_bytes() => Ok(SessionEntry::Fence(u64::from_le_bytes(fence))),
         _ => Err(malformed),
     }
 }

@@ -19,6 +19,7 @@ use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 use crate::tables::table::Table;
+use crate::tables::tags;
 
 /// A replicated table with one value: the first log offset that has not expired under the log's
 /// retention.
@@ -38,7 +39,7 @@ impl Table for Expiry {
     }
 
     fn command(frame: &Frame) -> Option<LogOffset> {
-        frame.body().concat().strip_prefix(&HEAD)?.try_into().map(u64::from_le_bytes).map(LogOffset).ok()
+        frame.body().concat().strip_prefix(&tags::EXPIRY)?.try_into().map(u64::from_le_bytes).map(LogOffset).ok()
     }
 
     fn apply(&mut self, before: &LogOffset) {
@@ -67,11 +68,9 @@ impl Replica {
 }
 
 pub(crate) fn is_expiry(body: &[u8]) -> bool {
-    body.starts_with(&HEAD)
+    body.starts_with(&tags::EXPIRY)
 }
 
 pub(super) fn encode_expiry(before: LogOffset) -> Vec<u8> {
-    [HEAD, before.0.to_le_bytes()].concat()
+    [tags::EXPIRY, before.0.to_le_bytes()].concat()
 }
-
-const HEAD: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];

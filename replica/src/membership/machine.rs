@@ -18,6 +18,7 @@ use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::replica::Replica;
 use crate::tables::table::Table;
+use crate::tables::tags;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MachineRecord {
@@ -32,7 +33,7 @@ impl MachineRecord {
     }
 
     fn entry(self) -> ControlEntry {
-        ControlEntry::new(Kind::RESERVE_COMMAND, [&HEAD[..], &[self as u8]].concat())
+        ControlEntry::new(Kind::RESERVE_COMMAND, [&tags::MACHINE[..], &[self as u8]].concat())
     }
 }
 
@@ -47,7 +48,7 @@ impl Table for MachineRecord {
     }
 
     fn command(frame: &Frame) -> Option<MachineRecord> {
-        match frame.body().concat().strip_prefix(&HEAD)? {
+        match frame.body().concat().strip_prefix(&tags::MACHINE)? {
             [0] => Some(MachineRecord::Absent),
             [1] => Some(MachineRecord::Present),
             _ => None,
@@ -128,10 +129,8 @@ impl Replica {
 }
 
 pub(crate) fn is_machine_record(body: &[u8]) -> bool {
-    body.starts_with(&HEAD)
+    body.starts_with(&tags::MACHINE)
 }
-
-const HEAD: [u8; 8] = [1, 0, 0, 0, 2, 0, 0, 0];
 
 #[cfg(test)]
 mod tests {

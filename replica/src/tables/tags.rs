@@ -16,3 +16,15 @@ pub(crate) const TRANSACTIONAL_IDS: u32 = u32::from_le_bytes(graven_protocol::tr
 pub(crate) const OUTAGES: u32 = 12;
 /// The stamp that begins a transaction, among the commands of its entry.
 pub(crate) const TRANSACTION_STAMP: u32 = 256;
+
+// Among the entries of the kind `Trim`, these share the tag 1. The next four bytes tell them apart.
+pub(crate) const TRIM: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
+pub(crate) const EXPIRY: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];
+pub(crate) const MACHINE: [u8; 8] = [1, 0, 0, 0, 2, 0, 0, 0];
+
+// Entries of the kind `Session` are numbered separately.
+pub(crate) const FENCE: u32 = 1;
+pub(crate) const TOKENS: u32 = 2;
+pub(crate) const OPEN_TAGGED: u32 = 3;
+pub(crate) const OPEN_SHARED: u32 = 4;
+pub(crate) const OPEN_RANDOM: u32 = 5;

@@ -15,8 +15,7 @@ use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::offsets::LogOffset;
 use crate::tables::table::Table;
-
-const TRIM_VERSION: u32 = 1;
+use crate::tables::tags;
 
 /// The offset of the oldest record that is not trimmed. This offset is stored in the checkpoint's
 /// header, not in a section.
@@ -39,7 +38,7 @@ impl Table for Trims {
         let body = frame.body().concat();
         let (head, offset) = body.split_at_checked(8)?;
         let offset = offset.try_into().map(u64::from_le_bytes).map(LogOffset).ok();
-        offset.filter(|_| head[..] == u64::from(TRIM_VERSION).to_le_bytes()[..])
+        offset.filter(|_| head[..] == tags::TRIM[..])
     }
 
     fn apply(&mut self, first_offset: &LogOffset) {
@@ -57,7 +56,7 @@ impl Table for Trims {
 
 /// Body of an entry that trims all records before the offset `before`.
 pub(crate) fn encode_trim(before: LogOffset) -> Vec<u8> {
-    [u64::from(TRIM_VERSION).to_le_bytes(), before.0.to_le_bytes()].concat()
+    [tags::TRIM, before.0.to_le_bytes()].concat()
 }
 
 #[cfg(test)]

@@ -13,10 +13,7 @@ use graven_raft::Index;
 
 use super::{Eviction, Sessions};
 use crate::codec::Fields;
-
-const TAG_VERSION: u32 = 3;
-const SHARED_VERSION: u32 = 4;
-const RANDOM_VERSION: u32 = 5;
+use crate::tables::tags;
 
 /// The highest value that fits into the lower bits of a session id. The upper bits identify the
 /// client.
@@ -66,9 +63,9 @@ impl Opening {
 
     pub(crate) fn encode(self) -> Vec<u8> {
         let version = match (self.nonce, self.rule) {
-            (Some(_), _) => RANDOM_VERSION,
-            (None, Eviction::ByCaller) => SHARED_VERSION,
-            (None, Eviction::Global) if self.tag > 0 => TAG_VERSION,
+            (Some(_), _) => tags::OPEN_RANDOM,
+            (None, Eviction::ByCaller) => tags::OPEN_SHARED,
+            (None, Eviction::Global) if self.tag > 0 => tags::OPEN_TAGGED,
             (None, Eviction::Global) => return Vec::new(),
         };
 
@@ -87,9 +84,9 @@ impl Opening {
         let version = from.u32()?;
         let tag = from.u32()?;
         let opening = match version {
-            TAG_VERSION => Opening { tag, rule: Eviction::Global, nonce: None },
-            SHARED_VERSION => Opening { tag, rule: Eviction::ByCaller, nonce: None },
-            RANDOM_VERSION => {
+            tags::OPEN_TAGGED => Opening { tag, rule: Eviction::Global, nonce: None },
+            tags::OPEN_SHARED => Opening { tag, rule: Eviction::ByCaller, nonce: None },
+            tags::OPEN_RANDOM => {
                 let nonce = from.u64().filter(|nonce| (1..=NONCE_MAX).contains(nonce))?;
                 Opening { tag, rule: rule_of(tag), nonce: Some(nonce) }
             }

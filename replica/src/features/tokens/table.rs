@@ -30,6 +30,7 @@ use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::features::names::is_name;
 use crate::tables::table::Table;
+use crate::tables::tags;
 
 /// Maximum number of access tokens. It is limited because the list of all tokens must fit into one
 /// message.
@@ -92,7 +93,7 @@ impl TokenCommand {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = SessionEntry::TOKENS_VERSION.to_le_bytes().to_vec();
+        let mut out = tags::TOKENS.to_le_bytes().to_vec();
         match self {
             TokenCommand::Add(name, token) => {
                 out.push(1);
