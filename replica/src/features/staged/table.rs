@@ -9,6 +9,7 @@ use std::sync::Arc;
 use graven_frame::{Frame, Kind};
 use graven_protocol::wire;
 use graven_raft::Index;
+use serde::Deserialize;
 
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
@@ -524,7 +525,7 @@ impl Table for TransactionalIds {
 
     fn decode(from: &mut Fields<'_>) -> Result<TransactionalIds, TableError> {
         let bytes = from.bytes(from.rest().len()).ok_or(Malformed)?;
-        let (outages_ms, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(String, Row)>)>(bytes)?;
+        let Section { outages_ms, rows } = wire::decode::<DECODED_BYTES_MAX, _>(bytes)?;
         if rows.is_empty() {
             return Err(Invalid("there are no transactional ids"));
         }
@@ -538,4 +539,11 @@ impl Table for TransactionalIds {
         }
         Ok(table)
     }
+}
+
+/// The table's section of a checkpoint. The order of the fields is part of the format.
+#[derive(Deserialize)]
+struct Section {
+    outages_ms: u64,
+    rows: Vec<(String, Row)>,
 }
