@@ -250,6 +250,7 @@ fn change_refused(why: &ChangeRefused) -> Failure {
         ChangeRefused::NotHeard { name, entries_max } => awaiting(name, *entries_max),
         ChangeRefused::LacksArchive { name, files } => awaiting(name, 0).with("missing_files", *files),
         ChangeRefused::Lacks { name, .. } => awaiting(name, 0).with("missing_files", 1),
+        ChangeRefused::LastCopy { lacking, .. } => awaiting(lacking, 0).with("missing_files", 1),
         // Let the CLI wait and retry: a member that has the missing files may just be restarting.
         ChangeRefused::Lost { items } => Failure::refused(ErrorCode::Conflict, why.to_string())
             .with("behind_entries", 0)

@@ -22,7 +22,7 @@ use crate::features::list::Tables;
 use crate::hooks::TableHooks;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
-use crate::membership::inventory::OnLoss;
+use crate::membership::inventory::{Inventory, OnLoss};
 use crate::replica::Replica;
 use crate::shares::{Owner, Submitter};
 
@@ -155,7 +155,8 @@ impl Replica {
     }
 
     fn request_change(&mut self, now: Now, request: RequestId, change: &MemberChange, on_loss: OnLoss) {
-        if let Some(members) = self.membership_change.request(&mut self.ctx, now, request, change, on_loss) {
+        let inventory = Inventory::new(&self.reports, &self.tables);
+        if let Some(members) = self.membership_change.request(&mut self.ctx, inventory, now, request, change, on_loss) {
             self.begin_change(now, request, &members);
         }
         self.settle(now);

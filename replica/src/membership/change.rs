@@ -126,6 +126,11 @@ pub enum ChangeRefused {
         count: usize,
         limit: usize,
     },
+    /// The learner that would be removed may have the last copy of a file.
+    #[error(
+        "no running member besides {learner} has {item}; wait until {lacking} has fetched that, or add --allow-loss"
+    )]
+    LastCopy { learner: String, lacking: String, item: String },
 }
 
 /// Maximum number of voters; more would only slow down appends.

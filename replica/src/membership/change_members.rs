@@ -145,6 +145,7 @@ impl MembershipChange {
     pub(crate) fn request(
         &mut self,
         ctx: &mut Context,
+        inventory: Inventory<'_>,
         now: Now,
         request: RequestId,
         change: &MemberChange,
@@ -163,7 +164,12 @@ impl MembershipChange {
         // leader's view of the members, so it must wait until a quorum has confirmed the leader.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
         match self.validate(ctx, now, change) {
-            Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
+            Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => {
+                match inventory.check_removed_learner(ctx, now.tick, &next) {
+                    Err(why) if on_loss == OnLoss::Refuse => hold(ctx, Err(Rejection::Change(Box::new(why)))),
+                    _ => return Some(next),
+                }
+            }
             Ok(Some(_)) => self.ask_voters(ctx, now, request, change, on_loss),
             Ok(None) => hold(ctx, Ok(Answer::MembersChanged)),
             Err(rejection @ Rejection::MembersChanging) => ctx.answer(request, Err(rejection)),

@@ -4,6 +4,7 @@
 //! replace trimmed parts of the log, and each node fetches them at its own pace. So a change of
 //! voters waits until each joining node, and a majority of the new voters, has all of them.
 //! Whatever is added during or after the change needs a majority of the new voters anyway.
+//! The removal of a learner waits only while the learner may have the last copy of a file.
 //!
 //! A plain daemon in a cluster of embedded machines never has their state. It may become a voter,
 //! but does not count towards that majority.
@@ -26,7 +27,7 @@ use crate::hooks::{KeptFiles, TableHooks};
 use crate::offsets::LogOffset;
 use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 
-/// Whether a change of voters may proceed if data is lost. Data is lost if every node must keep it
+/// Whether a change of members may proceed if data is lost. Data is lost if every node must keep it
 /// but no running member has it. This concerns snapshots, archive files and the state of an
 /// embedded state machine. That state is also given up if too few voters run a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +115,35 @@ impl<'a> Inventory<'a> {
             }
         }
         awaited.or(daemon).filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
+    }
+
+    /// Checks that a running learner that `next` removes does not have the last copy of a file.
+    /// Nodes fetch files only from members.
+    pub(crate) fn check_removed_learner(self, ctx: &Context, now: Tick, next: &Members) -> Result<(), ChangeRefused> {
+        let mut members = ctx.members.newest().into_iter().flat_map(Members::present);
+        let Some(learner) = members.find(|member| next.by_name(&member.name).is_none()) else { return Ok(()) };
+
+        for item in self.items(ctx) {
+            let may_have_files = match self.holding(ctx, now, learner, item) {
+                Holding::Lacks(files) => files < item.files(),
+                Holding::Unknown => true,
+                Holding::NoMachine | Holding::Down => false,
+            };
+            let holding = |member: &Member| self.holding(ctx, now, member, item);
+            if !may_have_files || next.present().any(|member| holding(member) == Holding::Lacks(0)) {
+                continue;
+            }
+
+            let lacks = |member: &&Member| matches!(holding(member), Holding::Lacks(_) | Holding::NoMachine);
+            if let Some(lacking) = next.present().find(lacks) {
+                return Err(ChangeRefused::LastCopy {
+                    learner: learner.name.clone(),
+                    lacking: lacking.name.clone(),
+                    item: item.to_string(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Lists the snapshots that have too few copies: a running member lacks them, or no majority of
