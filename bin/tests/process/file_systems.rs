@@ -149,3 +149,21 @@ fn direct_io_is_refused_on_large_sectors_and_snapshots_do_without_it() {
     assert_eq!(bare.wait(1, PATIENCE).code(), Some(2));
     assert!(bare.words(1).contains("in blocks of 4 KiB"), "{}", bare.words(1));
 }
+
+#[test]
+fn a_node_is_replaced_in_a_directory_that_is_a_mount_point() {
+    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    if let Err(why) = bare.mount_by(&["mount -t tmpfs none n1 && mkdir n1/lost+found".to_owned()]) {
+        return skipped(&why);
+    }
+    let program = env!("CARGO_BIN_EXE_graven");
+
+    // The disk is new at first, then has a node, and then a replaced node too.
+    for _ in 0..3 {
+        bare.remount(&format!("'{program}' init --join n1=127.0.0.1:9 --dir . --replace --set {SMALL_SEGMENTS}"));
+    }
+
+    for file in ["lost+found", "graven.toml", "data", "replaced/by-3/data", "replaced/by-4/graven.toml"] {
+        assert!(bare.path(1, file).exists(), "{file}");
+    }
+}

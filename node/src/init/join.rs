@@ -13,11 +13,14 @@ use graven_wal::{Disk as _, Identity, RealDisk};
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
 use crate::config::NodeConfig;
+use crate::dir_entries::names_in;
 use crate::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that holds the highest node id assigned so
 /// far, in decimal.
 pub(super) const NEWEST_FILE: &str = "newest-node";
+/// Ends the name of the directory that keeps the files of replaced nodes.
+const REPLACED: &str = "replaced";
 /// Sections of the configuration that are the same on all nodes.
 #[doc(hidden)]
 pub const SHARED_SECTIONS: [&str; 10] =
@@ -71,7 +74,7 @@ impl JoiningNode {
         if is_free(&home).map_err(InitError::io("look at", &home))? {
             return Ok((self.create()?, None));
         }
-        if !["graven.toml", "node.crt", "data"].iter().any(|file| home.join(file).exists()) {
+        if !["graven.toml", "node.crt", "data", REPLACED].iter().any(|file| home.join(file).exists()) {
             return Err(InitError::Exists { path: home });
         }
         let data_dir = NodeConfig::load(home.join("graven.toml")).map_or(home.join("data"), |config| config.data_dir);
@@ -80,14 +83,48 @@ impl JoiningNode {
         }
 
         let id = self.stage()?;
-        // One level down, where nothing takes it for the directory of a node.
-        let replaced = home.with_extension("replaced");
-        let aside = replaced.join(format!("by-{id}"));
-        fs::create_dir_all(&replaced)
-            .and_then(|()| fs::rename(&home, &aside))
-            .map_err(InitError::io("move aside", &home))?;
-        sync_dir(&replaced)?;
+        let aside = self.move_aside(id)?;
         Ok((self.put_in_place(id)?, Some(aside)))
+    }
+
+    /// Moves the files of the earlier node out of the way of node `id`, and returns their place.
+    fn move_aside(&self, id: u64) -> Result<PathBuf, InitError> {
+        let home = self.home();
+        // One level down, where nothing takes it for the directory of a node.
+        let replaced = home.with_extension(REPLACED);
+        let aside = replaced.join(format!("by-{id}"));
+
+        match fs::create_dir_all(&replaced).and_then(|()| fs::rename(&home, &aside)) {
+            Ok(()) => sync_dir(&replaced).map(|()| aside),
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+                // Fails, as it should, if the directory has the files of an earlier replacement.
+                let _ = fs::remove_dir(&replaced);
+                self.move_aside_within(id)
+            }
+            Err(error) => Err(InitError::io("move aside", &home)(error)),
+        }
+    }
+
+    /// Like [`JoiningNode::move_aside`] for a mount point, which cannot be renamed. The files stay
+    /// on their file system.
+    fn move_aside_within(&self, id: u64) -> Result<PathBuf, InitError> {
+        let home = self.home();
+        let replaced = home.join(REPLACED);
+        let aside = replaced.join(format!("by-{id}"));
+        fs::create_dir_all(&aside).map_err(InitError::io("make", &aside))?;
+        sync_dir(&replaced)?;
+
+        // `graven.toml` goes last, so that a run after an interruption still finds the settings.
+        let mut names = names_in(&home).map_err(InitError::io("list", &home))?;
+        names.sort_by_key(|name| name == "graven.toml");
+        for name in names.iter().filter(|name| *name != REPLACED) {
+            let path = home.join(name);
+            fs::rename(&path, aside.join(name)).map_err(InitError::io("move aside", &path))?;
+        }
+
+        sync_dir(&aside)?;
+        sync_dir(&home)?;
+        Ok(aside)
     }
 
     fn home(&self) -> PathBuf {
