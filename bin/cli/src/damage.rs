@@ -81,6 +81,8 @@ pub(crate) enum Flaw {
     Archive { file: String },
     /// An archive file is missing, and the node has no other copy of that file's records.
     MissingArchive { file: String },
+    /// The file of the committed snapshot `name` is missing.
+    MissingSnapshot { file: String, name: String },
 }
 
 /// Why an undamaged checkpoint does not belong to the log.
@@ -131,6 +133,7 @@ impl std::fmt::Display for Flaw {
             Flaw::Snapshot { file, chunk: None, flaw } => write!(f, "{file}: {flaw}"),
             Flaw::Archive { file } => write!(f, "{file} does not match its checksum"),
             Flaw::MissingArchive { file } => write!(f, "{file} is missing"),
+            Flaw::MissingSnapshot { file, name } => write!(f, "{file} of the snapshot {name} is missing"),
         }
     }
 }
@@ -144,6 +147,7 @@ impl Flaw {
             Flaw::Checkpoint { file, .. }
             | Flaw::Misplaced { file, .. }
             | Flaw::Snapshot { file, .. }
+            | Flaw::MissingSnapshot { file, .. }
             | Flaw::Archive { file }
             | Flaw::MissingArchive { file } => Some(file),
             Flaw::Released { .. } => Some("released"),
@@ -172,6 +176,9 @@ impl Flaw {
             }
             Flaw::Snapshot { .. } => {
                 "when the program that embeds this node starts, it sets the damaged state aside and uses the one before it or that of another node".to_owned()
+            }
+            Flaw::MissingSnapshot { .. } => {
+                "the running node fetches a missing snapshot from another node; if no other node has it, store it again with `graven snapshot put`".to_owned()
             }
             Flaw::Archive { .. } | Flaw::MissingArchive { .. } => {
                 "the running node fetches what it lacks from the other nodes; a single node gets the file of that name from a backup".to_owned()
@@ -282,6 +289,9 @@ impl Checked {
         }
 
         self.check_archive(disk, is_whole);
+        if is_whole && let Some(log) = &self.log {
+            self.flaws.extend(missing_snapshots(disk, log).into_iter().flatten());
+        }
         self.check_snapshots(disk)
     }
 
@@ -387,22 +397,57 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         return Some(Vec::new());
     }
 
-    let mut entries: Vec<EntryInfo> = Vec::new();
-    // Ignore read errors, because leftover data in recycled segment files causes them. Replaying
-    // the entries still detects a missing entry.
-    for entry in inspect::entries(disk).ok()?.flatten() {
-        // A later entry with the same or a lower index replaces the entries from that index on.
-        entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));
-        entries.push(entry);
-    }
-
-    for entry in entries.iter().filter(|entry| (oldest.base.index + 1..=log.tail.index).contains(&entry.header.index)) {
+    for entry in &entries_after(disk, log, oldest.base.index)? {
         state.push(&inspect::frame(disk, entry).ok()?).ok()?;
         if entry.header.kind == Kind::RESERVE_COMMAND && suffices(&state) {
             break;
         }
     }
     Some(missing(&state))
+}
+
+/// The named snapshots at the end of the log that have no file; `None` if the log cannot be
+/// replayed. A node that was stopped while it fetched one of them is only lagging.
+fn missing_snapshots<D: Disk>(disk: &D, log: &Inspection) -> Option<Vec<Flaw>> {
+    let checkpoints = graven_snapshot::stored(disk).ok()?;
+    let newest = checkpoints.into_iter().rev().find_map(|index| graven_snapshot::load(disk, index).ok());
+    let mut state = ReplayedState::new(newest.as_ref()).ok()?;
+    for entry in &entries_after(disk, log, state.at().index)? {
+        state.push(&inspect::frame(disk, entry).ok()?).ok()?;
+    }
+    if state.at().chain != log.tail.chain {
+        return None;
+    }
+
+    let files = disk.list().ok()?;
+    let partials = body::partials(disk).ok()?;
+    let mut missing = Vec::new();
+    for (name, snapshot) in state.snapshots() {
+        let file = body::file_of(snapshot.id);
+        if files.contains(&file) {
+            continue;
+        }
+        if partials.iter().any(|partial| partial.header.file_name() == file) {
+            return Some(Vec::new());
+        }
+        missing.push(Flaw::MissingSnapshot { file, name });
+    }
+    Some(missing)
+}
+
+/// The entries of `log` after entry `index`, without superseded ones.
+fn entries_after<D: Disk>(disk: &D, log: &Inspection, index: u64) -> Option<Vec<EntryInfo>> {
+    let mut entries: Vec<EntryInfo> = Vec::new();
+    // Ignore read errors, because leftover data in recycled segment files causes them. Replaying
+    // the entries still detects a missing entry.
+    for entry in inspect::entries(disk).ok()?.flatten() {
+        // A later entry with the same or a lower index replaces the entries from that index on.
+        entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));
+        if (index + 1..=log.tail.index).contains(&entry.header.index) {
+            entries.push(entry);
+        }
+    }
+    Some(entries)
 }
 
 fn chunk_of(info: &Info, flaw: &BodyFlaw) -> Option<Chunk> {
