@@ -1,6 +1,7 @@
 //! `graven space`: shows each node's disk space, and the holds: whatever keeps old data on the
 //! disk.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,6 +15,7 @@ use graven_protocol::space::{
 use serde::Serialize;
 use serde_json::json;
 
+use super::context::quoted;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::human_size;
 use super::{Global, context, out};
@@ -30,7 +32,8 @@ impl Space {
         context::with_client(global, async |client| {
             let holds = client.run(&DescribeSpace).await?.holds;
             let nodes = Vec::from_iter(client.status().await.nodes.iter().map(NodeSpace::of));
-            out::print_result(global, &json!({"nodes": nodes, "holds": holds}), || tables(&nodes, &holds))
+            let advice = holds.first().and_then(|hold| advice(hold, global)).unwrap_or_default();
+            out::print_result(global, &json!({"nodes": nodes, "holds": holds}), || tables(&nodes, &holds) + &advice)
         })
     }
 }
@@ -73,6 +76,33 @@ fn tables(nodes: &[NodeSpace], holds: &[Hold]) -> String {
     let nodes = out::table(&["node", "size", "free", "owed", "room"], 1.., nodes.iter().map(node_row));
     let holds = out::table(&["hold", "name", "size", "remedy"], 2..3, holds.iter().map(hold_row));
     format!("{nodes}\n{holds}")
+}
+
+/// The least harmful command in the remedy of `hold` that needs only the hold's name, ready to be
+/// pasted. Nodes leave names out of remedies, because restricted callers see those too.
+fn advice(hold: &Hold, global: &Global) -> Option<String> {
+    let (cursor, name) = match hold.kind.as_str() {
+        "cursor" => hold.name.split_once(" of ")?,
+        // This hold is named after the source of the forks, which must stay.
+        "forks" => return None,
+        _ => ("", hold.name.as_str()),
+    };
+    // Such a name would be taken for an option, or act on the terminal.
+    if name.starts_with('-') || name.contains(char::is_control) {
+        return None;
+    }
+    let name = quoted(Path::new(name));
+
+    let commands = [
+        ("archive now", String::new(), "to free its dead bytes"),
+        ("bucket status", String::new(), "to see the uploads"),
+        ("cursor set", format!(" {cursor} end --topic {name}"), "to skip its unread records, which DELETES them"),
+        ("snapshot drop", format!(" {name}"), "to DELETE the snapshot"),
+        ("stream drop", format!(" {name}"), "to DELETE the whole stream, if nobody needs it"),
+    ];
+    let (command, arguments, purpose) = commands.iter().find(|(command, ..)| hold.remedy.contains(command))?;
+    let client = global.client.as_ref().map(|file| format!(" --client {}", quoted(file))).unwrap_or_default();
+    Some(format!("\nfor the first hold, {purpose}:\n  graven {command}{arguments}{client}\n"))
 }
 
 /// Formats the largest hold (something that keeps old data on the disk) for use inside a sentence:

@@ -69,6 +69,8 @@ fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
     let space = json(&bare.run(&["space", "--json"], b"").expect(0));
     assert!(space["holds"][0]["kind"] == "cursor" && space["holds"][0]["bytes"].as_u64() > Some(10 << 20), "{space}");
     assert!(space["nodes"][0]["room_bytes"].as_u64() < space["nodes"][0]["owed_bytes"].as_u64(), "{space}");
+    let said = bare.run(&["space"], b"").expect(0).text();
+    assert!(said.contains("\n  graven cursor set billing end --topic jobs"), "{said}");
     let doctor = || bare.run(&["doctor", "--json"], b"").text();
     wait_for("the finding", || {
         (bare.run(&append, &noise(1 << 20)).code() == 4 && doctor().contains("no_room")).then_some(())
