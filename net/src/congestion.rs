@@ -52,7 +52,7 @@ impl CubicFactory {
 impl ControllerFactory for CubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let inner = TolerantCubic::new(self.window, now, current_mtu);
-        Box::new(AfterFirstAck { inner, distant: self.distant, first_ack: None })
+        Box::new(AfterFirstAck { inner, distant: self.distant, first_ack: None, last_acked: None })
     }
 }
 
@@ -65,13 +65,17 @@ struct AfterFirstAck {
     /// When the first acknowledgement arrived. Only a few handshake packets were sent before that
     /// time.
     first_ack: Option<Instant>,
+    /// When quinn last reported a packet as acknowledged, which it also does for a Retry.
+    last_acked: Option<Instant>,
 }
 
 impl Controller for AfterFirstAck {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.last_acked = Some(now);
+
         // The first acknowledgement is skipped, because quinn has not measured the round trip yet.
         // Waiting for the second is harmless: only the small hello messages are sent until then.
-        if *self.first_ack.get_or_insert(now) != now {
+        if self.first_ack.is_some_and(|first_ack| first_ack != now) {
             if let Some(window) = self.distant.take()
                 && rtt.min() >= DISTANT_RTT
             {
@@ -83,6 +87,13 @@ impl Controller for AfterFirstAck {
         }
 
         self.inner.on_ack(now, sent, bytes, app_limited, rtt);
+    }
+
+    /// quinn calls this only for an ACK frame, and not for a Retry, which measures no round trip.
+    fn on_end_acks(&mut self, now: Instant, _in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
+        if self.last_acked == Some(now) {
+            self.first_ack.get_or_insert(now);
+        }
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
@@ -125,7 +136,7 @@ mod tests {
 
     impl AfterFirstAck {
         fn with(window: u64, first_ack: Option<Instant>, now: Instant) -> Self {
-            Self { inner: TolerantCubic::new(window, now, 1200), distant: None, first_ack }
+            Self { inner: TolerantCubic::new(window, now, 1200), distant: None, first_ack, last_acked: None }
         }
     }
 

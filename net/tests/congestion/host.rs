@@ -22,6 +22,9 @@ pub(crate) struct Datagram {
 pub(crate) struct Host {
     pub(crate) address: SocketAddr,
     pub(crate) read_bytes: u64,
+    /// Whether the server answers a client's first packet with a Retry.
+    pub(crate) retries: bool,
+    retry: Option<Datagram>,
     endpoint: Endpoint,
     connection: Option<(ConnectionHandle, Connection)>,
     stream: Option<StreamId>,
@@ -51,12 +54,17 @@ impl Host {
 
     fn new(address: SocketAddr, server: Option<Arc<ServerConfig>>) -> Host {
         let endpoint = Endpoint::new(Arc::new(EndpointConfig::default()), server, true, Some([0; 32]));
-        Host { address, read_bytes: 0, endpoint, connection: None, stream: None }
+        Host { address, read_bytes: 0, retries: false, retry: None, endpoint, connection: None, stream: None }
     }
 
     pub(crate) fn receive(&mut self, now: Instant, datagram: Datagram) {
         let mut reply = Vec::new();
         match self.endpoint.handle(now, datagram.from, None, datagram.ecn, datagram.payload, &mut reply) {
+            Some(DatagramEvent::NewConnection(incoming)) if self.retries && incoming.may_retry() => {
+                let transmit = self.endpoint.retry(incoming, &mut reply).unwrap();
+                let payload = BytesMut::from(&reply[..transmit.size]);
+                self.retry = Some(Datagram { from: self.address, to: transmit.destination, ecn: None, payload });
+            }
             Some(DatagramEvent::NewConnection(incoming)) => {
                 self.connection = Some(self.endpoint.accept(incoming, now, &mut reply, None).unwrap());
             }
@@ -65,13 +73,17 @@ impl Host {
         }
     }
 
+    pub(crate) fn initial_window(&self) -> u64 {
+        self.connection.as_ref().unwrap().1.congestion_state().initial_window()
+    }
+
     pub(crate) fn deadline(&mut self) -> Option<Instant> {
         self.connection.as_mut()?.1.poll_timeout()
     }
 
     /// Runs the timers and the application, and returns the datagrams to send.
     pub(crate) fn poll(&mut self, now: Instant) -> Vec<Datagram> {
-        let Some((handle, connection)) = &mut self.connection else { return Vec::new() };
+        let Some((handle, connection)) = &mut self.connection else { return Vec::from_iter(self.retry.take()) };
         if connection.poll_timeout().is_some_and(|deadline| deadline <= now) {
             connection.handle_timeout(now);
         }

@@ -146,3 +146,17 @@ fn random_loss_is_tolerated_after_a_migration() {
         assert!(network.run(3.0).shares[0] > 0.7);
     }
 }
+
+#[test]
+fn a_retry_does_not_make_a_near_client_distant() {
+    let profile = Profile::client(WINDOW_BYTES_MAX);
+    for (round_trip_ms, is_distant) in [(1.0, false), (20.0, true)] {
+        let mut network = Network::new(Path { queue_ms: 20.0, ..Path::new(100.0, round_trip_ms) }, 0);
+        network.add_flow(&profile.build(Ipv4Addr::new(192, 0, 2, 1).into()));
+        network.hosts[0].retries = true;
+
+        network.run(0.3);
+
+        assert_eq!(Some(network.hosts[1].initial_window()) == profile.distant_window, is_distant);
+    }
+}

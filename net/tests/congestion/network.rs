@@ -15,7 +15,7 @@ pub(crate) struct Network {
     began: Instant,
     now: Instant,
     /// The sender and the receiver of each flow, in turns.
-    hosts: Vec<Host>,
+    pub(crate) hosts: Vec<Host>,
     /// By time of arrival, and then in the order of sending.
     in_transit: BTreeMap<(Instant, u64), Datagram>,
     datagrams: u64,
