@@ -19,7 +19,9 @@ use graven_net::tls::{
     self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, CLUSTER_ID, Holder, Replacement, Role, Signer,
 };
 use graven_node::internals::replace_users_file;
-use graven_node::internals::{CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, TRUSTED_AUTHORITIES};
+use graven_node::internals::{
+    CERTIFICATE_AUTHORITY, OLD_AUTHORITY_CLIENTS, OLD_AUTHORITY_CONNECTIONS, TRUSTED_AUTHORITIES,
+};
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
 use serde_json::json;
 use tokio::time::Instant;
@@ -579,13 +581,16 @@ async fn clients_of_first(client: &Client) -> Vec<String> {
     let deadline = Instant::now() + DISCONNECT_WAIT;
     loop {
         let mut users = Vec::new();
+        let mut may_be_connected = false;
         for node in client.status().await.nodes {
             if let Some(Some(NodeValue::Text(clients))) = node.more.get(OLD_AUTHORITY_CLIENTS) {
                 users.push(format!("at {}: {clients}", node.name));
+                // An older node does not count the connections.
+                may_be_connected |= node.more.get(OLD_AUTHORITY_CONNECTIONS) != Some(&Some(NodeValue::Number(0)));
             }
         }
 
-        if Instant::now() >= deadline || !users.iter().any(|user| user.contains("(connected)")) {
+        if Instant::now() >= deadline || !may_be_connected {
             return users;
         }
         tokio::time::sleep(PROBE_PAUSE).await;

@@ -57,6 +57,14 @@ fn the_authority_is_replaced_while_one_node_is_down_and_another_joins() {
     assert_eq!(lines.next().and_then(Result::ok).as_deref(), Some("0"));
     let users = certs(&dev, &["authority", "--retire"]).expect(4).error()["details"]["users"].to_string();
     assert!(users.contains("old") && users.contains("node n3") && !users.contains("node n1"), "{users}");
+    wait_for("the reader's connection to be counted", || {
+        let status = dev.status();
+        status["nodes"]
+            .as_array()?
+            .iter()
+            .any(|node| node["old_authority_connections"].as_u64() > Some(0))
+            .then_some(())
+    });
 
     let retired = certs(&dev, &["authority", "--retire", "--force"]).expect(0).text();
     assert!(retired.contains("deploy (read)"), "{retired}");

@@ -214,6 +214,16 @@ impl TlsIdentity {
         }
     }
 
+    /// Counts the open connections of clients with a certificate of the old CA; `None` outside of a
+    /// CA rotation.
+    #[must_use]
+    pub fn connections_of_first_authority(&self) -> Option<usize> {
+        let first = self.current().first_of_two().map(chain::fingerprint)?;
+        let users = lock(self.users());
+        let clients = users.clients.iter().filter(|(key, _)| key.authority.as_ref() == Some(&first));
+        Some(clients.map(|(_, usage)| usage.connections).sum())
+    }
+
     /// Describes each client that still depends on the old CA during a CA rotation.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {

@@ -59,6 +59,8 @@ pub const MACHINE_PROBLEM: &str = "machine_problem";
 /// authority. This applies while a node trusts both an old and a new authority.
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
+/// The name of the status field that counts the open connections of the old authority's clients.
+pub const OLD_AUTHORITY_CONNECTIONS: &str = "old_authority_connections";
 /// The name of the status field with the earliest expiry of all certificates that a node presents.
 pub const FIRST_CERTIFICATE_EXPIRES: &str = "first_certificate_expires";
 /// The name of the status field that lists the node's certificates whose renewal is overdue.
@@ -253,6 +255,11 @@ pub const FIELDS: &[StatusField] = &[
         name: CERTIFICATE_AUTHORITY,
         heading: None,
         read: |context| Some(NodeValue::Text(fingerprint(context.local.tls.current().authority()))),
+    },
+    StatusField {
+        name: OLD_AUTHORITY_CONNECTIONS,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.local.tls.connections_of_first_authority()? as u64)),
     },
     StatusField {
         name: OLD_AUTHORITY_CLIENTS,
