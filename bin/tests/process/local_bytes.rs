@@ -149,11 +149,12 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
 
 #[test]
 fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket() {
-    const RECORDS: usize = 40_000;
+    const RECORDS: usize = 200_000;
     let Some(minio) = Minio::start() else { return };
     let settings = minio.settings(&[SMALL_SEGMENTS, "archive.local_bytes=0", "bucket.every=1s"]);
     let mut bare = Bare::made(1, &Vec::from_iter(settings.iter().map(String::as_str)));
-    if let Err(why) = bare.mount(&[24]) {
+    // A node is sure to recover only with space beyond ten segments, 20 MiB and its obligations.
+    if let Err(why) = bare.mount(&[48]) {
         return skipped(&why);
     }
     minio.set_secret("wrong");
@@ -168,7 +169,7 @@ fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket()
         stored += done.error()["details"]["acknowledged"]["records"].as_u64().unwrap_or(0) as usize;
         None
     };
-    assert_eq!(append(), None, "an empty node leaves only 5 MiB");
+    assert_eq!(append(), None, "an empty node leaves only 26 MiB");
     minio.set_secret(SECRET);
     wait_for("room for all records", append);
     assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == text);
