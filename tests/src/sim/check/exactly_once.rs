@@ -16,6 +16,8 @@ use super::{Checked, violated};
 pub struct ExactlyOnce {
     /// First offset by session and sequence number.
     landed: BTreeMap<(u64, u64), u64>,
+    /// The idempotency keys of retries that came after the key's expiry, by first offset.
+    late_retries: BTreeMap<u64, u64>,
     last_sequence: BTreeMap<u64, u64>,
     refused: BTreeSet<(u64, u64)>,
     /// Timestamp of the last append with each idempotency key.
@@ -48,6 +50,7 @@ impl ExactlyOnce {
                         history.append_landed((session, sequence), first);
                     } else {
                         // A retry after its key has expired is a new append.
+                        self.late_retries.insert(first, session);
                         history.append_called((u64::MAX, first), 0, header.count.into());
                         history.append_landed((u64::MAX, first), first);
                     }
@@ -101,7 +104,7 @@ impl ExactlyOnce {
     pub fn acknowledged(&mut self, header: &GroupHeader, first: u64) -> Checked {
         let (Some(session), Some(sequence)) = (header.session, header.sequence) else { return Ok(()) };
         let landed = self.landed.get(&(session, sequence));
-        if landed != Some(&first) {
+        if landed != Some(&first) && self.late_retries.get(&first) != Some(&session) {
             return violated(
                 "P7",
                 format!(
