@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use graven_replica::Alarm;
 use graven_replica::disk::jobs::DiskError;
 use graven_replica::disk::restore::RestoreError;
-use graven_wal::AppendError;
+use graven_snapshot::CheckpointError;
+use graven_wal::{AppendError, OpenError};
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +26,7 @@ pub enum StartError {
     Log {
         dir: PathBuf,
         #[source]
-        source: graven_wal::OpenError,
+        source: OpenError,
     },
     /// The log was opened, but its entries cannot be read.
     #[error("the log in {} cannot be read: {cause}", dir.display())]
@@ -125,6 +126,21 @@ impl StartError {
             | StartError::Http { cause, .. }
             | StartError::Kafka { cause, .. } => Some(cause),
             _ => None,
+        }
+    }
+
+    /// Whether the disk had no space for a write that the start needs. False for a failed sync.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lacks_space(&self) -> bool {
+        match self {
+            StartError::Log { source: OpenError::NoRoomForCut { .. }, .. } => true,
+            StartError::Log { source: OpenError::Io { operation, cause, .. }, .. }
+            | StartError::Restore {
+                source: RestoreError::Checkpoint(CheckpointError::Io { operation, cause, .. }),
+                ..
+            } => graven_wal::is_full(cause) && !operation.starts_with("sync"),
+            _ => false,
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Seek, Write};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -158,6 +159,11 @@ pub trait Disk: Clone + Send + Sync + 'static {
     #[doc(hidden)]
     fn mark_writer(&self, _: Sealed) -> Result<Option<WriterMark>, LockError> {
         Ok(None)
+    }
+
+    #[doc(hidden)]
+    fn is_on_device(&self, _name: &str, _range: Range<u64>, _: Sealed) -> io::Result<bool> {
+        Ok(false)
     }
 }
 
@@ -344,7 +350,7 @@ pub enum LockError {
 #[derive(Debug, Clone)]
 pub struct RealDisk {
     path: Arc<PathBuf>,
-    absolute: Arc<PathBuf>,
+    pub(crate) absolute: Arc<PathBuf>,
     /// See [`Disk::cap_free_bytes`].
     free_bytes_max: Arc<AtomicU64>,
 }
@@ -557,6 +563,10 @@ impl Disk for RealDisk {
 
     fn mark_writer(&self, _: Sealed) -> Result<Option<WriterMark>, LockError> {
         WriterMark::set(&self.absolute).map(Some)
+    }
+
+    fn is_on_device(&self, name: &str, range: Range<u64>, _: Sealed) -> io::Result<bool> {
+        crate::space_wait::is_on_device(self, name, range)
     }
 }
 

@@ -11,11 +11,12 @@ use std::ops::Range;
 
 use crate::disk::{Disk, WriteMode};
 use crate::format::{segment_name, segment_of};
+use crate::space_wait::SpaceWait;
 
 /// Deletes the segments `ids`, which must be the oldest of the log.
-pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>) -> io::Result<()> {
+pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
     let marker = marker_name(ids.end);
-    match disk.rename(&segment_name(ids.start), &marker) {
+    match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => drop(disk.create(&marker, WriteMode::Buffered)?),
         renamed => renamed?,
     }

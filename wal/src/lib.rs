@@ -43,6 +43,7 @@ mod scan;
 mod scrub;
 mod segment_fill;
 pub mod sim;
+mod space_wait;
 mod standalone;
 mod torn_tail;
 mod types;

@@ -15,10 +15,11 @@ use crate::format::{
 use crate::limits::check_numbers;
 use crate::map::Mirror;
 use crate::open::LOCK_NAME;
-use crate::pool::{Failure, Pool, zero_fill};
+use crate::pool::{Failure, Pool, ZERO_FILL, zero_fill};
 use crate::quota::QuotaWatch;
 use crate::reader::{LogReader, Shared};
 use crate::segment_fill::{Fill, Rotation};
+use crate::space_wait::SpaceWait;
 use crate::types::{
     Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, RecoveryReport, SyncMethod, WalStats,
 };
@@ -36,6 +37,7 @@ pub struct Wal<D: Disk> {
     pub(crate) active: Active<D::File>,
     pub(crate) pool: Pool<D>,
     pub(crate) quota: QuotaWatch,
+    pub(crate) space_wait: SpaceWait,
     /// The last entry written, durable or not.
     pub(crate) tail: LogBase,
     pub(crate) hard_state: HardState,
@@ -85,7 +87,7 @@ pub(crate) struct Active<F> {
     pub(crate) proven: u64,
     /// Whether the footer is written, so that the next record goes into another segment.
     pub(crate) sealed: bool,
-    /// All bytes before this position were written at least once since the file was allocated.
+    /// The position at which zero-filling continues.
     pub(crate) filled: u64,
     /// Whether the file is reused and may still hold old records. Every write then ends with zeros,
     /// which mark the end of the log.
@@ -101,8 +103,8 @@ impl<F: DiskFile> Active<F> {
     /// unchanged, so that each sector holds either its old or its new content after a power
     /// failure. The last block is padded with zeros, at least a record prefix's worth, to mark the
     /// end of the log.
-    pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
-        let Some(mirror) = &mut self.mirror else { return self.file.write_vectored_at(at, slices) };
+    pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>], wait: &SpaceWait) -> io::Result<()> {
+        let Some(mirror) = &mut self.mirror else { return wait.write(&self.file, at, slices) };
         let len: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         let from = at - at % DIRECT_BYTES;
         let end = at + len;
@@ -113,7 +115,7 @@ impl<F: DiskFile> Active<F> {
         }
         mirror.put(at, slices.iter().map(|slice| &slice[..]));
         mirror.zero(end, to);
-        self.file.write_at(from, mirror.block(from, to))
+        wait.repeat(|| self.file.write_at(from, mirror.block(from, to)))
     }
 }
 
@@ -379,7 +381,13 @@ impl<D: Disk> Wal<D> {
         }
 
         let Active { view, file, capacity, .. } = &self.active;
-        self.active.filled = zero_fill(file, view.id, from..*capacity, budget_bytes, &self.counters)?;
+        self.active.filled = match zero_fill(file, view.id, from..*capacity, budget_bytes, &self.counters) {
+            // The zeros only make appends faster, so this segment does without the rest.
+            Err(failure) if failure.operation == ZERO_FILL && failure.is_full() && self.space_wait.is_enabled() => {
+                *capacity
+            }
+            filled => filled?,
+        };
         Ok(true)
     }
 
@@ -400,7 +408,7 @@ impl<D: Disk> Wal<D> {
         {
             self._lock = lock;
         }
-        self.pool.replace_deleted().map_err(|failure| self.close_for(failure))
+        self.pool.replace_deleted(&self.space_wait).map_err(|failure| self.close_for(failure))
     }
 
     /// Closes the log if the active segment has lost its name. Writes to such a file still succeed.
@@ -665,9 +673,9 @@ impl<D: Disk> Wal<D> {
             // next write overwrites the zeros.
             let mut marked = slices.to_vec();
             marked.push(IoSlice::new(&PADDING[..PREFIX_BYTES]));
-            self.active.write_at(at, &mut marked)
+            self.active.write_at(at, &mut marked, &self.space_wait)
         } else {
-            self.active.write_at(at, slices)
+            self.active.write_at(at, slices, &self.space_wait)
         };
         written.map_err(|cause| self.close_for(Failure::at("write", self.active.view.id, at)(cause)))?;
 

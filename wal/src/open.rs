@@ -25,6 +25,7 @@ use crate::repair::at_start::REQUEST;
 use crate::repair::{MARKER, REPLACEMENT_PREFIX, UNFINISHED_MARKER, remove_unfinished};
 use crate::replay::{Ended, Ending, Replay};
 use crate::scan::Scanner;
+use crate::space_wait::SpaceWait;
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{Counters, Identity, Options, Recovered, RecoveryReport, SyncMethod};
 use crate::view::Maps;
@@ -441,6 +442,7 @@ fn settle<D: Disk>(
         staging: Vec::new(),
         retired: None,
         release_to: 0,
+        space_wait: SpaceWait::default(),
         quota: QuotaWatch::default(),
         repairing: std::sync::Weak::new(),
         recovery: recovered.report.clone(),
@@ -483,9 +485,9 @@ fn rewrite_tail<D: Disk>(
 
     // After a failed sync the page cache may hold bytes that are marked as clean but never reached
     // the disk. Rewrite the bytes so that the next sync covers them.
-    report.rewritten_bytes = rewrite(file, id, ended.proven, ended.at)?;
+    report.rewritten_bytes = rewrite(disk, file, id, ended.proven, ended.at)?;
     if ended.sealed {
-        report.rewritten_bytes += rewrite(file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
+        report.rewritten_bytes += rewrite(disk, file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
     }
     Ok(())
 }
@@ -536,13 +538,21 @@ fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), Ope
     Ok(())
 }
 
-fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, OpenError> {
+fn rewrite<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> Result<u64, OpenError> {
     let mut buffer = vec![0; STEP_BYTES.min(to.saturating_sub(from) as usize)];
     let mut next = from;
     while next < to {
         let len = buffer.len().min((to - next) as usize);
         file.read_exact_at(next, &mut buffer[..len]).map_err(io_at("read", id, next))?;
-        file.write_at(next, &buffer[..len]).map_err(io_at("write", id, next))?;
+        match file.write_at(next, &buffer[..len]) {
+            // Without space for the rewrite, it is enough to know that no earlier sync has failed.
+            Err(cause)
+                if is_full(&cause) && disk.is_on_device(&segment_name(id), next..to, Sealed).unwrap_or(false) =>
+            {
+                return Ok(next - from);
+            }
+            written => written.map_err(io_at("write", id, next))?,
+        }
         next += len as u64;
     }
     Ok(to.saturating_sub(from))

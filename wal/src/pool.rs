@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable, remove_if_there};
 use crate::error::SegmentId;
 use crate::format::segment_name;
+use crate::space_wait::SpaceWait;
 use crate::types::{Counters, Options, PrepareState, SyncMethod};
 
 #[derive(Debug)]
@@ -103,6 +104,8 @@ pub(crate) struct Pool<D: Disk> {
 /// Maximum size of one read or write while preparing a file, so that a sync of the log is not
 /// delayed for long.
 const STEP_BYTES: usize = 256 << 10;
+/// The operation of a [`Failure`] to write zeros, as opposed to a failure to sync them.
+pub(crate) const ZERO_FILL: &str = "zero-fill";
 static ZEROES: Zeroes = Zeroes([0; STEP_BYTES]);
 
 #[repr(align(4096))]
@@ -181,7 +184,7 @@ impl<D: Disk> Pool<D> {
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
     /// ensure that no reader still maps the file. Returns false if the pool is full, or if the file
-    /// is missing or has the wrong size.
+    /// is missing, has the wrong size, or cannot be renamed for lack of space.
     ///
     /// The content stays as it is. Recovery recognises the file as a spare because its old header
     /// block has a lower id than all segments in use.
@@ -198,7 +201,7 @@ impl<D: Disk> Pool<D> {
         // A power failure may undo the rename. That is harmless: the old segment is still intact,
         // and will be trimmed again.
         match self.disk.rename(&segment_name(id), &name) {
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound || is_full(&cause) => return Ok(false),
             renamed => renamed.map_err(Failure::at("recycle", id, 0))?,
         }
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
@@ -288,7 +291,7 @@ impl<D: Disk> Pool<D> {
     }
 
     /// Recreates spare files that were deleted from outside while the log was open.
-    pub(crate) fn replace_deleted(&mut self) -> Result<(), Failure> {
+    pub(crate) fn replace_deleted(&mut self, wait: &SpaceWait) -> Result<(), Failure> {
         for prepared in &mut self.waiting {
             let Prepared { id, capacity, .. } = *prepared;
             let name = segment_name(id);
@@ -298,10 +301,10 @@ impl<D: Disk> Pool<D> {
 
             // Replacing `*prepared` closes the deleted file. Do that before allocating the new
             // file, which may need the freed space.
-            let file = self.disk.create(&name, self.mode).map_err(Failure::at("create", id, 0))?;
+            let file = wait.repeat(|| self.disk.create(&name, self.mode)).map_err(Failure::at("create", id, 0))?;
             *prepared = Prepared::fresh(id, file, capacity);
 
-            let made = prepared.file.allocate(capacity).and_then(|()| prepared.file.sync_data());
+            let made = wait.repeat(|| prepared.file.allocate(capacity)).and_then(|()| prepared.file.sync_data());
             made.map_err(Failure::at("allocate", id, capacity))?;
             self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         }
@@ -416,7 +419,7 @@ pub(crate) fn zero_fill<F: DiskFile>(
     let mut at = range.start;
     while at < stop {
         let len = (stop - at).min(STEP_BYTES as u64);
-        file.write_at(at, &ZEROES.0[..len as usize]).map_err(Failure::at("zero-fill", id, at))?;
+        file.write_at(at, &ZEROES.0[..len as usize]).map_err(Failure::at(ZERO_FILL, id, at))?;
         at += len;
         Counters::add(&counters.bytes_prepared, len);
     }

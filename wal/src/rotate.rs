@@ -167,7 +167,8 @@ impl<D: Disk> Wal<D> {
             }
         }
 
-        let deleted = joint_release::remove(&self.disk, first..first + count).map_err(Failure::at("remove", first, 0));
+        let deleted = joint_release::remove(&self.disk, first..first + count, &self.space_wait)
+            .map_err(Failure::at("remove", first, 0));
         deleted.map_err(|failure| self.close_for(failure))?;
 
         Counters::sub(&self.counters.segments, count);
@@ -275,7 +276,7 @@ impl<D: Disk> Wal<D> {
             recycled,
             mirror,
         };
-        active.write_at(0, &mut [IoSlice::new(&block)]).map_err(Failure::at("write", id, 0))?;
+        active.write_at(0, &mut [IoSlice::new(&block)], &self.space_wait).map_err(Failure::at("write", id, 0))?;
 
         // The header block is not synced here, but together with the first records. A power failure
         // before that sync may tear the header and leave records intact. Recovery then treats the
@@ -327,7 +328,7 @@ impl<D: Disk> Wal<D> {
     fn write_trailer(&mut self, footer_at: u64) -> Result<(), AppendError> {
         let at = self.active.capacity - TRAILER_BYTES;
         let trailer = self.trailer(at, footer_at);
-        let written = self.active.write_at(at, &mut [IoSlice::new(&trailer)]);
+        let written = self.active.write_at(at, &mut [IoSlice::new(&trailer)], &self.space_wait);
         written.map_err(Failure::at("write", self.active.view.id, at)).map_err(|failure| self.close_for(failure))
     }
 

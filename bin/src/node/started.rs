@@ -124,6 +124,7 @@ fn retry_limit(cause: &StartError) -> Option<Duration> {
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.
         StartError::Log { source: OpenError::Locked { .. }, .. } => Some(LOCK_WAIT),
+        _ if cause.lacks_space() => Some(Duration::MAX),
         // Retry if a socket cannot be bound: the host may get the address later, for example by
         // DHCP, or an exiting process may still hold the port.
         _ => {

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -64,6 +65,8 @@ impl std::fmt::Debug for Errand {
 pub enum LogReport {
     /// All disk jobs up to the report's sequence number are durable.
     Done(DiskReport, Synced),
+    /// The file system refuses a write, and the log waits for space. Repeated until it has some.
+    Refused,
     /// The state of the disk after the jobs that were reported as done.
     Measured(Measurement),
     /// The log failed and is closed.
@@ -141,9 +144,11 @@ pub(crate) fn start(
 
 /// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes
 /// the log cleanly.
-pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
+pub fn run(mut wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
+    let was_refused = wait_out_refusals(&mut wal, reports.clone());
     let mut thread = LogThread {
         wal,
+        was_refused,
         queue: VecDeque::new(),
         handed: Vec::new(),
         done: 0,
@@ -164,8 +169,32 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
     }
 }
 
+/// Makes a write that the file system refuses wait until there is space or the node stops. The node
+/// counts as full meanwhile. Returns a flag that each refusal sets.
+fn wait_out_refusals(wal: &mut Wal<RealDisk>, reports: Sender<LogReport>) -> Arc<AtomicBool> {
+    let was_refused = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&was_refused);
+    let dir = wal.disk().path().display().to_string();
+
+    wal.wait_for_space_with(move || {
+        if !flag.swap(true, Ordering::Relaxed) {
+            warn!(
+                "the disk of {dir} refuses even writes into preallocated space, so votes and trims wait too; delete \
+                other programs' files or copies of this directory there, or raise the quota"
+            );
+        }
+
+        let is_running = reports.blocking_send(LogReport::Refused).is_ok();
+        std::thread::sleep(FULL_RETRY);
+        is_running
+    });
+    was_refused
+}
+
 struct LogThread {
     wal: Wal<RealDisk>,
+    /// Whether a write has waited for space in this turn of the loop.
+    was_refused: Arc<AtomicBool>,
     queue: VecDeque<DiskJob>,
     /// The jobs of the current batch, for latency metrics.
     handed: Vec<Handed>,
@@ -204,6 +233,9 @@ impl LogThread {
     ) -> Result<(), DiskError> {
         loop {
             self.maybe_measure(reports)?;
+            // The replica takes the disk for full until the next report, which this flag causes.
+            self.full |= self.was_refused.swap(false, Ordering::Relaxed);
+
             match jobs.recv_timeout(self.pause()) {
                 Ok(LogInput::Job(job, handed)) => self.gather(job, handed, jobs),
                 Ok(LogInput::Errand(errand)) => errand.run(&mut self.wal),
@@ -382,7 +414,7 @@ impl LogThread {
     /// Warns if a disk operation took at least [`SLOW`], unless a warning was printed recently.
     fn note_slow(&mut self, took: Duration) {
         let warned_lately = self.slow_warned_at.is_some_and(|at| at.elapsed() < SLOW_WARN_EVERY);
-        if took >= SLOW && !warned_lately {
+        if took >= SLOW && !warned_lately && !self.was_refused.load(Ordering::Relaxed) {
             self.slow_warned_at = Some(Instant::now());
             let dir = self.wal.disk().path().display();
             let took = took.as_secs_f64();

@@ -32,6 +32,7 @@ use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::Stage;
 use graven_raft::{NodeId, Tick};
+use graven_replica::disk::jobs::DiskReport;
 use graven_replica::id_map::IdMap;
 use graven_replica::{Alarm, Now, Replica, Stages};
 use tracing::info;
@@ -243,6 +244,10 @@ impl Protocol {
                 while self.unsynced.front().is_some_and(|(last, _)| *last <= report.sequence) {
                     self.unsynced.pop_front();
                 }
+                Go::On
+            }
+            LogReport::Refused => {
+                self.replica.disk_done(self.now(), DiskReport::waiting_after(self.last_job_done));
                 Go::On
             }
             LogReport::Measured(disk) => {

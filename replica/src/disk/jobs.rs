@@ -25,6 +25,14 @@ pub struct DiskReport {
     pub saved: Saved,
 }
 
+impl DiskReport {
+    /// Reports that no job after `sequence` can be written for lack of space.
+    #[must_use]
+    pub fn waiting_after(sequence: u64) -> DiskReport {
+        DiskReport { sequence, room: FreeSpace::unlimited(), waits: true, saved: Saved::default() }
+    }
+}
+
 /// The outcome of one call of [`run`]: how far the queued disk jobs got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ran {
@@ -272,7 +280,12 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) ->
 
     wal.reset(checkpoint.base)?;
     wal.sync()?;
-    graven_snapshot::settle(wal.disk(), index.0)?;
+    while let Err(error) = graven_snapshot::settle(wal.disk(), index.0) {
+        match &error {
+            CheckpointError::Io { operation: "rename", cause, .. } if wal.maybe_wait_for_space(cause) => {}
+            _ => return Err(error.into()),
+        }
+    }
 
     wal.release_before(index.next().0)?;
     graven_snapshot::forget(wal.disk(), index.0, usize::MAX)?;

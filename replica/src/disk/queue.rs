@@ -24,6 +24,9 @@ use crate::log_view::LogView;
 /// number of append messages that a leader may have in flight. Disk jobs for votes may still be
 /// queued, at most one per election timeout.
 pub(crate) const JOBS_MAX: usize = 256;
+/// The most messages that wait for disk jobs, which can themselves wait for space without a limit.
+/// Older messages are dropped, as the network might drop them.
+const MESSAGES_MAX: usize = 1 << 16;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Job {
@@ -102,6 +105,9 @@ impl DiskQueue {
     pub(crate) fn hold(&mut self, to: NodeId, message: Message) -> Option<Message> {
         match self.jobs.back() {
             Some(job) => {
+                if self.messages.len() == MESSAGES_MAX {
+                    self.messages.pop_front();
+                }
                 self.messages.push_back(HeldMessage { after_job: job.sequence, to, message });
                 None
             }

@@ -198,22 +198,23 @@ async fn write(
     let mut writing = None;
     loop {
         tokio::select! {
-                    body = queue.recv() => match body {
-                        Some(body) => frames.waiting.extend(body.chunks().iter().cloned()),
-                        None => return Ok(()),
-                    },
-                    report = reports.recv() => match report {
-                        Some(LogReport::Done(report, _)) if report.waits => return Err(Failure::internal("the disk is full")),
-                        Some(LogReport::Done(report, _)) => {
-                            if let Some((_, calls)) = writing.take_if(|(sequence, _)| *sequence <= report.sequence) {
-                                synced.send_modify(|synced| synced[0] += calls);
-                            }
-                        }
-                        Some(LogReport::Measured(_)) => {}
-        Some(LogReport::Failed(error)) => return Err(Failure::internal(error)),
-                        None => return Err(Failure::internal("the log's thread ended")),
-                    },
+            body = queue.recv() => match body {
+                Some(body) => frames.waiting.extend(body.chunks().iter().cloned()),
+                None => return Ok(()),
+            },
+            report = reports.recv() => match report {
+                Some(LogReport::Done(report, _)) if report.waits => return Err(Failure::internal("the disk is full")),
+                Some(LogReport::Done(report, _)) => {
+                    if let Some((_, calls)) = writing.take_if(|(sequence, _)| *sequence <= report.sequence) {
+                        synced.send_modify(|synced| synced[0] += calls);
+                    }
                 }
+                Some(LogReport::Measured(_)) => {}
+                Some(LogReport::Refused) => return Err(Failure::internal("the disk is full")),
+                Some(LogReport::Failed(error)) => return Err(Failure::internal(error)),
+                None => return Err(Failure::internal("the log's thread ended")),
+            },
+        }
 
         if writing.is_none()
             && let Some((frame, calls)) = frames.next()
