@@ -57,7 +57,10 @@ def replace(site: Installation, random: Random) -> None:
 
 
 def lose_disk(site: Installation, random: Random) -> None:
-    name = random.choice(site.names)
+    replace_disk(site, random.choice(site.names), random)
+
+
+def replace_disk(site: Installation, name: str, random: Random) -> None:
     client_file = Path("cluster/client.toml").read_text()
     site.stop(name, how=signal.SIGKILL)
     said = site.run(f"rm -r hosts/{name}/data; graven start --config hosts/{name}/graven.toml").stderr
@@ -65,10 +68,22 @@ def lose_disk(site: Installation, random: Random) -> None:
     site.must(advised(said, f"graven init --join {name}=").replace("DIR", "cluster"))
     site.must(f"rm -r hosts/{name}")
     site.install(name)
+    if random.random() < 0.3:
+        follow_advice(site, "disowned", name, "graven member replace")
     command = advised(said, "graven member replace")
     site.run(f"timeout -s KILL {random.uniform(0.05, 1):.2f} {command}")
     site.patiently(command)
     assert Path("cluster/client.toml").read_text() == client_file, "the client's file has changed"
+
+
+def lose_disk_of_learner(site: Installation, random: Random) -> None:
+    name, said = join(site)
+    site.patiently(advised(said, "graven member add"))
+    replace_disk(site, name, random)
+    assert re.search(rf"(?m)^{name} .* learner ", site.patiently("graven member list")), f"{name} is no learner"
+
+    site.patiently(f"graven member remove {name}")
+    retire(site, name)
 
 
 def follow_advice(site: Installation, code: str, name: str, start: str) -> None:
@@ -239,6 +254,7 @@ FOR_ANY: list[Procedure] = [
     archive,
     lose_checkpoints,
     lose_file,
+    lose_disk_of_learner,
 ]
 FOR_THREE: list[Procedure] = [*FOR_ANY, lose_disk, recover]
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, ClientConfig};
+use graven_net::client::{Client, ClientConfig, NodeStatus};
 use graven_net::text_file;
 use graven_net::tls::{Authority, Holder, Issued, Leaves, Role, Scope, Signer, UnixTime};
 use graven_node::certificate::advertised;
@@ -222,8 +222,12 @@ impl Cluster {
             return Err(Failure::usage(format!("{} belongs to another cluster or node", certificate.display())));
         }
 
+        let status = status_of(&self.dir, name, global);
+        check_id(&certificate, current.node, status.as_ref(), global)?;
+
         // The given address replaces that for clients, so only a host of Kafka's own is added.
-        let addresses = addresses_of(&self.dir, name, global);
+        let addresses =
+            status.as_ref().and_then(advertised_by).unwrap_or_else(|| configured_addresses(&self.dir, name));
         let mut hosts = addresses.iter().filter_map(|address| Some(split_address(address).ok()?.0));
         let replaced = hosts.next();
         let hosts = [node.host.as_str()].into_iter().chain(hosts.filter(|host| Some(*host) != replaced));
@@ -327,18 +331,42 @@ fn ask<T>(dir: &Path, global: &Global, question: impl AsyncFnOnce(Client) -> Opt
         .ok()?
 }
 
-/// The addresses that the running node `name` advertises, first that for clients.
-fn advertised_by(dir: &Path, name: &str, global: &Global) -> Option<Vec<String>> {
+/// What the cluster of the directory `dir` says about the node `name`.
+fn status_of(dir: &Path, name: &str, global: &Global) -> Option<NodeStatus> {
     let nodes = ask(dir, global, async |client| Some(client.status().await.nodes))?;
-    let addresses = text_of(nodes.iter().find(|node| node.name == name)?, ADVERTISED)?;
-    Some(addresses.split(' ').map(str::to_owned).collect())
+    nodes.into_iter().find(|node| node.name == name)
 }
 
-/// Like [`advertised_by`], but falls back on the copy of the node's graven.toml in `dir`.
+/// The addresses that a running node advertises, first that for clients.
+fn advertised_by(node: &NodeStatus) -> Option<Vec<String>> {
+    Some(text_of(node, ADVERTISED)?.split(' ').map(str::to_owned).collect())
+}
+
+/// The addresses that the node `name` advertises; if it does not answer, those in the copy of its
+/// graven.toml in `dir`.
 pub(crate) fn addresses_of(dir: &Path, name: &str, global: &Global) -> Vec<String> {
-    advertised_by(dir, name, global).unwrap_or_else(|| {
-        NodeConfig::load(dir.join(name).join("graven.toml")).iter().flat_map(advertised).cloned().collect()
-    })
+    status_of(dir, name, global).as_ref().and_then(advertised_by).unwrap_or_else(|| configured_addresses(dir, name))
+}
+
+fn configured_addresses(dir: &Path, name: &str) -> Vec<String> {
+    NodeConfig::load(dir.join(name).join("graven.toml")).iter().flat_map(advertised).cloned().collect()
+}
+
+/// Refuses to reissue the certificate `file`, which has the node id `id`, if the running node has
+/// another id. A silent member with another id only causes a note, since it may be being replaced.
+fn check_id(file: &Path, id: u64, node: Option<&NodeStatus>, global: &Global) -> CliResult {
+    let Some(NodeStatus { name, id: Some(actual), reachable, .. }) = node else { return Ok(()) };
+    if *actual == id {
+        return Ok(());
+    }
+
+    let problem = format!("{} is for id {id}, but {name} has id {actual}", file.display());
+    let next = "copy node.crt from that node's host over it, and repeat this command";
+    if *reachable {
+        return Err(Failure::usage(format!("{problem}; {next}")));
+    }
+    out::note(global, format_args!("{problem}; unless you are replacing {name}, {next}"));
+    Ok(())
 }
 
 /// Timeout of a question to the cluster. It allows for two connection attempts and a request, at a

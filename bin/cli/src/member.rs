@@ -174,7 +174,12 @@ impl Member {
                     None => default_address(client, old, new).await?,
                 };
                 maybe_assign_zone(client, new, address, zone.as_deref(), global).await?;
-                let text = match replace(client, old, new, address, *loss, global).await? {
+                let replaced = replace(client, old, new, address, *loss, global).await?;
+                let role = if matches!(replaced, Replaced::Learner) { "learner" } else { "voter" };
+                let text = match replaced {
+                    Replaced::Learner => {
+                        format!("the new {new} is a learner; `graven member promote {new}` makes it a voter")
+                    }
                     Replaced::Now if old == new => format!("the new {new} is a voter"),
                     Replaced::Before if old == new => {
                         format!("nothing was changed: the {new} that answers is a voter already")
@@ -184,7 +189,7 @@ impl Member {
                         format!("nothing was changed: {new} is a voter already, and {old} is no member")
                     }
                 };
-                print_done(global, &json!({"old": old, "new": new, "role": "voter"}), text)
+                print_done(global, &json!({"old": old, "new": new, "role": role}), text)
             }
             Action::Update { name, address } => {
                 let node = NewNode::at(name, address).map_err(Failure::usage)?;
@@ -357,7 +362,7 @@ async fn ask_new_node<T>(
             let peer = node.peer_address();
             let at = node.client_address();
             let next = format!(
-                "create its directory with `graven init --join {name}={peer} --dir DIR` and run `graven start` on its host first"
+                "create its directory with `graven init --join {name}={peer} --dir DIR`, with --replace for a member's name, and run `graven start` on its host first"
             );
             Failure::new(error.code, format!("node {name} does not answer at {at}: {}; {next}", error.message))
         }
@@ -455,6 +460,8 @@ async fn remove(client: &Client, name: &str, loss: Loss, global: &Global) -> Cli
 enum Replaced {
     Now,
     Before,
+    /// The old member had no vote, so its namesake has none either.
+    Learner,
 }
 
 async fn replace(

@@ -1,6 +1,7 @@
 //! Membership changes under load.
 
 use std::io::{BufRead, BufReader, Read, Write};
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -253,6 +254,27 @@ fn a_command_that_would_change_other_members_than_it_says_is_refused() {
     replace("n4", "n5", "127.0.0.1:9").expect(4);
     replace("n4", "n1", &n1).expect(4);
     assert_eq!(voters(&dev), ["n1", "n2", "n3"]);
+
+    // The removal of another member leaves a gap in the ids.
+    dev.run(&["member", "remove", "n3"]).expect(0);
+    let learner = replace("n4", "n4", &n4).expect(2);
+    assert!(learner.stderr.contains("graven member promote n4"), "{}", learner.stderr);
+    assert_eq!(voters(&dev), ["n1", "n2"]);
+}
+
+#[cfg_attr(feature = "all-tests", test)]
+fn a_replacement_under_the_same_name_resumes_with_the_promotion() {
+    let mut dev = Dev::start(3, &["raft.election_ms=1000"]);
+    dev.kill("n3");
+    dev.run(&["member", "remove", "n3"]).expect(0);
+    wait_for("the audit event", || dev.run(&["audit"]).text().contains("remove n3").then_some(()));
+    std::fs::remove_dir_all(dev.dir.join("n3")).expect("removed");
+    let address = new_node(&mut dev, "n3");
+    dev.run(&["member", "add", "n3", "--address", &address]).expect(0);
+
+    dev.run(&["member", "replace", "n3", "n3"]).expect(0);
+
+    assert_eq!(voters(&dev), ["n1", "n2", "n3"]);
 }
 
 /// Gives a stopped node new ports, as after a move to another host.
@@ -323,15 +345,38 @@ fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
 }
 
 #[cfg_attr(feature = "all-tests", test)]
+fn a_learner_with_the_last_copy_of_a_snapshot_is_removed_once_a_voter_has_it() {
+    let mut dev = Dev::start(1, &["snapshot.transfer_rate=1M", "raft.election_ms=2000"]);
+    dev.put_snapshot("orders", "0", &vec![7; 6 << 20]);
+    let n2 = new_node(&mut dev, "n2");
+    dev.run(&["member", "add", "n2", "--address", &n2]).expect(0);
+    let file = snapshot_file(&dev, "n1").expect("stored");
+    wait_for("the learner's copy", || snapshot_file(&dev, "n2"));
+
+    std::fs::remove_file(&file).expect("removed");
+    wait_for("the fetch to begin", || (file.with_extension("part").exists() || file.exists()).then_some(()));
+    dev.run(&["member", "remove", "n2", "--timeout", "60s"]).expect(0);
+
+    assert!(file.exists());
+}
+
+/// The file of a complete named snapshot on this node.
+fn snapshot_file(dev: &Dev, node: &str) -> Option<PathBuf> {
+    let mut files = std::fs::read_dir(dev.dir.join(node).join("data")).expect("listed").flatten();
+    let file = files.find(|file| graven_snapshot::body::id_of(&file.file_name().to_string_lossy()).is_some())?;
+    Some(file.path())
+}
+
+#[cfg_attr(feature = "all-tests", test)]
 fn a_snapshot_that_nobody_has_is_named_and_passed_over_only_on_request() {
     let mut dev = Dev::start(1, &[]);
     dev.put_snapshot("orders", "0", b"state");
     dev.stop();
-    for file in std::fs::read_dir(dev.dir.join("n1/data")).expect("listed").map(|file| file.expect("listed")) {
-        if file.file_name().to_string_lossy().starts_with("snapshot-") {
-            std::fs::remove_file(file.path()).expect("removed");
-        }
-    }
+    let data = dev.dir.join("n1/data");
+    let verify = || run(["wal", "verify", data.to_str().expect("UTF-8")]);
+    wait_for("the lock to be free", || (verify().code() == 0).then_some(()));
+    std::fs::remove_file(snapshot_file(&dev, "n1").expect("stored")).expect("removed");
+    assert!(verify().expect(6).stderr.contains("of the snapshot orders is missing"));
     dev.resume(&[]).expect("starts");
 
     let found = dev.run(&["doctor"]).expect(6).text();

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use graven_net::tls::{self, Holder, Identity};
 use graven_node::init::node_validity;
+use graven_node::internals::replace_users_file;
 
-use super::{Cluster, NAME_THE_DIR, advertised_by, print_files, replace};
+use super::{Cluster, NAME_THE_DIR, advertised_by, check_id, print_files, replace, status_of};
 use crate::error::{CliResult, Failure};
 use crate::out::note;
 use crate::{Global, init, requests};
@@ -34,8 +35,10 @@ pub(super) fn renew(cluster: &Cluster, name: &str, global: &Global) -> CliResult
 
     let mut holder = Holder::of_certificate(&file).map_err(Failure::usage)?;
     let is_node = matches!(identity, Identity::Node(_));
-    if is_node {
-        match advertised_by(&cluster.dir, name, global) {
+    if let Identity::Node(node) = &identity {
+        let status = status_of(&cluster.dir, name, global);
+        check_id(&file, node.node, status.as_ref(), global)?;
+        match status.as_ref().and_then(advertised_by) {
             Some(addresses) => holder = holder.with_hosts(addresses).map_err(Failure::usage)?,
             None => note(global, format_args!("{name} does not tell its addresses, so its hosts stay as they are")),
         }
@@ -46,6 +49,14 @@ pub(super) fn renew(cluster: &Cluster, name: &str, global: &Global) -> CliResult
     };
     let validity = is_node.then(|| node_validity(&cluster.dir, name)).transpose().map_err(init::failure)?;
     replace(&authority.issue(&holder, validity).map_err(Failure::usage)?, &file, &file.with_extension("key"))?;
+
+    // A client's directory may be from before the authority was changed.
+    let trusted = file.with_file_name("ca.crt");
+    if !is_node && std::fs::read_to_string(&trusted).is_ok_and(|pem| !tls::was_issued_by(&file, &pem)) {
+        replace_users_file(&trusted, signer.trusted_pem().as_bytes(), 0o644)
+            .map_err(|error| Failure::internal(format!("cannot write {}: {error}", trusted.display())))?;
+        note(global, format_args!("{} now has the present authority; copy it too", trusted.display()));
+    }
     print_files("certificate", &file, None, global)
 }
 

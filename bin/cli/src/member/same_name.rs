@@ -1,11 +1,13 @@
 //! `graven member replace NAME NAME`: a new node under the name of a member whose disk is lost.
 //!
-//! Two members cannot have one name, so the old one is removed first, and then the new one is added
-//! and promoted. Their ids tell them apart, so an interrupted replacement can be repeated.
+//! Two members cannot have one name, so the old one is removed first, and then the new one is
+//! added. It is promoted if the old one had a vote. Their ids tell them apart, so an interrupted
+//! replacement can be repeated.
 
 use graven_net::client::{Client, MemberChange, MemberEntry, MemberRole, NewMember, NodeRole, NodeValue};
 use graven_node::init::NewNode;
 use graven_node::internals::NEWEST_NODE_ID;
+use graven_protocol::audit::ReadAudit;
 use tokio::time::{Duration, Instant};
 
 use super::{Loss, RETRY_EVERY, Replaced, describe, find, remove, when_caught_up};
@@ -21,14 +23,19 @@ pub(super) async fn replace(client: &Client, node: &NewNode, loss: Loss, global:
     let new = describe(node, global).await?;
     let members = client.members().await?.members;
 
-    match find(&members, name) {
+    let role = match find(&members, name) {
         Some(same) if same.id == new.id => {
             // Ids count from 1, so a node that has succeeded another one follows a gap.
             if members.iter().filter(|member| member.id <= new.id).count() as u64 == new.id {
                 return Err(replaces_itself(node));
             }
-            if same.role == MemberRole::Voter {
-                return Ok(Replaced::Before);
+            match same.role {
+                MemberRole::Voter => return Ok(Replaced::Before),
+                MemberRole::Learner => past_roles(client, name).await?.removed.ok_or_else(|| {
+                    let next = format!("`graven member promote {name}` gives it a vote");
+                    Failure::usage(format!("{name} is a learner, and no earlier {name} is known; {next}"))
+                })?,
+                changing => changing,
             }
         }
         Some(old) => {
@@ -42,15 +49,50 @@ pub(super) async fn replace(client: &Client, node: &NewNode, loss: Loss, global:
                 global,
                 format_args!("the old {name}, id {}, is removed; repeat this command if it fails now", old.id),
             );
+            old.role
         }
-        None => {}
-    }
+        None => past_roles(client, name).await?.latest,
+    };
 
     let id = new.id;
     client.change_members(&MemberChange::Add(new)).await?;
+    if role == MemberRole::Learner {
+        return Ok(Replaced::Learner);
+    }
+
     note(global, format_args!("{name} is a learner, id {id}"));
     when_caught_up(client, &MemberChange::Promote { name: name.clone() }, loss, global).await?;
     Ok(Replaced::Now)
+}
+
+/// The roles that members of one name have had.
+struct PastRoles {
+    latest: MemberRole,
+    /// The role of the last member that was removed.
+    removed: Option<MemberRole>,
+}
+
+/// Reads the audit log, which alone keeps the names of removed members.
+async fn past_roles(client: &Client, name: &str) -> CliResult<PastRoles> {
+    // The first members have no event, and are voters.
+    let mut roles = PastRoles { latest: MemberRole::Voter, removed: None };
+    let mut after = 0;
+    loop {
+        let events = client.run(&ReadAudit(after)).await?;
+        let Some(last) = events.last() else { return Ok(roles) };
+        after = last.index;
+
+        for event in events.iter().filter(|event| event.what == "members") {
+            match Vec::from_iter(event.target.split([' ', ',']))[..] {
+                ["add", member, ..] if member == name => roles.latest = MemberRole::Learner,
+                ["promote", member, ..] | ["replace", _, "by", member, ..] if member == name => {
+                    roles.latest = MemberRole::Voter;
+                }
+                ["remove", member, ..] if member == name => roles.removed = Some(roles.latest),
+                _ => {}
+            }
+        }
+    }
 }
 
 fn replaces_itself(node: &NewNode) -> Failure {
@@ -68,11 +110,8 @@ fn refuse(message: String) -> CliResult {
 
 fn check_members(old: &MemberEntry, new: &NewMember, members: &[MemberEntry]) -> CliResult {
     let NewMember { name, peer_address, .. } = new;
-    if old.role == MemberRole::Learner {
-        let next = format!("`graven member remove {name}`, then `graven member add {name} --address {peer_address}`");
-        return refuse(format!("{name} is a learner and has no vote to hand over; {next}"));
-    }
-    if members.iter().filter(|member| member.role != MemberRole::Learner).count() < 3 {
+    let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    if old.role != MemberRole::Learner && voters < 3 {
         return refuse(format!("without {name}, the voters have no majority; {WITHOUT_MAJORITY}"));
     }
     match members.iter().find(|other| other.id != old.id && other.peer_address == *peer_address) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
+use graven_net::client::{CursorInfo, MemberEntry, MemberRole, NodeState, NodeStatus};
 use graven_net::tls::UnixTime;
 use graven_node::certificate::RENEW;
 use graven_node::internals::{CERTIFICATE_WARNING, FIRST_CERTIFICATE_EXPIRES, MACHINE_STATE};
@@ -64,6 +64,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     clocks(cluster, found);
     differences(cluster, found);
     super::settings::judge(&cluster.status.nodes, found);
+    super::settings::judge_authorities(&cluster.status.nodes, found);
     peers(cluster, found);
     missing_archive_files(cluster, found);
     archive(cluster, found);
@@ -229,9 +230,14 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     let mut cluster = cluster.clone();
     let (others, members): (Vec<_>, Vec<_>) = cluster.status.nodes.into_iter().partition(is_no_member);
     cluster.status.nodes = members;
-    for NodeStatus { name, reachable, .. } in others {
+    for NodeStatus { name, reachable, commit_index, .. } in others {
         cluster.nodes.remove(&name);
-        let (what, advice) = if reachable {
+        let (what, advice) = if commit_index.is_some_and(|index| index > 1) {
+            (
+                "it runs with an earlier member's log, and is no member of the cluster",
+                "stop it; to add it again, make a new directory with `graven init --join` and --replace",
+            )
+        } else if reachable {
             ("it runs and is no member of the cluster", "if it was removed, stop it; else `graven member add`")
         } else {
             (
@@ -241,7 +247,31 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
         };
         found.add(Level::Note, "no_member", Some(&name), what, advice);
     }
+
+    for member in cluster.members.iter().flat_map(|list| &list.members) {
+        let is_namesake =
+            |node: &NodeStatus| node.reachable && node.name == member.name && node.id.is_some_and(|id| id != member.id);
+        if let Some(position) = cluster.status.nodes.iter().position(is_namesake) {
+            namesake(&cluster.status.nodes.remove(position), member, found);
+            cluster.nodes.remove(&member.name);
+        }
+    }
+
+    cluster.earlier.nodes.retain(|earlier| cluster.status.nodes.iter().any(|node| node.name == earlier.name));
     cluster
+}
+
+/// Reports a node that answers in the place of `member`, and has another id.
+fn namesake(node: &NodeStatus, member: &MemberEntry, found: &mut Found) {
+    let name = &member.name;
+    let id = node.id.unwrap_or(0);
+    let what = format!("the node that answers has id {id}, but the member has id {}", member.id);
+    let advice = if id > member.id {
+        format!("finish the replacement with `graven member replace {name} {name}`")
+    } else {
+        format!("stop it, because it runs on the replaced disk, and start the newer {name}")
+    };
+    found.add(Level::Error, "disowned", Some(name), what, advice);
 }
 
 fn no_leader(nodes: &[NodeStatus], found: &mut Found) {

@@ -120,6 +120,31 @@ fn disk(change: impl FnOnce(&mut StorageHealth)) -> (Level, &'static str) {
 }
 
 #[test]
+fn a_node_with_another_id_does_not_pass_for_the_member() {
+    for (id, advice) in [(0, "stop it"), (7, "graven member replace n3 n3")] {
+        let findings = found(|cluster| {
+            cluster.status.nodes[2].id = Some(id);
+            cluster.earlier.nodes[2].commit_index = Some(500);
+        });
+        assert_eq!(one(&findings), (Level::Error, "disowned", Some("n3")));
+        assert!(findings[0].advice.contains(advice));
+    }
+}
+
+#[test]
+fn a_member_that_still_trusts_a_retired_authority_is_reported() {
+    let trusting = |lists: [&str; 3]| {
+        found(|cluster| {
+            for (node, list) in cluster.status.nodes.iter_mut().zip(lists) {
+                node.more.insert("trusted_authorities".into(), Some(NodeValue::Text(list.into())));
+            }
+        })
+    };
+    assert_eq!(trusting(["old new", "new old", "old new"]), []);
+    assert_eq!(one(&trusting(["new", "new", "old new"])), (Level::Warning, "settings_differ", None));
+}
+
+#[test]
 fn nothing_is_found_where_nothing_is_wrong() {
     assert_eq!(found(|_| ()), []);
     assert_eq!(exit_code(&[]), 0);
