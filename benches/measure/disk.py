@@ -1,6 +1,6 @@
 """The log against the raw disk, by sync method and batch size, as `graven bench fsync` measures them."""
 
-from bench import Bench, output
+from bench import Bench
 from figures import Figures, Row, show
 from peers import Peers
 
@@ -23,18 +23,6 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
                 figures.add(f"{name} raw", row["raw_same_method"]["syncs_per_second"])
                 figures.add(f"{name} MB/s", row["mb_per_second"])
                 figures.add(f"{name} p99", row["p99_us"])
-
-    with figures.attempt("excerpt"):
-        bench.settle()
-        figures.excerpt = excerpt(output([bench.program("graven"), "bench", *arguments.split()], cwd=bench.scratch))
-
-
-def excerpt(report: str) -> str:
-    """Any warnings, the log's rows for the smallest and the largest batch of the default method, and the verdict."""
-    warnings = [line for line in report.splitlines() if line.startswith("warning: ")]
-    head, *rows = report.split("\ngraven's log")[1].splitlines()[1:]
-    verdict = report[report.index("\nverdict\n") + 1 :]
-    return "\n".join([*warnings, head, rows[0], rows[len(BATCHES) - 1], verdict])
 
 
 def cells(figures: Figures) -> list[list[str]]:

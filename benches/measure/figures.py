@@ -25,8 +25,6 @@ class Figures:
 
     samples: dict[str, list[float]] = field(default_factory=dict)
     missing: dict[str, str] = field(default_factory=dict)
-    # Lines of a command's output that a page quotes.
-    excerpt: str = ""
 
     def add(self, name: str, value: float) -> None:
         if not 0 < value < math.inf:

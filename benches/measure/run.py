@@ -13,6 +13,7 @@ import json
 import os
 import platform
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -158,8 +159,9 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
     of_graven = [section for name, section in results.items() if name != "wal"]
     machines = sorted({section["machine"] for section in of_graven}) or ["not measured"]
     builds = len({section["build"] for section in of_graven})
+    commits = sorted({f"commit `{section['commit']}`" for section in of_graven if section.get("commit")})
     return {
-        "machine": "; ".join(machines) + (f"; {builds} different builds" if builds > 1 else ""),
+        "machine": "; ".join(machines + commits) + (f"; {builds} different builds" if builds > 1 else ""),
         "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
         "wal": wal.render(figures_of(results, "wal"), results.get("wal", {}).get("machine")),
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
@@ -181,12 +183,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
 
 def readme_blocks(results: dict[str, Any]) -> dict[str, str]:
     limits = figures_of(results, "limits")
-    small_mtu = zones.HEADLINE_ROW.cells(figures_of(results, "zones"))[:2]
-    excerpt = results.get("disk", {}).get("excerpt") or "not measured\n"
-    return {
-        "disk": f"```text\n{excerpt}```\n",
-        "limits": table(["", "measured"], [*(row.cells(limits)[:2] for row in alone.HEADLINE_ROWS), small_mtu]),
-    }
+    return {"limits": table(["", "measured"], [row.cells(limits)[:2] for row in alone.HEADLINE_ROWS])}
 
 
 def filled(path: str, parts: dict[str, str], results: dict[str, Any]) -> str:
@@ -235,6 +232,7 @@ def main() -> None:
     if "zones" in names and "pauses" not in names:
         names.append("pauses")
     measured = {name: program_of(name, options.programs) for name in names}
+    commit = subprocess.getoutput(f"git -C {shlex.quote(str(ROOT))} describe --always --dirty 2>/dev/null")
     options.work.mkdir(parents=True, exist_ok=True)
     peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)
     # Before all measurements. The section reports a failure.
@@ -252,6 +250,8 @@ def main() -> None:
             bench = Bench(programs, Path(scratch), rounds, options.tiny, options.baseline)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
+        if not options.programs:
+            origin["commit"] = commit
         results[name] = origin | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)

@@ -76,7 +76,6 @@ PAUSE_RATIOS = [
     Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
     Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
 ]
-HEADLINE_ROW = Row("bulk at an MTU of 1,500, records of 1 kB in memory", "MB/s", "small mtu")
 UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
 
 

@@ -14,12 +14,18 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use graven::{Client, ClientConfig, Start};
+//! use graven::{Client, ClientConfig, Item, Start};
 //!
 //! let client = Client::connect(ClientConfig::load("graven-dev/client.toml")?).await?;
 //! let ack = client.append(["hello", "world"]).await?;
-//! let stream = client.subscribe(Start::Offset(ack.first)).await?;
-//! # drop(stream);
+//! let mut stream = client.subscribe(Start::Offset(ack.first)).await?;
+//! while let Some(item) = stream.next().await {
+//!     if let Item::Records(batch) = item? {
+//!         for record in batch.iter() {
+//!             println!("{} {:?}", record.offset, record.payload);
+//!         }
+//!     }
+//! }
 //! # Ok(())
 //! # }
 //! ```

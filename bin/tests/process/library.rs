@@ -36,7 +36,7 @@ fn the_page_has_the_programs_that_are_tested() {
 #[test]
 fn the_calls_of_the_readme_are_those_of_a_program_that_compiles() {
     for line in blocks(README, "rust")[0].lines() {
-        let code = line.split("    //").next().expect("a part").replace("graven::", "").replace("mut ", "");
+        let code = line.replace("graven::", "");
         assert!(LIBRARY.contains(&code), "{code}");
     }
 }

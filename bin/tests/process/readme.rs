@@ -1,4 +1,4 @@
-//! Runs the README's commands for a local cluster as they are printed, apart from those of cargo.
+//! Runs the commands of the README and the tour for a local cluster, as they are printed.
 //!
 //! Those for HTTP and Kafka name fixed ports, so they run in a network namespace. The output
 //! depends on the election, so it is checked only for what the README says about it.
@@ -12,6 +12,7 @@ use crate::operations_page::Terminal;
 use crate::start::blocks;
 
 const README: &str = include_str!("../../../README.md");
+const TOUR: &str = include_str!("../../../docs/start/tour.md");
 const NO_NAMESPACE: i32 = 77;
 
 /// Ends the quick start's consumer with the shell. `copied` waits until the consumer has written
@@ -45,8 +46,8 @@ follow() {
 }
 "#;
 
-fn section(title: &str) -> &'static str {
-    let (_, rest) = README.split_once(&format!("## {title}\n")).expect("the section");
+fn section(page: &'static str, title: &str) -> &'static str {
+    let (_, rest) = page.split_once(&format!("## {title}\n")).expect("the section");
     rest.split("\n## ").next().expect("a section")
 }
 
@@ -77,7 +78,7 @@ fn the_quick_start_works_as_printed() {
     std::fs::write(terminal.home.path().join("hosts"), lines(361, 3)).expect("written");
     wait_for("n1 to lead", || terminal.dev.run(&["transfer", "n1"]).status.success().then_some(()));
 
-    let shown = blocks(section("Quick start"), "console").into_iter().flat_map(str::lines);
+    let shown = blocks(section(README, "Quick start"), "console").into_iter().flat_map(str::lines);
     let commands = script(shown.filter_map(|line| line.strip_prefix("$ ")), |command| {
         let command = command.replace("/etc/", "");
         if command.starts_with("kill ") {
@@ -103,7 +104,7 @@ fn the_commands_for_what_is_built_on_the_log_work_as_printed() {
         return skipped(&format!("{program} is not installed"));
     }
 
-    let listed = blocks(section("Built on the log"), "sh").into_iter().flat_map(str::lines);
+    let listed = blocks(section(TOUR, "Built on the log"), "sh").into_iter().flat_map(str::lines);
     let commands = script(listed, |command| {
         if command.starts_with("curl -N") {
             format!("follow live 'echo live | graven append' {}", quoted(command))
