@@ -96,6 +96,7 @@ mod tests {
         assert_eq!(cluster.nodes()[0].submit("7").await?, 12);
 
         let restarted = cluster.restart(leader.name(), Counter::default()).await?;
+        cluster.leader().await?;
         assert_eq!(restarted.query(Consistency::Linearizable, |counter| counter.sum).await?, 12);
         Ok(())
     }

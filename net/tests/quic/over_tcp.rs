@@ -171,7 +171,7 @@ fn connections(cluster: &Cluster) -> (usize, usize) {
     (stats.connections, stats.tcp_connections)
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn sustained_appends_take_one_handshake_over_tcp() {
     expect_handshakes(&[[1, 0, 0]], async |cluster| {
         let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
@@ -183,7 +183,7 @@ async fn sustained_appends_take_one_handshake_over_tcp() {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn each_client_of_a_crowd_takes_one_handshake() {
     const CLIENTS: usize = 40;
     expect_handshakes(&[[CLIENTS as u64, 0, 0]], async |cluster| {
@@ -195,7 +195,7 @@ async fn each_client_of_a_crowd_takes_one_handshake() {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn a_client_that_will_not_append_takes_one_handshake_over_quic() {
     for role in [Role::Read, Role::Admin] {
         expect_handshakes(&[[1, 0, 0]], async |cluster| {
@@ -213,7 +213,7 @@ async fn a_client_that_will_not_append_takes_one_handshake_over_quic() {
     }
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn a_queued_handshake_causes_no_second_one() {
     expect_handshakes(&[[1, 0, 0]], async |cluster| {
         let (path, socket) = path_to_n1(cluster);
@@ -226,7 +226,7 @@ async fn a_queued_handshake_causes_no_second_one() {
 }
 
 /// The node reads nothing for longer than a client waits on a silent connection.
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn a_node_that_holds_appends_up_keeps_its_connection() {
     // Meanwhile the client may open its standby connection.
     expect_handshakes(&[[1, 0, 0], [1, 1, 0]], async |cluster| {
@@ -257,7 +257,7 @@ async fn a_request_does_not_wait_for_appends_that_are_held_up() {
     assert_eq!(cluster.stored(), [""; 0]);
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn a_blocked_tcp_port_costs_no_timeout() {
     for block in ["closed", "dropped", "cut", "silent"] {
         expect_handshakes(&[[1, 0, 0]], async |cluster| {
@@ -293,7 +293,7 @@ async fn full_listener(socket: TcpSocket) -> (TcpListener, Vec<TcpStream>) {
     (listener, queued)
 }
 
-#[tokio::test]
+#[cfg_attr(feature = "all-tests", tokio::test)]
 async fn a_blocked_udp_port_delays_no_append_and_is_named_by_other_requests() {
     for is_dropped in [false, true] {
         expect_handshakes(&[[1, 0, 0]], async |cluster| {
