@@ -196,6 +196,11 @@ impl BackupStream {
                 let request = BackupRequest::Resume { first: self.next, last: self.head.last };
                 match self.connect(request).await {
                     Ok(_) => continue,
+                    // The timeout may pass while a damaged node is asked again.
+                    Err(failure) if failure.code == ErrorCode::Unavailable => {
+                        let damage = self.last_error.take().filter(|last| last.code == ErrorCode::Damaged);
+                        return Some(Err(self.end(damage.unwrap_or(failure))));
+                    }
                     Err(failure) => return Some(Err(self.end(failure))),
                 }
             };

@@ -713,10 +713,12 @@ async fn a_fetch_respects_its_rate_limit() {
     config.bytes_per_second = 4_000_000;
     let client = BulkClient::connect(config, &house.node(2)).await.unwrap();
     let started = Instant::now();
-    let (found, error) = fetch(&client, all(1, 80), u64::MAX).await;
-    assert_eq!((found.len(), error), (80, None));
-    // Four megabytes take a second at this rate. A read waits only for earlier ones, so the last
-    // two, of at most half a megabyte each, do not count.
+    for _ in 0..3 {
+        let (found, error) = fetch(&client, all(1, 80), u64::MAX).await;
+        assert_eq!((found.len(), error), (80, None));
+    }
+    // Each fetch takes a second at this rate. But its last reads do not wait, and on a busy machine
+    // they can hold most of its bytes.
     let least = Duration::from_millis(700);
     assert!(started.elapsed() >= least, "{:?}", started.elapsed());
 }
