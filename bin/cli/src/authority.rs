@@ -464,7 +464,7 @@ impl Replace {
         let dir = self.fresh_dir("probe")?;
         let [ca, certificate, key] = [AUTHORITY_CERTIFICATE, "client.crt", "client.key"].map(|file| dir.join(file));
         signer
-            .issue_client("certs-authority", Role::Read)
+            .issue_client(tls::PROBE_CLIENT, Role::Read)
             .and_then(|issued| issued.save(&certificate, &key))
             .map_err(Failure::usage)?;
         written(&ca, fs::write(&ca, trusted))?;

@@ -57,6 +57,9 @@ pub use signer::{CLUSTER_ID, OutsideRoot, Signer};
 pub use time::UnixTime;
 pub use token::token_digest;
 #[cfg(feature = "peer")]
+#[doc(hidden)]
+pub use trust::PROBE_CLIENT;
+#[cfg(feature = "peer")]
 pub use trust::{Lapse, Trusted, lapsed};
 pub(crate) use verifier::sentence;
 

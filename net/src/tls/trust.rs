@@ -18,6 +18,10 @@ use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
 use crate::rate_limit::LogLimiter;
 
+/// The client name under which `graven certs authority` tries handshakes. It discards that
+/// certificate at once, so it never depends on an old CA.
+pub const PROBE_CLIENT: &str = "certs-authority";
+
 /// Maximum number of clients, and of addresses, for which a node tracks the CA that they use.
 const USERS_MAX: usize = 4096;
 /// How long a node remembers which CA a disconnected client used. A day, so that nightly jobs are
@@ -34,7 +38,7 @@ pub struct Trusted {
     not_after: UnixTime,
     /// The fingerprint of the authority that vouched for the chain when the connection began.
     authority: Option<String>,
-    /// The client that presented the certificate; `None` if a node presented it.
+    /// The client that presented the certificate; `None` for a node and for a probe.
     client: Option<ClientKey>,
 }
 
@@ -148,7 +152,7 @@ impl TlsIdentity {
         let authority = self.current().authority_of(chain, not_after);
 
         let client = match chain.first().map(Identity::of_certificate) {
-            Some(Ok(Identity::Client(client))) => {
+            Some(Ok(Identity::Client(client))) if client.name != PROBE_CLIENT => {
                 Some(ClientKey { name: client.name, host: host.to_canonical(), authority: authority.clone() })
             }
             _ => None,
