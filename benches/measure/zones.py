@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from bench import Bench, checked, output
-from figures import FAILED, Failed, Figures, Row, Skipped, show, table
+from figures import FAILED, Failed, Figures, Skipped, show, table
 from peers import HERE, Peers
 from regions import Nats
 
