@@ -88,9 +88,10 @@ fn advice(hold: &Hold, global: &Global) -> Option<String> {
         _ => ("", hold.name.as_str()),
     };
     // Such a name would be taken for an option, or act on the terminal.
-    if name.starts_with('-') || name.contains(char::is_control) {
+    if [cursor, name].iter().any(|word| word.starts_with('-') || word.contains(char::is_control)) {
         return None;
     }
+    let cursor = quoted(Path::new(cursor));
     let name = quoted(Path::new(name));
 
     let commands = [

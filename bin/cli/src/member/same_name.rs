@@ -74,7 +74,7 @@ struct PastRoles {
 
 /// Reads the audit log, which alone keeps the names of removed members.
 async fn past_roles(client: &Client, name: &str) -> CliResult<PastRoles> {
-    // The first members have no event, and are voters.
+    // The members that `graven init` created are voters, and have no audit event.
     let mut roles = PastRoles { latest: MemberRole::Voter, removed: None };
     let mut after = 0;
     loop {
