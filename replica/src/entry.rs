@@ -5,7 +5,6 @@ use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 use crate::membership::{Members, voids_sessions};
 use crate::offsets::LogOffset;
 

@@ -34,7 +34,6 @@ pub mod effect;
 pub(crate) mod entry;
 mod features;
 pub mod histories;
-pub(crate) mod hooks;
 pub mod id_map;
 pub(crate) mod journal;
 pub mod log_view;

@@ -11,7 +11,6 @@ use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::features::list::AppendChecks;
-use crate::hooks::ReplicaHooks;
 use crate::replica::Replica;
 
 /// The most entries that one input proposes, so that a crowd of transactions delays no heartbeat.

@@ -3,8 +3,8 @@
 //! This file only wires the components together; they make the decisions. Client requests are
 //! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
 //! accessors are in [`crate::status`], and the constructor is in [`startup`]. Features act through
-//! [`crate::hooks`], and add their own requests and accessors in their folders. The page that
-//! `cargo doc` makes for [`Replica`] has the whole interface.
+//! [`crate::features::list`], and add their own requests and accessors in their folders. The page
+//! that `cargo doc` makes for [`Replica`] has the whole interface.
 
 mod startup;
 
@@ -27,7 +27,6 @@ use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
 use crate::features::list::{FeatureState, Tables};
-use crate::hooks::{ReplicaHooks, TableHooks};
 use crate::journal::Journal;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};

@@ -19,7 +19,6 @@ use crate::context::ControlEntry;
 use crate::disk::log_hold::LogHold;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::membership::inventory::{Inventory, OnLoss};

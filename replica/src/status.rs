@@ -7,7 +7,6 @@ use graven_raft::{Core, Index, NodeId, Tick};
 use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
 use crate::effect::{Alarm, DiskJob, View};
-use crate::hooks::ReplicaHooks;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replica::Replica;

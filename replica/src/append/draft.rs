@@ -16,8 +16,7 @@ use super::sessions::{Opening, Placed, Sessions, Verdict};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
-use crate::features::list::AppendChecks;
-use crate::hooks::{AppendRules, Target};
+use crate::features::list::{AppendChecks, Target};
 use crate::offsets::LogOffset;
 
 /// A log entry under construction, with the answers to its requests.
@@ -139,7 +138,7 @@ impl EntryDraft {
         &self,
         tables: &AppendTables<'_>,
         header: &GroupHeader,
-        target: &AppendTarget<'_>,
+        target: &Target<'_>,
     ) -> Result<Option<Placed>, Rejection> {
         let HeaderSpec { term, timestamp_ms, .. } = self.spec;
         if let Some(stored_at) = tables.rules.stored_at(&target.route)? {
@@ -160,7 +159,7 @@ impl EntryDraft {
     }
 
     /// Adds a validated append to this log entry, and records the append in the in-memory tables.
-    fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &AppendTarget<'_>) -> Placed {
+    fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &Target<'_>) -> Placed {
         let HeaderSpec { term, timestamp_ms, .. } = self.spec;
         let placed = placed(group.header(), self.index(), target.offset, term, timestamp_ms);
 
@@ -205,8 +204,6 @@ impl AppendTables<'_> {
         Ok(stored)
     }
 }
-
-type AppendTarget<'a> = Target<<AppendChecks<'a> as AppendRules>::Route<'a>>;
 
 /// The result of [`EntryDraft::add`].
 pub(super) enum Added {

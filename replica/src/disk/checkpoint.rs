@@ -27,7 +27,6 @@ use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::offsets::LogOffset;
@@ -182,7 +181,7 @@ pub(crate) struct Checkpoints {
     /// The size of the newest checkpoint.
     last_bytes: u64,
     /// The size of the newest checkpoint without its large tables, which
-    /// [`TableHooks::large_bytes`] measures.
+    /// [`Tables::large_bytes`] measures.
     other_bytes: u64,
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
@@ -227,7 +226,7 @@ pub(crate) struct Checkpoints {
 pub(crate) struct Encoded {
     /// `None` if encoding failed, because the list of cluster members exceeds its size limit.
     checkpoint: Option<Checkpoint>,
-    /// The size of the checkpoint's large tables, according to [`TableHooks::large_bytes`].
+    /// The size of the checkpoint's large tables, according to [`Tables::large_bytes`].
     table_bytes: u64,
     /// The number of bytes that the log grew between the previous checkpoint and this one.
     grown: u64,

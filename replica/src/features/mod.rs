@@ -1,9 +1,8 @@
-//! The features built on the replicated log. They are layered: a feature may use the log, and the
-//! features that `.ci/floors.py` lists before it.
+//! The features built on the replicated log. A feature may use the log and other features.
 //!
 //! Most features have a replicated table in `table.rs`, which changes only through log entries, and
 //! the leader's validation of requests in `commands.rs`. The log calls the features only through
-//! [`list`].
+//! `list`.
 
 pub(crate) mod archive;
 pub mod audit;

@@ -19,7 +19,6 @@ use crate::clock::{cluster_time, timestamp};
 use crate::context::ControlEntry;
 use crate::effect::Now;
 use crate::features::list::Tables;
-use crate::hooks::ReplicaHooks;
 
 /// A follower that was restarted from a copy of its files says so in its status report. It encodes
 /// the [`ColdCopy`] as a number and applies XOR with this constant, to set it apart from the

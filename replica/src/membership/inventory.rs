@@ -22,8 +22,7 @@ use super::change::ChangeRefused;
 use super::{Member, MemberRole, Members};
 use crate::Replica;
 use crate::context::Context;
-use crate::features::list::Tables;
-use crate::hooks::{KeptFiles, TableHooks};
+use crate::features::list::{KeptFiles, Tables};
 use crate::offsets::LogOffset;
 use crate::replicate::follower_report::{FollowerReports, MachineState, missing_files};
 

@@ -20,7 +20,6 @@ use crate::disk::slow_leader::SlowLeader;
 use crate::effect::Now;
 use crate::entry::{apply_to_sessions, members_of};
 use crate::features::list::FeatureState;
-use crate::hooks::TableHooks;
 use crate::journal::Journal;
 use crate::log_view::LogView;
 use crate::membership::change_members::MembershipChange;

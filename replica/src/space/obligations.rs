@@ -5,7 +5,6 @@
 use graven_wal::{AppendError, Disk, Quota, Wal};
 
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 
 /// A node's disk usage, as measured by the thread that writes the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -20,7 +20,6 @@ use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::background::Background;
 use crate::codec::{Fields, TableError};
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 use crate::offsets::LogOffset;
 // Re-exports that keep released paths working.
 #[doc(hidden)]
@@ -173,5 +172,5 @@ pub(crate) enum SectionError {
 /// Tag of the checkpoint section that holds the idempotency keys. The idempotency keys are not a
 /// [`Table`], because ordinary appends change them.
 const KEYS_SECTION: u32 = 3;
-/// Tag of the checkpoint section that holds the [recent changes](TableHooks::encode_history).
+/// Tag of the checkpoint section that holds the [recent changes](Tables::encode_history).
 const HISTORY_SECTION: u32 = 15;

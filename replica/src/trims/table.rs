@@ -12,7 +12,6 @@ use graven_frame::{Frame, Kind};
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid};
 use crate::features::list::Tables;
-use crate::hooks::TableHooks;
 use crate::offsets::LogOffset;
 use crate::tables::table::Table;
 use crate::tables::tags;

@@ -22,8 +22,6 @@
 
 pub(crate) mod parts;
 
-use graven_frame::Frame;
-
 use self::parts::Outage;
 use crate::features::list::Tables;
 
@@ -98,14 +96,6 @@ impl IdleTime {
         });
         (excluded > 0 || is_due).then_some(excluded)
     }
-}
-
-/// Recognises the log entry that postpones the expiry of consumer groups and workers' leases after
-/// an outage. That entry is encoded as a command of the cursor table.
-pub(crate) trait CursorOutages {
-    /// If `frame` postpones the expiry of consumer groups and workers' leases after an outage,
-    /// returns the outage's length in milliseconds. `None` for any other entry.
-    fn cursor_outage_ms(frame: &Frame) -> Option<u64>;
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use crate::features::staged;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::{StreamAppend, Streams, stream_of};
 use crate::features::streams::tombstones::deletes_keys;
-use crate::hooks::{AppendRules, Target};
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::space::Demand;
 
@@ -37,19 +36,18 @@ impl<'t> AppendChecks<'t> {
             transactional_ids: tables.transactional_ids.latest(),
         }
     }
-}
 
-impl AppendRules for AppendChecks<'_> {
-    type Route<'a> = Route<'a>;
-
+    /// Looks up the stream, if any, that an append goes to. `first` is the append's first record,
+    /// `meta` is that record's metadata, and `log_offset` is the offset that the record would get
+    /// in the log.
     #[inline]
-    fn resolve<'a>(
+    pub(crate) fn resolve<'a>(
         &self,
         header: &GroupHeader,
         first: &RecordRef<'_>,
         meta: &'a [u8],
         log_offset: LogOffset,
-    ) -> Target<Route<'a>> {
+    ) -> Target<'a> {
         let append = StreamAppend::decode(header, first, meta);
         let Some(stream) = stream_of(header.fence).and_then(|id| self.streams.latest(id)) else {
             let route = Route { append, batch: None, is_hidden: false };
@@ -63,13 +61,17 @@ impl AppendRules for AppendChecks<'_> {
         Target { offset: stream.info.next_offset, is_misnamed, route }
     }
 
+    /// If the append is a Kafka producer's retry, returns the stream offset at which the earlier
+    /// attempt was stored.
     #[inline]
-    fn stored_at(&self, route: &Route<'_>) -> Result<Option<StreamOffset>, Rejection> {
+    pub(crate) fn stored_at(&self, route: &Route<'_>) -> Result<Option<StreamOffset>, Rejection> {
         let Some(batch) = &route.batch else { return Ok(None) };
         Ok(self.producers.validate(batch)?)
     }
 
-    fn may_have_stored(&self, header: &GroupHeader, stored: &Placed) -> Result<bool, Rejection> {
+    /// Whether the target of the append with `header` may have had the offsets of `stored`, the
+    /// result of an earlier write. Fails if the client must look its stream up again.
+    pub(crate) fn may_have_stored(&self, header: &GroupHeader, stored: &Placed) -> Result<bool, Rejection> {
         let Some(id) = stream_of(header.fence) else { return Ok(true) };
         // The first attempt may have gone to an earlier stream of the same name.
         if self.streams.may_have_dropped_since(stored.index) {
@@ -80,8 +82,16 @@ impl AppendRules for AppendChecks<'_> {
         Ok(stored.first.saturating_add(stored.count.into()) <= stream.info.next_offset)
     }
 
+    /// Checks the conditions that a new append must meet but a retry need not, such as disk space.
+    /// `frame_len` is the size in bytes that the log entry would have with this append.
     #[inline]
-    fn validate(&self, ctx: &Context, group: &Group, route: &Route<'_>, frame_len: usize) -> Result<(), Rejection> {
+    pub(crate) fn validate(
+        &self,
+        ctx: &Context,
+        group: &Group,
+        route: &Route<'_>,
+        frame_len: usize,
+    ) -> Result<(), Rejection> {
         check_space(ctx, self.streams, group, route.append.as_ref(), frame_len)?;
         if route.is_hidden {
             return Err(Rejection::StreamGone);
@@ -98,9 +108,11 @@ impl AppendRules for AppendChecks<'_> {
         Ok(())
     }
 
+    /// Returns the append `group` in the form in which it is logged; `None` if it is logged
+    /// unchanged.
     /// Links an append into its stream; see [`Streams::admit`].
     #[inline]
-    fn rewrite(
+    pub(crate) fn rewrite(
         &self,
         group: &Group,
         route: &mut Route<'_>,
@@ -114,8 +126,10 @@ impl AppendRules for AppendChecks<'_> {
         self.streams.admit(append, group, self.locks, level, timestamp_ms).map(Some)
     }
 
+    /// Applies a validated append to the tables. `entry` describes the log entry as built so far,
+    /// without this append.
     #[inline]
-    fn accept(&mut self, target: &Target<Route<'_>>, entry: &HeaderSpec) {
+    pub(crate) fn accept(&mut self, target: &Target<'_>, entry: &HeaderSpec) {
         if let Some(append) = &target.route.append {
             let log_offset = LogOffset(entry.base_offset) + u64::from(entry.count);
             self.streams.append(Index(entry.index), append, log_offset, entry.timestamp_ms);
@@ -125,6 +139,19 @@ impl AppendRules for AppendChecks<'_> {
             self.producers.accept(batch, StreamOffset(target.offset));
         }
     }
+}
+
+/// The destination of an append.
+pub(crate) struct Target<'a> {
+    /// The offset that the first record would get: a stream offset for an append to a stream, else
+    /// a log offset. The offset that the client expects, and the one in the answer, are counted in
+    /// the same way.
+    pub(crate) offset: u64,
+    /// Whether the append's stream name is missing or wrong. An append to a stream carries both the
+    /// stream's id and its name. If they do not match, the answer must reveal nothing about the
+    /// stream with that id, such as its length.
+    pub(crate) is_misnamed: bool,
+    pub(crate) route: Route<'a>,
 }
 
 /// The stream and the Kafka producer of an append, decoded from its headers.

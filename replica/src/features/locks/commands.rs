@@ -83,7 +83,7 @@ impl Queue for LockQueue {
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let locks = leader.tables.locks.latest();
         let now = leader.now.tick;
-        leader.features.leases.maybe_begin(leader.ctx, locks, leader.tables, now);
+        leader.features.leases.maybe_begin(leader.ctx, locks, leader.tables.keys.latest(), now);
 
         let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
         if leader.ctx.no_room().is_none() {
@@ -208,7 +208,7 @@ impl LockQueue {
                     Answer::LeaseOpened { lease }
                 }
                 LockCommand::End { lease } => {
-                    leader.features.leases.ended(*lease, leader.tables);
+                    leader.features.leases.ended(*lease, leader.tables.keys.latest());
                     Answer::LeaseEnded
                 }
                 LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {

@@ -18,6 +18,7 @@ use graven_raft::Tick;
 use super::table::Locks;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::features::keys::table::Keys;
 use crate::replica::Replica;
 
 /// Expiry times of all leases, kept by the leader.
@@ -35,15 +36,6 @@ pub(crate) struct LeaseTimers {
     last_look: Tick,
     /// The ended leases that may still have keys. The leader deletes such keys.
     pub(crate) ended_with_keys: BTreeSet<u64>,
-}
-
-/// The queries that the lease timers make of the key table, about keys that are bound to leases.
-pub(crate) trait LeasedKeys {
-    /// The lowest lease id that is at least `first` and has keys, as of the end of the log.
-    fn next_lease(&self, first: u64) -> Option<u64>;
-
-    /// Whether a key is bound to `lease`, as of the end of the log.
-    fn has_leased(&self, lease: u64) -> bool;
 }
 
 /// A new leader's progress in starting the lease timers: the leases with ids from `first` on are
@@ -67,7 +59,7 @@ impl LeaseTimers {
     /// Starts the lease timers, once a new leader has committed an entry of its term. Each call
     /// starts a limited number, so that it stays short. Also finds the leases that have ended under
     /// an earlier leader, and still have keys.
-    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &impl LeasedKeys, now: Tick) {
+    pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, keys: &Keys, now: Tick) {
         if !self.are_running && ctx.leads() && ctx.knows_its_term() {
             self.are_running = true;
             self.unstarted = Some(Unstarted { first: 0, due: now });
@@ -107,7 +99,7 @@ impl LeaseTimers {
     }
 
     /// Removes the timer of a lease, because the log now has an entry that ends the lease.
-    pub(crate) fn ended(&mut self, lease: u64, keys: &impl LeasedKeys) {
+    pub(crate) fn ended(&mut self, lease: u64, keys: &Keys) {
         if keys.has_leased(lease) {
             self.ended_with_keys.insert(lease);
         }

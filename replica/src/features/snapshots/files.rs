@@ -40,13 +40,6 @@ const FETCH_AGAIN_US: u64 = 500_000;
 /// files.
 pub const UPLOADS_MAX: usize = 16;
 
-/// Tells where the gaps in the archive end. A new snapshot's offset must not lie before that point.
-pub(crate) trait ArchiveGaps {
-    /// The log offset from which the archive has every record. If a change to the archive files is
-    /// in progress, the records that it will remove already count as missing.
-    fn complete_from(&self) -> LogOffset;
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles {
     /// Ids of snapshots whose files are durable on this node.
@@ -117,7 +110,7 @@ impl SnapshotFiles {
         }
         // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
         // streams. A client could not replay the log from such an offset.
-        let first_offset = tables.trims.latest().first_offset.max(tables.complete_from());
+        let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_complete_from());
         let first_offset = first_offset.max(tables.expiry.latest().before);
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });

@@ -40,9 +40,8 @@ use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::effect::Rejection;
 pub use crate::effect::values::StreamRefusal;
-use crate::features::idle_time::CursorOutages;
 use crate::features::idle_time::parts::OutagePart;
-use crate::features::list::Tables;
+use crate::features::work::table::outage_ms;
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
@@ -689,7 +688,7 @@ impl LogTable for Streams {
             }
         }
 
-        if let Some(ms) = Tables::cursor_outage_ms(frame) {
+        if let Some(ms) = outage_ms(frame) {
             self.extend_replays(index, ms, now_ms);
         } else if let Some(part) = OutagePart::of(frame) {
             self.exclude_part(index, &part);

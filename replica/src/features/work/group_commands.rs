@@ -34,15 +34,6 @@ pub struct GroupQueue {
     waiting: Waiting<(Submitter, GroupCommand)>,
 }
 
-/// Access to *staged* offsets: consumer group offsets that are part of an open transaction, and
-/// take effect when it commits.
-pub(crate) trait StagedOffsets {
-    fn has_staged_offsets(&self, group: &str) -> bool;
-    /// Builds the command that overwrites the offsets staged by open transactions with the offsets
-    /// that `batch` commits; `None` if no staged offset is affected.
-    fn overtake_staged(&self, batch: &GroupBatch) -> Option<Vec<u8>>;
-}
-
 /// Whether `name` can name a group: 1 to 255 bytes without control characters.
 #[must_use]
 pub fn is_group_name(name: &str) -> bool {
@@ -114,7 +105,7 @@ impl Queue for GroupQueue {
         let mut changed = HashSet::new();
         let mut bytes = 0;
 
-        let has_staged = |group: &str| leader.tables.has_staged_offsets(group);
+        let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
         let level = leader.ctx.feature_level();
 
         while bytes < ENTRY_BYTES
@@ -158,7 +149,7 @@ impl Queue for GroupQueue {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
 
-        draft.sequel = leader.tables.overtake_staged(&batch);
+        draft.sequel = leader.tables.transactional_ids.latest().overtake(&batch);
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }

@@ -13,14 +13,13 @@ use crate::features::snapshots::files::trim_behind_states;
 use crate::features::tokens::table::TokenCommand;
 use crate::features::work::table::StreamCursors;
 use crate::histories::ColdCopy;
-use crate::hooks::ReplicaHooks;
 use crate::log_view::Mark;
 use crate::offsets::LogOffset;
 use crate::replica::Replica;
 
-impl ReplicaHooks for Replica {
+impl Replica {
     #[inline]
-    fn on_tick(&mut self, now: Tick) {
+    pub(crate) fn on_tick(&mut self, now: Tick) {
         self.features.leases.look(now);
 
         // Free some of the cursors of dropped streams on each tick, until none is left.
@@ -30,8 +29,9 @@ impl ReplicaHooks for Replica {
         }
     }
 
+    /// The time by which `on_tick` must next be called: the earliest deadline of any feature.
     #[inline]
-    fn feature_deadline(&self) -> Option<Tick> {
+    pub(crate) fn feature_deadline(&self) -> Option<Tick> {
         let retention = self.features.retention.as_ref().and_then(|retention| retention.deadline(&self.ctx));
         [self.features.leases.deadline(), self.features.snapshot_files.deadline(), retention]
             .into_iter()
@@ -39,77 +39,95 @@ impl ReplicaHooks for Replica {
             .min()
     }
 
-    fn on_elected(&mut self) {
+    pub(crate) fn on_elected(&mut self) {
         self.features.idle_time.begins(self.ctx.log.last().timestamp_ms);
         self.tables.streams.bound_drops(self.ctx.log.last().index);
     }
 
-    fn on_deposed(&mut self, lost: &Rejection) {
+    /// Called whenever this node changes to any role other than leader. Waiting requests are
+    /// answered with the rejection `lost`.
+    pub(crate) fn on_deposed(&mut self, lost: &Rejection) {
         self.features.snapshot_files.deposed(&mut self.ctx, lost);
         self.features.leases.forget(&mut self.ctx);
     }
 
-    fn on_round_confirmed(&mut self, now: Tick, round: u64) {
+    /// A majority has confirmed this leader in the heartbeat `round`.
+    pub(crate) fn on_round_confirmed(&mut self, now: Tick, round: u64) {
         self.features.leases.round_confirmed(&mut self.ctx, self.tables.locks.latest(), now, round);
     }
 
-    fn on_round_failed(&mut self, round: u64) {
+    pub(crate) fn on_round_failed(&mut self, round: u64) {
         self.features.leases.round_failed(&mut self.ctx, round);
     }
 
-    fn on_truncated(&mut self) {
+    /// Called after the log was truncated and the tables were rolled back.
+    pub(crate) fn on_truncated(&mut self) {
         // Keep the snapshot files that the truncated entries refer to. Those entries can return to
         // this log: the new leader may fail, and a node that still has the entries may be elected.
         self.features.snapshot_files.doubt();
     }
 
-    fn on_replaced(&mut self, base: Mark) {
+    /// A checkpoint that ends at `base` has replaced the tables.
+    pub(crate) fn on_replaced(&mut self, base: Mark) {
         self.features.retention = RetentionMarks::found(self.ctx.config.retention, &[], base);
         self.features.snapshot_files.doubt();
     }
 
+    /// Called just before the entries up to `index` become visible to readers. Their commands are
+    /// not yet applied to the tables that readers see.
     #[inline]
-    fn before_visible(&mut self, now: Tick, index: Index) {
+    pub(crate) fn before_visible(&mut self, now: Tick, index: Index) {
         self.journal.note_commands(&self.tables, index, now);
     }
 
+    /// Called once the entries announced by [`Replica::before_visible`] are visible to
+    /// readers.
     #[inline]
-    fn after_visible(&mut self, now: Tick) {
+    pub(crate) fn after_visible(&mut self, now: Tick) {
         self.journal.note_streams(self.tables.streams.take_dropped(), self.ctx.log.last().timestamp_ms, now);
     }
 
+    /// Starts fetching the snapshot files that the log refers to and this node lacks.
     #[inline]
-    fn fetch_files(&mut self, now: Tick) {
+    pub(crate) fn fetch_files(&mut self, now: Tick) {
         self.features.snapshot_files.maybe_fetch(&mut self.ctx, &mut self.reports, &self.tables, now);
     }
 
+    /// The first offset that the embedded state machine needs; `LogOffset::MAX` if there is none.
     #[inline]
-    fn needed_by_state_machine(&self) -> LogOffset {
+    pub(crate) fn needed_by_state_machine(&self) -> LogOffset {
         self.features.snapshot_files.needed_by_state_machine(&self.ctx)
     }
 
-    fn on_disks_full(&mut self, time_ms: u64) {
+    /// Called while the leader refuses appends because the disks are full. `time_ms` is the
+    /// cluster's current time.
+    pub(crate) fn on_disks_full(&mut self, time_ms: u64) {
         self.features.idle_time.pause(time_ms);
     }
 
     /// Postpones expiry times by as long as the cluster was unavailable. This comes first, because
     /// requests must be checked against the postponed times.
+    /// Returns the size of the entries in bytes.
     #[inline]
-    fn propose_first(&mut self, now: Now, time_ms: u64) -> usize {
+    pub(crate) fn propose_first(&mut self, now: Now, time_ms: u64) -> usize {
         self.propose_outage_part(now, time_ms) + self.propose_time(now, time_ms) + self.propose_outage(now, time_ms)
     }
 
+    /// Whether queued commands may be proposed now.
     #[inline]
-    fn takes_commands(&self) -> bool {
+    pub(crate) fn takes_commands(&self) -> bool {
         !self.tables.outages.latest().concerns_cursors()
     }
 
+    /// See [`Leader::counts_idle_time`](crate::commands::queue::Leader::counts_idle_time).
     #[inline]
-    fn counts_idle_time(&self) -> bool {
+    pub(crate) fn counts_idle_time(&self) -> bool {
         self.features.idle_time.is_counted(&self.tables)
     }
 
-    fn propose_alone(&mut self, now: Now, time_ms: u64, request: RequestId, entry: OwnEntry) -> usize {
+    /// Proposes a request that cannot share a log entry with others, such as a transaction. Returns
+    /// the entry's size in bytes; 0 if no entry was proposed.
+    pub(crate) fn propose_alone(&mut self, now: Now, time_ms: u64, request: RequestId, entry: OwnEntry) -> usize {
         match entry {
             OwnEntry::Transaction(queued) => self.propose_transaction(now, time_ms, request, *queued),
             OwnEntry::Staged(queued) => self.propose_staged(now, time_ms, request, *queued),
@@ -118,8 +136,9 @@ impl ReplicaHooks for Replica {
 
     /// Proposes at most one entry that a feature needs: to commit or withdraw a snapshot, complete
     /// a pending change of the archive, trim the log, or abort transactions.
+    /// Returns whether an entry was proposed.
     #[inline]
-    fn propose_for_features(&mut self, now: Now) -> bool {
+    pub(crate) fn propose_for_features(&mut self, now: Now) -> bool {
         if let Some((snapshot, entry)) =
             self.features.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables)
         {
@@ -141,14 +160,16 @@ impl ReplicaHooks for Replica {
         self.propose(now, entry).is_ok()
     }
 
-    fn undo_appends(&mut self, index: Index) {
+    /// Undoes the appends of the entry `index` in the tables, after the Raft core has refused that
+    /// entry.
+    pub(crate) fn undo_appends(&mut self, index: Index) {
         self.tables.streams.undo_from(index);
     }
 
     /// The log entries to write after the cluster is restarted from an older copy of its files.
     /// They revoke all access tokens unless `copy` keeps them, and remove the members of consumer
     /// groups.
-    fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
+    pub(crate) fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
         let mut entries = Vec::new();
         if !copy.keeps_tokens {
             let revocation = |name: &str| TokenCommand::Revoke(name.to_owned()).encode();
@@ -165,15 +186,20 @@ impl ReplicaHooks for Replica {
         entries
     }
 
-    fn on_new_history(&mut self) {
+    /// Called on the leader of a cluster that was restarted from an older copy of its files, once
+    /// it has proposed the entry that begins a new history.
+    pub(crate) fn on_new_history(&mut self) {
         self.features.leases.forget(&mut self.ctx);
     }
 
-    fn waiting_for_rounds(&self) -> usize {
+    /// The number of lock renewals that are waiting until a heartbeat round confirms that this node
+    /// still leads.
+    pub(crate) fn waiting_for_rounds(&self) -> usize {
         self.features.leases.waiting()
     }
 
-    fn file_tasks(&self) -> usize {
+    /// The number of unfinished tasks for named snapshots and their files.
+    pub(crate) fn file_tasks(&self) -> usize {
         self.tables.snapshots.pending().count() + self.features.snapshot_files.waiting()
     }
 }
