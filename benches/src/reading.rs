@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use graven::replica::archive::RecordReader;
-use graven::replica::log_reader::{ReadCursor, Step};
+use graven::replica::workers::archive::reader::RecordReader;
+use graven::replica::workers::log_reader::{ReadCursor, Step};
 use graven::replica::{LogOffset, View};
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_raft::{Role, Term};

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
+use graven_replica::features::reports::view::TableView;
 use graven_replica::shares::Submitter;
-use graven_replica::{Answer, Command, LogOffset, Now, Rejection, Replica, RequestId, TableView};
+use graven_replica::{Answer, Command, LogOffset, Now, Rejection, Replica, RequestId};
 use tokio::sync::{oneshot, watch};
 
 use super::refused::{Refused, client_error};

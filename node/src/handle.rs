@@ -18,8 +18,8 @@ use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 pub use graven_replica::append::retries::sequence_used;
+use graven_replica::features::producers::KafkaProducer;
 use graven_replica::membership::Members;
-use graven_replica::topics::producers::KafkaProducer;
 use graven_replica::{LogOffset, StreamOffset, View};
 use tokio::sync::watch;
 

@@ -7,11 +7,13 @@ use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
 use graven_raft::Index;
 use graven_replica::append::sessions::Placed;
-use graven_replica::archive::{ArchiveReport, Excess};
 use graven_replica::background::Done;
-use graven_replica::disk::needed_files::NeededFile;
+use graven_replica::features::archive::holders::ArchiveReport;
+use graven_replica::features::reports::needed_files::NeededFile;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::retention::survey::Excess;
 use graven_replica::replicate::divergence::Said;
-use graven_replica::{Rejection, Replica, StatesKept, TableView};
+use graven_replica::{Rejection, Replica, StatesKept};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
 

@@ -8,9 +8,9 @@ use graven_protocol::receipts::{Finding, Receipt};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::split_partition;
 use graven_raft::Index;
-use graven_replica::archive::file::FEATURE_COMPACTED;
-use graven_replica::audit::table::Audit;
-use graven_replica::streams::table::{Streams, stream_of};
+use graven_replica::features::audit::table::Audit;
+use graven_replica::features::streams::table::{Streams, stream_of};
+use graven_replica::workers::archive::file::FEATURE_COMPACTED;
 use graven_replica::{LogOffset, StreamOffset};
 use ring::digest::{SHA256, digest};
 

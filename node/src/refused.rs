@@ -6,8 +6,8 @@
 use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEYS_MAX;
+use graven_replica::features::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_replica::membership::change::ChangeRefused;
-use graven_replica::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_wal::ReadError;
 
 use crate::context::ReplicatedLog;

@@ -15,9 +15,9 @@
 //! - received frames are checked against the log's hash chain before the core processes them;
 //! - readers see an entry once it is committed and durable on this node.
 //!
-//! The folder `features` has what is built on the replicated log, such as [`streams`], [`locks`]
-//! and the [`archive`]. The folder `workers` has the code that blocks on a disk or a bucket, which
-//! the host runs on other threads. Everything else is the replicated log itself.
+//! [`features`] has what is built on the replicated log, such as streams, locks and the archive.
+//! [`workers`] has the code that blocks on a disk or a bucket, which the host runs on other
+//! threads. Everything else is the replicated log itself.
 
 pub(crate) mod alarm;
 pub mod append;
@@ -32,7 +32,7 @@ pub(crate) mod context;
 pub mod disk;
 pub mod effect;
 pub(crate) mod entry;
-mod features;
+pub mod features;
 pub mod histories;
 pub mod id_map;
 pub(crate) mod journal;
@@ -40,7 +40,6 @@ pub mod log_view;
 pub mod membership;
 pub(crate) mod offsets;
 pub(crate) mod propose;
-mod public;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
@@ -52,7 +51,7 @@ pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod trims;
-mod workers;
+pub mod workers;
 
 pub use append::stage_times::Stages;
 pub use commands::queue::Command;
@@ -65,16 +64,8 @@ pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
-pub use features::reports::view::TableView;
-pub use features::{audit, cursors, keys, locks, snapshots, staged, tokens, transactions};
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use offsets::{LogOffset, LogPosition, StreamOffset};
-pub use public::{archive, bucket, groups, scheduled, streams, topics, work};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
-pub use workers::log_reader;
-
-// Re-exports that keep released paths working.
-#[doc(hidden)]
-pub use crate::{log_reader as read_cursor, streams::reader as stream_cursor, streams::trim as stream_trim};

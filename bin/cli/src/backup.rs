@@ -15,7 +15,7 @@ use graven_node::backup::{BackupError, CopyError, FILE_BYTES, Manifest, Snapshot
 use graven_protocol::archive::ArchiveRange;
 use graven_protocol::inventory::rebuilds_machine;
 use graven_replica::LogOffset;
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::replay::ReplayedState;
 use graven_snapshot::Checkpoint;
 use serde_json::{Value, json};
 

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use graven_frame::Kind;
 use graven_replica::LogOffset;
-use graven_replica::archive::file::is_intact;
-use graven_replica::archive::remote::has_intact_index;
-use graven_replica::archive::table::FileId;
-use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore::origin;
+use graven_replica::features::archive::table::FileId;
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::workers::archive::file::is_intact;
+use graven_replica::workers::archive::remote::has_intact_index;
 use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
 use graven_wal::inspect::{self, EntryInfo, Inspection};

@@ -13,7 +13,7 @@ use graven_node::init::NewCluster;
 use graven_node::init::join::SHARED_SECTIONS;
 use graven_node::init::restore::{Restoration, RestoreError};
 use graven_node::range::parse_time;
-use graven_replica::disk::replay::Undone;
+use graven_replica::features::replay::Undone;
 use serde_json::json;
 
 use super::error::{CliResult, ErrorCode, Failure};

@@ -5,7 +5,7 @@ use graven_node::backup::{Backup, Prefix};
 use graven_node::init::restore::Restoration;
 use graven_node::init::{NewCluster, NewNode, Setting};
 use graven_node::internals::free_bytes;
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::replay::ReplayedState;
 
 use super::context::Signals;
 use super::dev::{Cluster, Home, free_base_port};

@@ -13,7 +13,7 @@ use graven_node::receipts::{LogCopy, Statement};
 use graven_protocol::receipts::{Chain, Evidence, FindEvidence, Finding, ListChains, Receipt};
 use graven_raft::Index;
 use graven_replica::LogOffset;
-use graven_replica::archive::file::frames_at;
+use graven_replica::workers::archive::file::frames_at;
 use serde_json::json;
 
 use super::audit::exact_time;

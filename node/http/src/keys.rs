@@ -19,7 +19,7 @@ use graven_node::handle::{Admitted, client_error};
 use graven_node::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 use graven_protocol::keys::ApplyChanges;
 use graven_replica::Rejection;
-use graven_replica::keys::table::VALUE_BYTES_MAX;
+use graven_replica::features::keys::table::VALUE_BYTES_MAX;
 use hyper::body::Incoming;
 use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};
 use hyper::http::request::Parts;

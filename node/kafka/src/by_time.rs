@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use graven_net::lock::lock;
 use graven_node::handle::{Partition, StreamReads};
 use graven_protocol::record_time::Clock;
-use graven_replica::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
+use graven_replica::workers::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
 use graven_replica::{LogOffset, StreamOffset};
 use tracing::info;
 

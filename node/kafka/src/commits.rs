@@ -7,7 +7,7 @@ use graven_net::tls::{Access, Role};
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::split_partition;
 use graven_replica::StreamOffset;
-use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
+use graven_replica::features::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 use tracing::warn;
 
 use super::errors::Code;

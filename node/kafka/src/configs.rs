@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::topics::{ChangeTopic, HAS_GROWN, Settings};
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 
 use super::brokers::voters;
 use super::errors::{Code, Error};

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard};
 
 use graven_net::lock::lock;
-use graven_replica::staged::ProducerEpoch;
+use graven_replica::features::staged::ProducerEpoch;
 
 use super::apis::Api;
 

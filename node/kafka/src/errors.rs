@@ -5,7 +5,7 @@
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_protocol::reason::{Numbering, Reason};
-use graven_replica::staged::Refusal;
+use graven_replica::features::staged::Refusal;
 
 use super::wire::Writer;
 

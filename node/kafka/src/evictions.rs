@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use graven_node::handle::NodeHandle;
 use graven_replica::LogOffset;
-use graven_replica::topics::producers::{KAFKA_PRODUCERS_MAX, ProducerWindow};
+use graven_replica::features::producers::{KAFKA_PRODUCERS_MAX, ProducerWindow};
 use tracing::warn;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use graven_node::handle::{BudgetCharge, Following, StreamReads, lost_in_stream};
 use graven_protocol::streams::StreamStart;
-use graven_replica::archive::RecordReadError;
-use graven_replica::archive::remote::ObjectFault;
-use graven_replica::streams::directory::Entries;
-use graven_replica::streams::merge::{Merge, Merged};
-use graven_replica::streams::part::Append;
-use graven_replica::streams::reader::StreamCursor;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::archive::remote::ObjectFault;
+use graven_replica::workers::streams::directory::Entries;
+use graven_replica::workers::streams::merge::{Merge, Merged};
+use graven_replica::workers::streams::part::Append;
+use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, StreamOffset};
 use tokio::time::Instant;
 

@@ -10,8 +10,8 @@ use std::sync::{Mutex, MutexGuard};
 use graven_net::lock::lock;
 use graven_protocol::stream_retention::Keep;
 use graven_replica::StreamOffset;
-use graven_replica::groups::table::Committed;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::groups::table::Committed;
+use graven_replica::features::streams::table::Stream;
 use tracing::warn;
 
 use super::session::Session;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use graven_net::tls::Role;
-use graven_replica::groups::table::GroupChange;
+use graven_replica::features::groups::table::GroupChange;
 
 use super::commits::{CommittedPartitions, forget, partitions_of};
 use super::coordinator::GroupSummary;

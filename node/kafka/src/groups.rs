@@ -14,7 +14,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use graven_replica::groups::stored::{CONSUMER, GroupOwner, Protocol, StoredGroup, StoredMember};
+use graven_replica::features::groups::stored::{CONSUMER, GroupOwner, Protocol, StoredGroup, StoredMember};
 use tokio::sync::oneshot;
 
 use super::errors::Code;

@@ -12,7 +12,7 @@ use graven_net::task;
 use graven_net::tls::Access;
 use graven_node::handle::LastAnswer;
 use graven_protocol::ClusterStatus;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 
 use super::brokers::{await_leader, voters};
 use super::by_time::Surveys;

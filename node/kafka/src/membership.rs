@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use graven_protocol::levels::TEAMS_LEVEL;
-use graven_replica::groups::stored::Protocol;
+use graven_replica::features::groups::stored::Protocol;
 
 use super::commits::{CommittedPartitions, partitions_of};
 use super::errors::Code;

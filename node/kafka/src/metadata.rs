@@ -6,7 +6,7 @@ use std::sync::Arc;
 use graven_net::tls::Access;
 use graven_protocol::topics::Settings;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 
 use super::brokers::Cluster;
 use super::errors::{Code, Error};

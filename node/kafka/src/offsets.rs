@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use graven_net::tls::Access;
 use graven_node::handle::Partition;
 use graven_protocol::stream_retention::TrimStream;
-use graven_replica::streams::time_search::TimeQuery;
+use graven_replica::workers::streams::time_search::TimeQuery;
 
 use super::by_time::{self, TimedOffset};
 use super::errors::{Code, Error};

@@ -15,8 +15,8 @@ use graven_node::handle::{Appending, BudgetCharge, check_json, is_json_type};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::StreamOffset;
-use graven_replica::streams::table::Stream;
-use graven_replica::topics::producers::OLDEST_BIT;
+use graven_replica::features::producers::OLDEST_BIT;
+use graven_replica::features::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
 use super::apis::Request;

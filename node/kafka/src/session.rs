@@ -9,7 +9,7 @@ use graven_frame::MAX_GROUP_BYTES;
 use graven_net::lock::lock;
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, Budget, NodeHandle, Partition, TokenCache};
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 
 use super::brokers::Brokers;
 use super::coordinator::Coordinator;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use graven_net::server::Caller;
 use graven_node::handle::Admitted;
-use graven_replica::groups::stored::{self, GroupOwner};
+use graven_replica::features::groups::stored::{self, GroupOwner};
 
 use super::errors::Code;
 use crate::groups::{Detail, Group};
@@ -165,8 +165,8 @@ mod tests {
     use std::collections::HashMap;
 
     use graven_protocol::levels::TEAMS_LEVEL;
-    use graven_replica::groups::stored::Protocol;
-    use graven_replica::groups::table::MEMBERS_BYTES_MAX;
+    use graven_replica::features::groups::stored::Protocol;
+    use graven_replica::features::groups::table::MEMBERS_BYTES_MAX;
 
     use super::*;
     use crate::groups::{Claim, GrowthLimit, Member, Written};

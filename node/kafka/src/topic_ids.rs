@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_topic_name};

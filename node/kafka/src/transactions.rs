@@ -1,5 +1,5 @@
 //! The requests of transactional producers, except `Produce`. The leader answers each request after
-//! its log entry is committed; the rules are in [`graven_replica::staged`].
+//! its log entry is committed; the rules are in [`graven_replica::features::staged`].
 //!
 //! A producer initialises once, and sends the other requests for each transaction:
 //!
@@ -18,9 +18,9 @@ use std::io;
 
 use graven_net::tls::Access;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
-use graven_replica::groups::commands::is_group_name;
-use graven_replica::staged::table::Listed;
-use graven_replica::staged::{Action, ID_BYTES_MAX, ProducerEpoch};
+use graven_replica::features::staged::table::Listed;
+use graven_replica::features::staged::{Action, ID_BYTES_MAX, ProducerEpoch};
+use graven_replica::features::work::group_commands::is_group_name;
 
 use super::apis::Api;
 use super::commits;

@@ -9,7 +9,7 @@
 use std::io::IoSlice;
 
 use bytes::BufMut as _;
-use graven_replica::streams::table::STREAMS_MAX;
+use graven_replica::features::streams::table::STREAMS_MAX;
 
 /// A request that cannot be decoded. The connection is then closed, as in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use graven_net::lock::lock;
 use graven_net::tls::Access;
 use graven_node::handle::{BudgetCharge, Following, Partition};
 use graven_protocol::streams::Producer;
-use graven_replica::topics::producers::OLDEST_BIT;
+use graven_replica::features::producers::OLDEST_BIT;
 
 use super::errors::{Code, Error};
 use super::produce::DELETED_MAX;

@@ -10,8 +10,8 @@ use graven_net::client::{BackupStream, Client, RequestError, SnapshotInfo, Snaps
 use graven_protocol::archive::ArchiveRange;
 use graven_protocol::receipts::StoreAuthorities;
 use graven_protocol::{ErrorCode, Failure};
-use graven_replica::archive::file::checked_chunks;
-use graven_replica::snapshots::table::SnapshotMeta;
+use graven_replica::features::snapshots::table::SnapshotMeta;
+use graven_replica::workers::archive::file::checked_chunks;
 use tokio::io::AsyncReadExt as _;
 
 use super::{BackupError, BodyFile, FILE_BYTES, Manifest, Writer};

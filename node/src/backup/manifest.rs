@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use graven_raft::Index;
-use graven_replica::archive::table::FileList;
-use graven_replica::snapshots::table::SnapshotMeta;
+use graven_replica::features::archive::table::FileList;
+use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_snapshot::body;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;

@@ -9,9 +9,9 @@ use graven_protocol::inventory::rebuilds_machine;
 use graven_protocol::streams::StreamHead;
 use graven_raft::Index;
 use graven_replica::LogOffset;
-use graven_replica::archive::reach::Reach;
-use graven_replica::disk::replay::{ReplayedState, Undone};
-use graven_replica::streams::table::stream_of;
+use graven_replica::features::replay::{ReplayedState, Undone};
+use graven_replica::features::streams::table::stream_of;
+use graven_replica::workers::archive::reach::Reach;
 
 use super::{Backup, BackupError, SnapshotFile};
 

@@ -2,9 +2,9 @@ use std::fs;
 use std::path::Path;
 
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_replica::membership::{Member, MemberRole, Members};
-use graven_replica::snapshots::table::SnapshotMeta;
 
 use super::*;
 
@@ -411,7 +411,7 @@ fn the_archive_in_a_manifest_has_plain_numbers() {
         bytes = 100
         checksums = [3]
     ";
-    let list: graven_replica::archive::table::FileList = toml::from_str(text).expect("a list of files");
+    let list: graven_replica::features::archive::table::FileList = toml::from_str(text).expect("a list of files");
 
     let numbers: [u64; 4] = [list.front, list.as_of, list.files[0].first_offset, list.files[0].next_offset];
     assert_eq!(numbers, [90, 7, 10, 80]);

@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use graven_replica::archive::remote::{ObjectFault, Objects as _};
-use graven_replica::bucket::Store;
+use graven_replica::workers::archive::remote::{ObjectFault, Objects as _};
+use graven_replica::workers::bucket::store::Store;
 use tokio::sync::{Semaphore, watch};
 
 use super::objects::ObjectReader;

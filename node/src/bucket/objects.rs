@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use graven_net::lock::lock;
-use graven_replica::archive::RecordReader;
-use graven_replica::archive::remote::{ObjectFault, Objects};
+use graven_replica::workers::archive::reader::RecordReader;
+use graven_replica::workers::archive::remote::{ObjectFault, Objects};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tracing::warn;

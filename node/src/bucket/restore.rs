@@ -13,10 +13,14 @@ use std::ops::Range;
 use graven_net::tls::UnixTime;
 use graven_raft::Index;
 use graven_replica::LogOffset;
-use graven_replica::archive::table::{ArchiveFile, FileId};
-use graven_replica::bucket::restore::{LogWalk, read_snapshot};
-use graven_replica::bucket::{Base, BaseName, BucketError, Listing, MissingRecords, Name, folder, missing_since};
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::archive::object_names::{BaseName, Name, folder};
+use graven_replica::features::archive::table::{ArchiveFile, FileId};
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::workers::bucket::listing::Listing;
+use graven_replica::workers::bucket::missing::{MissingRecords, missing_since};
+use graven_replica::workers::bucket::objects::Base;
+use graven_replica::workers::bucket::restore::{LogWalk, read_snapshot};
+use graven_replica::workers::bucket::store::BucketError;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
 

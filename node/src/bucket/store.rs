@@ -1,7 +1,7 @@
 //! Implements [`Store`], the replica's interface to object storage, for the S3 client.
 
 use bytes::Bytes;
-use graven_replica::bucket::{BucketError as Failure, Pending, Store};
+use graven_replica::workers::bucket::store::{BucketError as Failure, Pending, Store};
 
 use super::client::{Bucket, BucketError, Request};
 

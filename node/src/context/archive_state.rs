@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use graven_net::lock::lock;
 use graven_replica::LogOffset;
-use graven_replica::archive::Demand;
+use graven_replica::features::archive::timing::Demand;
 use tokio::sync::{Notify, watch};
 
 /// For this long after a backup's last read, the node does not delete archived log segments or

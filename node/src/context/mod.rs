@@ -40,7 +40,7 @@ use graven_net::byte_budget::{ByteBudget, Charge};
 use graven_net::server::{Caller, CallerLimits, Failure, KeyPage, ListenerHandle, ServerConfig, TcpExecutor};
 use graven_net::task::Supervisor;
 use graven_replica::Stages;
-use graven_replica::snapshots::table::SnapshotCatalogue;
+use graven_replica::features::snapshots::table::SnapshotCatalogue;
 use tokio::sync::{SetOnce, watch};
 
 use self::archive_state::ArchiveState;

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use graven_net::lock::lock;
 use graven_protocol::space::Hold;
-use graven_replica::space::{Balance, RetentionStop};
+use graven_replica::features::retention::stop::RetentionStop;
+use graven_replica::space::Balance;
 use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::Notify;
 

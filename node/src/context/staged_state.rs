@@ -4,7 +4,7 @@
 use std::sync::Mutex;
 
 use graven_net::lock::lock;
-use graven_replica::staged::table::OpenTransactions;
+use graven_replica::features::staged::table::OpenTransactions;
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]

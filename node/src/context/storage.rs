@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use graven_replica::archive::RecordReader;
+use graven_replica::workers::archive::reader::RecordReader;
 use graven_wal::LogReader;
 use tokio::sync::watch;
 

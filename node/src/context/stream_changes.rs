@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
-use graven_replica::streams::table::Streams;
+use graven_replica::features::streams::table::Streams;
 use graven_replica::{LogOffset, LogPosition, StreamOffset};
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use graven_net::lock::lock;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
 use tokio::sync::watch;
 
 /// A stream's state as visible to readers of this node; `None` if the stream is gone.

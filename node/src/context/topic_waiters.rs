@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use graven_net::lock::lock;
-use graven_replica::work::table::CursorKey;
+use graven_replica::features::work::table::CursorKey;
 
 use super::stream_followers::Following;
 

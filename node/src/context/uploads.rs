@@ -12,8 +12,8 @@ use std::time::Instant;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::BucketVerdict;
 use graven_raft::Index;
-use graven_replica::archive::table::FileId;
-use graven_replica::bucket::Progress;
+use graven_replica::features::archive::table::FileId;
+use graven_replica::workers::bucket::uploader::Progress;
 use tokio::sync::watch;
 
 use crate::config::NodeConfig;

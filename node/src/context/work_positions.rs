@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 use graven_frame::Frame;
 use graven_net::lock::lock;
 use graven_protocol::streams::StreamStart;
-use graven_replica::archive::{RecordReadError, RecordReader};
-use graven_replica::streams::reader::{StreamCursor, StreamStep};
-use graven_replica::streams::table::Stream;
-use graven_replica::work::table::CursorKey;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::table::CursorKey;
+use graven_replica::workers::archive::reader::{RecordReadError, RecordReader};
+use graven_replica::workers::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::{LogOffset, StreamOffset};
 
 /// Maximum number of work queues whose read position is cached. Any other work queue searches the

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use graven_frame::{Frame, Kind};
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::replay::ReplayedState;
 use graven_replica::membership::Members;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, Disk, HardState, Options, Wal};

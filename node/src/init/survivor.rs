@@ -4,12 +4,12 @@
 use graven_frame::{Frame, Kind};
 use graven_protocol::FEATURE_LEVEL;
 use graven_raft::Index;
-use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore;
 use graven_replica::disk::restore::RestoreError;
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::features::streams::table::encode_excluded;
+use graven_replica::features::work::table::encode_outage;
 use graven_replica::membership::{Member, MemberRole, Members};
-use graven_replica::streams::table::encode_excluded;
-use graven_replica::work::table::encode_outage;
 use graven_replica::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};

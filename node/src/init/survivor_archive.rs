@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use graven_replica::LogOffset;
-use graven_replica::archive::file::is_intact;
-use graven_replica::archive::remote::has_intact_index;
-use graven_replica::archive::table::FileList;
-use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore::RestoreError;
+use graven_replica::features::archive::table::FileList;
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::workers::archive::file::is_intact;
+use graven_replica::workers::archive::remote::has_intact_index;
 use graven_wal::{Disk, Options, Recovered, Wal};
 
 use super::recover::RecoverError;

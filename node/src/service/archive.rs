@@ -11,9 +11,10 @@ use graven_protocol::archive::{
     PACKED_LEVEL, SetCompacted, asks_for_compaction, cleanup_policy,
 };
 use graven_protocol::topics::CreateTopic;
-use graven_replica::archive::Demand;
-use graven_replica::topics::commands::TopicCommand;
-use graven_replica::{LogOffset, Rejection, Replica, TableView};
+use graven_replica::features::archive::timing::Demand;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::topics::commands::TopicCommand;
+use graven_replica::{LogOffset, Rejection, Replica};
 
 use super::execute::{Change, Execute, Target};
 use super::work::named;

@@ -18,7 +18,7 @@ use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
-use graven_replica::audit::table::AuditCommand;
+use graven_replica::features::audit::table::AuditCommand;
 use graven_replica::{LogOffset, Replica, StreamOffset};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;

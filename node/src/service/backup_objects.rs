@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::archive::ArchiveRange;
-use graven_replica::archive::file::READ_BYTES_MAX;
-use graven_replica::archive::remote::{ObjectFault, Objects as _};
-use graven_replica::archive::table::FileId;
-use graven_replica::bucket::Name;
+use graven_replica::features::archive::object_names::Name;
+use graven_replica::features::archive::table::FileId;
+use graven_replica::workers::archive::file::READ_BYTES_MAX;
+use graven_replica::workers::archive::remote::{ObjectFault, Objects as _};
 
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;

@@ -1,4 +1,4 @@
-//! Requests about consumer groups; their rules are in [`graven_replica::groups::commands`].
+//! Requests about consumer groups; their rules are in [`graven_replica::features::work::group_commands`].
 //!
 //! The methods that look up groups do not check the caller's rights, which depend on a group's
 //! topics: the Kafka port filters their results with [`Admitted::check_offsets`].
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_replica::Replica;
-use graven_replica::groups::stored::decode_last_generation;
-use graven_replica::groups::table::{GroupChange, GroupCommand};
-use graven_replica::topics::producers::ProducerWindow;
+use graven_replica::features::groups::stored::decode_last_generation;
+use graven_replica::features::groups::table::{GroupChange, GroupCommand};
+use graven_replica::features::producers::ProducerWindow;
 
 use super::audit::audited;
 use super::execute::{Change, Target};

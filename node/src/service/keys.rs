@@ -7,9 +7,9 @@ use bytes::Bytes;
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::keys::{ApplyChanges, Change};
-use graven_replica::keys::commands::{KeyBatch, KeyRequest, conflict};
-use graven_replica::keys::table;
-use graven_replica::keys::table::KeyValue;
+use graven_replica::features::keys::commands::{KeyBatch, KeyRequest, conflict};
+use graven_replica::features::keys::table;
+use graven_replica::features::keys::table::KeyValue;
 use graven_replica::{Answer, Rejection, Replica};
 use tokio::time::timeout;
 

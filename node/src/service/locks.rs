@@ -5,8 +5,9 @@ use std::time::Duration;
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
 use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
-use graven_replica::locks::table::LockCommand;
-use graven_replica::{Answer, Replica, TableView};
+use graven_replica::features::locks::table::LockCommand;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::ask::{check_level, look, look_linearizable, page_of, report_linearizable, submit};

@@ -15,13 +15,12 @@ use graven_frame::Header;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
 use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::streams::{StreamInfo, StreamStart};
-use graven_replica::streams::set::Loss;
+use graven_replica::workers::streams::set::Loss;
 use graven_replica::{LogOffset, StreamOffset};
 
 use super::client_feed::ClientFeed;
 use super::execute::Execute;
-use super::streams::feed;
-use super::streams::set_feed;
+use super::streams::{feed, set_feed};
 use super::{Admitted, subscriptions};
 use crate::context::NodeContext;
 use crate::refused::Refused;

@@ -11,10 +11,10 @@ use graven_protocol::receipts::{
 };
 use graven_protocol::streams::StreamStart;
 use graven_raft::Index;
-use graven_replica::archive::{RecordReadError, RecordReader};
-use graven_replica::audit::table::AuditCommand;
-use graven_replica::streams::reader::StreamCursor;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::audit::table::AuditCommand;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::archive::reader::{RecordReadError, RecordReader};
+use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, LogPosition, Rejection, Replica};
 use graven_wal::ReadError;
 

@@ -7,9 +7,9 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, MemberChange, Request, Response};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
-use graven_replica::cursors::table::Move;
-use graven_replica::locks::table::LockCommand;
-use graven_replica::streams::table::StreamCommand;
+use graven_replica::features::cursors::table::Move;
+use graven_replica::features::locks::table::LockCommand;
+use graven_replica::features::streams::table::StreamCommand;
 use graven_replica::{Answer, LogOffset, Rejection};
 use tracing::info;
 

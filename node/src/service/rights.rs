@@ -11,10 +11,11 @@ use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::{Stream, Streams};
 use graven_replica::shares::{Capacity, Submitter};
-use graven_replica::streams::table::{Stream, Streams};
-use graven_replica::streams::usage::{Tally, dead_letters_beside};
-use graven_replica::{LogOffset, Replica, TableView};
+use graven_replica::workers::streams::usage::{Tally, dead_letters_beside};
+use graven_replica::{LogOffset, Replica};
 
 use super::own_appends::PROGRAM;
 use super::streams::feed::gone;

@@ -1,5 +1,5 @@
 //! Scheduled records: the task that appends them to their streams when they are due. The rules for
-//! scheduled records are in [`graven_replica::scheduled`], and clients schedule records through
+//! scheduled records are in [`graven_replica::features::scheduled`], and clients schedule records through
 //! [transactions](super::transactions).
 
 use std::sync::{Arc, Weak};
@@ -10,10 +10,10 @@ use graven_net::server::Failure;
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_raft::Role;
-use graven_replica::archive::RecordReadError;
-use graven_replica::archive::remote::ObjectFault;
-use graven_replica::scheduled::leader::DeliveryInput;
-use graven_replica::scheduled::mover::{Mover, Plan};
+use graven_replica::features::deliveries::DeliveryInput;
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::archive::remote::ObjectFault;
+use graven_replica::workers::mover::{Mover, Plan};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 

@@ -15,8 +15,8 @@ use graven_net::server::{
 use graven_net::task;
 use graven_protocol::snapshots::{STATE_MACHINES, WRITING_STATE};
 use graven_raft::Role;
-use graven_replica::snapshots::files::{UPLOADS_MAX, too_many_uploads};
-use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
+use graven_replica::features::snapshots::files::{UPLOADS_MAX, too_many_uploads};
+use graven_replica::features::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
 use graven_replica::{LogOffset, Rejection, Replica};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
 use graven_wal::RealDisk;

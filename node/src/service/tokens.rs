@@ -6,7 +6,7 @@ use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Scope;
 use graven_protocol::TokenInfo;
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
-use graven_replica::tokens::table::Token;
+use graven_replica::features::tokens::table::Token;
 use graven_replica::{Answer, Replica};
 
 use super::audit::token_added;

@@ -1,5 +1,5 @@
 //! Handles clients' transactions: checks rights and limits, and turns names and records into the
-//! steps that [`graven_replica::transactions`] validates.
+//! steps that [`graven_replica::features::transactions`] validates.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use graven_protocol::transactions::{
 };
 use graven_raft::Index;
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::keys::commands::KeyRequest;
-use graven_replica::keys::table::KeyChange;
-use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
-use graven_replica::transactions::entry::{Attempt, repeated_effects};
-use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
+use graven_replica::features::keys::commands::KeyRequest;
+use graven_replica::features::keys::table::KeyChange;
+use graven_replica::features::scheduled::leader::{CreateHidden, Scheduling};
+use graven_replica::features::transactions::entry::{Attempt, repeated_effects};
+use graven_replica::features::transactions::{Effects, Step, Transacted, Transaction};
 use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
 

@@ -1,4 +1,4 @@
-//! The archive thread: runs the [archiver](graven_replica::archive::archiver) of this node's
+//! The archive thread: runs the [archiver](graven_replica::workers::archive::archiver) of this node's
 //! archive files, and decides how often the archiver runs and verifies the archive files.
 
 use std::collections::BTreeMap;
@@ -11,9 +11,11 @@ use graven_net::bulk::BulkClient;
 use graven_net::wall_clock::now_ms;
 use graven_protocol::archive::ArchiveRange;
 use graven_raft::Index;
-use graven_replica::archive::reach::earliest_ms;
-use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{Archiver, Demand, Peers, Round, SizeSurveyor, Timing};
+use graven_replica::features::archive::table::{ArchiveFile, FileId, FileList};
+use graven_replica::features::archive::timing::{Demand, Timing};
+use graven_replica::workers::archive::archiver::{Archiver, Peers, Round};
+use graven_replica::workers::archive::reach::earliest_ms;
+use graven_replica::workers::archive::size_survey::SizeSurveyor;
 use graven_replica::{LogOffset, Replica};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
@@ -171,7 +173,10 @@ impl<'a> ArchiveThread<'a> {
             let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
             archiver.use_bucket(
                 Arc::clone(objects) as _,
-                graven_replica::archive::Placement { cluster: context.local.identity.cluster, local_bytes },
+                graven_replica::workers::archive::archiver::Placement {
+                    cluster: context.local.identity.cluster,
+                    local_bytes,
+                },
             );
             WAITER.set(Waiter::Archive);
         }

@@ -1,4 +1,4 @@
-//! The bucket thread: runs the tasks of the [uploader](graven_replica::bucket), the verification on
+//! The bucket thread: runs the tasks of the [uploader](graven_replica::features::bucket), the verification on
 //! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
@@ -15,10 +15,15 @@ use graven_net::wall_clock::now_ms;
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_raft::Index;
-use graven_replica::bucket::restore::{Verified, verify_without};
-use graven_replica::bucket::{
-    BucketError, BucketTask, BucketUploader, FileUploads, Findings, Listing, Progress, Repairs, Settings, Time, folder,
-};
+use graven_replica::features::archive::findings::Findings;
+use graven_replica::features::archive::object_names::folder;
+use graven_replica::features::bucket::task::BucketTask;
+use graven_replica::workers::bucket::files::FileUploads;
+use graven_replica::workers::bucket::listing::Listing;
+use graven_replica::workers::bucket::repair::Repairs;
+use graven_replica::workers::bucket::restore::{Verified, verify_without};
+use graven_replica::workers::bucket::store::BucketError;
+use graven_replica::workers::bucket::uploader::{BucketUploader, Progress, Settings, Time};
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
 use tokio::runtime::{Builder, Runtime};

@@ -27,7 +27,7 @@ use graven_frame::Frame;
 use graven_net::server::NodeState;
 use graven_raft::Index;
 use graven_replica::Replica;
-use graven_replica::disk::needed_files::NeededFile;
+use graven_replica::features::reports::needed_files::NeededFile;
 use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
 use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, SegmentId, Wal};
 use tokio::sync::{mpsc, oneshot, watch};

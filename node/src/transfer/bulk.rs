@@ -12,9 +12,9 @@ use graven_net::bulk::{
 use graven_net::peer::Roster;
 use graven_protocol::archive::ArchiveRange;
 use graven_raft::Index;
-use graven_replica::archive::file::read_range;
-use graven_replica::archive::table::FileId;
-use graven_replica::disk::needed_files::NeededFile;
+use graven_replica::features::archive::table::FileId;
+use graven_replica::features::reports::needed_files::NeededFile;
+use graven_replica::workers::archive::file::read_range;
 use graven_wal::{ReadError, RealDisk};
 use tracing::warn;
 

@@ -68,7 +68,7 @@ pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
 pub(crate) enum SessionEntry {
     Open(Opening),
     Fence(u64),
-    /// The entry adds or revokes an access token; see [`crate::tokens::table`].
+    /// The entry adds or revokes an access token; see [`crate::features::tokens::table`].
     Tokens,
 }
 

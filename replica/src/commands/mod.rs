@@ -12,14 +12,6 @@ use std::any::Any;
 
 use self::queue::{Command, Queue};
 use crate::effect::RequestId;
-// Re-exports that keep released paths working.
-#[doc(hidden)]
-pub use crate::features::{
-    audit::commands as audit, cursors::commands as cursors, keys::commands as keys, locks::commands as locks,
-    topics::commands as topics, topics::stream_commands as streams, work::commands as stream_cursors,
-    work::group_commands as consumer_groups,
-};
-
 /// The leader's command queues, one per replicated table. The leader proposes their log entries in
 /// the order of this list.
 #[derive(Debug)]

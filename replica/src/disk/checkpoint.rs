@@ -6,7 +6,7 @@
 //! a disk job saves it. The live session table also includes later entries, so a copy of the table
 //! is rolled back to the checkpoint's index. When the log is trimmed past a durable checkpoint, the
 //! segments before that checkpoint are released.
-//! Records that are neither trimmed nor [archived](crate::archive) are never released.
+//! Records that are neither trimmed nor [archived](crate::features::archive) are never released.
 //!
 //! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged,
 //! so each uses a format version that the cluster's feature level allows.

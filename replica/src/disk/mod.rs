@@ -17,7 +17,3 @@ pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod restore;
 pub(crate) mod slow_leader;
-
-// Re-exports that keep released paths working.
-pub use crate::features::replay;
-pub use crate::features::reports::needed_files;

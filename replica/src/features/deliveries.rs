@@ -1,4 +1,4 @@
-//! Deliveries of [scheduled records](crate::scheduled). The leader finds the records that are due,
+//! Deliveries of [scheduled records](crate::features::scheduled). The leader finds the records that are due,
 //! and appends them to their target stream in a transaction (a *move*).
 
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! stream, the log's retention continues by *expiring* the old offsets instead:
 //!
 //! - readers of the whole log find the expired offsets trimmed;
-//! - streams without their own retention are [trimmed](crate::streams::trim) up to the first
+//! - streams without their own retention are [trimmed](crate::features::streams::trim) up to the first
 //!   unexpired offset;
 //! - expired records that belong to no stream count as dead, so the archive frees their space.
 //!

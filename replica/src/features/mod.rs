@@ -4,13 +4,13 @@
 //! the leader's validation of requests in `commands.rs`. The log calls the features only through
 //! `list`.
 
-pub(crate) mod archive;
+pub mod archive;
 pub mod audit;
-pub(crate) mod bucket;
+pub mod bucket;
 pub mod cursors;
-pub(crate) mod deliveries;
+pub mod deliveries;
 pub(crate) mod expiry;
-pub(crate) mod groups;
+pub mod groups;
 pub(crate) mod idle_time;
 pub mod keys;
 pub(crate) mod list;
@@ -19,13 +19,13 @@ pub(crate) mod names;
 mod outages;
 pub mod producers;
 pub mod replay;
-pub(crate) mod reports;
-pub(crate) mod retention;
-pub(crate) mod scheduled;
+pub mod reports;
+pub mod retention;
+pub mod scheduled;
 pub mod snapshots;
 pub mod staged;
-pub(crate) mod streams;
+pub mod streams;
 pub mod tokens;
-pub(crate) mod topics;
+pub mod topics;
 pub mod transactions;
-pub(crate) mod work;
+pub mod work;

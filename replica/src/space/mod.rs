@@ -25,8 +25,3 @@ mod written;
 
 pub use account::{Balance, Demand};
 pub use obligations::Measurement;
-
-// Re-exports that keep released paths working.
-pub use crate::features::retention::stop::{RetentionStop, StopCause};
-pub use crate::features::streams::tombstones::has_only_tombstones;
-pub use crate::workers::holds::{HoldInputs, HoldSurvey};

@@ -21,15 +21,6 @@ use crate::background::Background;
 use crate::codec::{Fields, TableError};
 use crate::features::list::Tables;
 use crate::offsets::LogOffset;
-// Re-exports that keep released paths working.
-#[doc(hidden)]
-pub use crate::features::{
-    archive::table as archive, audit::table as audit, cursors::table as cursors, groups::table as consumer_groups,
-    keys::table as keys, locks::table as locks, producers, retention::marks as retention,
-    snapshots::files as snapshot_files, snapshots::table as snapshot_catalogue, streams::table as streams,
-    tokens::table as tokens, work::queue as work_queue, work::table as stream_cursors,
-};
-
 impl Tables {
     /// Checks that the tables can decode an entry. An entry that fails this check must not be
     /// stored.

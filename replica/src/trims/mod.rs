@@ -5,6 +5,3 @@
 //! `features/retention`.
 
 pub(crate) mod table;
-
-// Re-exports that keep released paths working.
-pub use crate::features::retention::marks as retention;

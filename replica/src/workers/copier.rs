@@ -1,5 +1,5 @@
 //! Reads the batches of a staged transaction back from the log, for its
-//! [commit](crate::staged::copy).
+//! [commit](crate::features::staged::copy).
 
 use bytes::Bytes;
 use graven_frame::{Body, Group};

@@ -4,10 +4,10 @@
 //! the state that it needs, and reports its result to the replica as an input. Nothing else in this
 //! crate uses this folder. Its few methods of `Replica` are those that make such a copy.
 
-pub(crate) mod archive;
-pub(crate) mod bucket;
-pub(crate) mod copier;
-pub(crate) mod holds;
+pub mod archive;
+pub mod bucket;
+pub mod copier;
+pub mod holds;
 pub mod log_reader;
 pub mod mover;
-pub(crate) mod streams;
+pub mod streams;

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_replica::LogOffset;
-use graven_replica::archive::{RecordReadError, RecordReader};
-use graven_replica::log_reader::{ReadCursor, Step};
+use graven_replica::workers::archive::reader::{RecordReadError, RecordReader};
+use graven_replica::workers::log_reader::{ReadCursor, Step};
 use graven_wal::ReadError;
 
 use crate::check::{Checked, violated};

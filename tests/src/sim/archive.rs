@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_replica::LogOffset;
-use graven_replica::archive::file::{is_intact, read_range};
-use graven_replica::archive::remote::has_intact_index;
-use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
-use graven_replica::archive::{
-    ArchiveReport, ArchiveTask, Archiver, Demand, Peers, Placement, RecordReadError, RecordReader, SizeSurveyor, Timing,
-};
-use graven_replica::log_reader::{ReadCursor, Step};
+use graven_replica::features::archive::holders::{ArchiveReport, ArchiveTask};
+use graven_replica::features::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
+use graven_replica::features::archive::timing::{Demand, Timing};
 use graven_replica::membership::Members;
+use graven_replica::workers::archive::archiver::{Archiver, Peers, Placement};
+use graven_replica::workers::archive::file::{is_intact, read_range};
+use graven_replica::workers::archive::reader::{RecordReadError, RecordReader};
+use graven_replica::workers::archive::remote::has_intact_index;
+use graven_replica::workers::archive::size_survey::SizeSurveyor;
+use graven_replica::workers::log_reader::{ReadCursor, Step};
 use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 

@@ -5,11 +5,11 @@
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::keys::commands::KeyRequest;
-use graven_replica::keys::table::KeyChange;
-use graven_replica::streams::table::{NewStream, StreamCommand};
-use graven_replica::transactions::entry::Attempt;
-use graven_replica::transactions::{Step, Transacted, Transaction};
+use graven_replica::features::keys::commands::KeyRequest;
+use graven_replica::features::keys::table::KeyChange;
+use graven_replica::features::streams::table::{NewStream, StreamCommand};
+use graven_replica::features::transactions::entry::Attempt;
+use graven_replica::features::transactions::{Step, Transacted, Transaction};
 use graven_replica::{Answer, Rejection, Replica, RequestId, StreamOffset};
 
 use crate::check::bank::{ACCOUNTS, Booking, number_in};

@@ -12,11 +12,16 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use graven_raft::Index;
-use graven_replica::bucket::restore::LogWalk;
-use graven_replica::bucket::{
-    Base, BaseName, BucketCommand, BucketUploader, FileUploads, Listing, Name, Repairs, Settings, Store as _, Time,
-};
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::archive::object_names::{BaseName, Name};
+use graven_replica::features::archive::uploads::BucketCommand;
+use graven_replica::features::replay::ReplayedState;
+use graven_replica::workers::bucket::files::FileUploads;
+use graven_replica::workers::bucket::listing::Listing;
+use graven_replica::workers::bucket::objects::Base;
+use graven_replica::workers::bucket::repair::Repairs;
+use graven_replica::workers::bucket::restore::LogWalk;
+use graven_replica::workers::bucket::store::Store as _;
+use graven_replica::workers::bucket::uploader::{BucketUploader, Settings, Time};
 use graven_wal::LogReader;
 use graven_wal::sim::SimDisk;
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_replica::append::idempotency_keys::{KEY_BIT, has_key};
-use graven_replica::log_reader::ReadCursor;
+use graven_replica::workers::log_reader::ReadCursor;
 use graven_replica::{Answer, Rejection, View};
 
 use crate::rng::Rng;

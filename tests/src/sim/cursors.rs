@@ -1,6 +1,6 @@
 //! Consumers that advance named cursors, while other clients set and drop the same cursors.
 
-use graven_replica::cursors::table::Move;
+use graven_replica::features::cursors::table::Move;
 use graven_replica::{Answer, LogOffset, Rejection, RequestId};
 
 use crate::check::cursors::Table;

@@ -9,9 +9,9 @@
 //!
 //! No round deletes the last copy of anything.
 
-use graven_replica::archive::file::is_intact;
-use graven_replica::archive::table::FileId;
 use graven_replica::disk::restore::restore;
+use graven_replica::features::archive::table::FileId;
+use graven_replica::workers::archive::file::is_intact;
 use graven_wal::{Disk, Wal};
 
 use crate::check::{Checked, violated};

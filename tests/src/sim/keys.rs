@@ -1,7 +1,7 @@
 //! Clients that change and read the same few keys. Some changes require a revision of the key.
 
-use graven_replica::keys::commands::KeyRequest;
-use graven_replica::keys::table::KeyChange;
+use graven_replica::features::keys::commands::KeyRequest;
+use graven_replica::features::keys::table::KeyChange;
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::keys::Table;

@@ -4,7 +4,7 @@
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::locks::{LOCK_BIT, LockClaim, LockKind, LockName};
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::locks::table::LockCommand;
+use graven_replica::features::locks::table::LockCommand;
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::{Checked, violated};

@@ -15,7 +15,7 @@ use graven::init::restored::{End, RestoredLog};
 use graven::init::survivor::{SurvivorLog, new_identity};
 use graven_frame::{Frame, Group, Kind};
 use graven_replica::Rejection;
-use graven_replica::disk::replay::ReplayedState;
+use graven_replica::features::replay::ReplayedState;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, MemberRole, Members};
 use graven_snapshot::Checkpoint;

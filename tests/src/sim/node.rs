@@ -8,14 +8,12 @@ use std::collections::{BTreeSet, VecDeque};
 
 use graven_frame::{Frame, FrameError};
 use graven_raft::{Index, NodeId};
-use graven_replica::Retention;
-use graven_replica::StatesKept;
-use graven_replica::archive::RecordReader;
 use graven_replica::disk::jobs::{self, DiskReport};
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::histories::ColdCopy;
-use graven_replica::scheduled::mover::Mover;
-use graven_replica::{DiskJob, LogOffset, Replica, ReplicaConfig, StateError};
+use graven_replica::workers::archive::reader::RecordReader;
+use graven_replica::workers::mover::Mover;
+use graven_replica::{DiskJob, LogOffset, Replica, ReplicaConfig, Retention, StateError, StatesKept};
 use graven_snapshot::CheckpointError;
 use graven_wal::sim::SimDisk;
 use graven_wal::{FreeSpace, Identity, LogReader, OpenError, Options, Recovered, SyncMethod, Wal};

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::topics::Settings;
 use graven_protocol::transactions::PackedRecords;
-use graven_replica::scheduled::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
-use graven_replica::streams::table::NewStream;
-use graven_replica::topics::commands::TopicCommand;
-use graven_replica::transactions::{Step, Transaction};
+use graven_replica::features::deliveries::{DeliveryInput, Move};
+use graven_replica::features::scheduled::leader::{CreateHidden, Scheduling};
+use graven_replica::features::streams::table::NewStream;
+use graven_replica::features::topics::commands::TopicCommand;
+use graven_replica::features::transactions::{Step, Transaction};
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::scheduled::{attempt_of, payload_of};

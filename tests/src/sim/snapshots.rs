@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use graven_frame::Frame;
 use graven_raft::NodeId;
-use graven_replica::snapshots::table::SnapshotMeta;
+use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_replica::{Answer, LogOffset, Rejection, Replica, StatesKept};
 
 use crate::check::membership::{is_quorum, membership_in};

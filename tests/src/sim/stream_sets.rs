@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_replica::archive::RecordReadError;
-use graven_replica::streams::directory::Entries;
-use graven_replica::streams::set::{Joined, Misses, SetCursor};
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::streams::directory::Entries;
+use graven_replica::workers::streams::set::{Joined, Misses, SetCursor};
 use graven_replica::{LogOffset, StreamOffset};
 
 use crate::check::{Checked, violated};

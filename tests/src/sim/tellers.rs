@@ -4,9 +4,9 @@
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
-use graven_replica::groups::table::Committed;
-use graven_replica::staged::copy::{Copier, CopyError};
-use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal, StagedBatches};
+use graven_replica::features::groups::table::Committed;
+use graven_replica::features::staged::{Action, Claim, ProducerEpoch, Refusal, StagedBatches};
+use graven_replica::workers::copier::{Copier, CopyError};
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::bank::{ACCOUNTS, Booking};

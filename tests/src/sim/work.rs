@@ -2,9 +2,9 @@
 //! them, also long after their lease has ended. Every second queue is ordered.
 
 use graven_protocol::work::{Report, Terms};
-use graven_replica::transactions::Step;
-use graven_replica::work::order::OrderedTake;
-use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
+use graven_replica::features::transactions::Step;
+use graven_replica::features::work::order::OrderedTake;
+use graven_replica::features::work::table::{Applied, CursorChange, CursorCommand};
 use graven_replica::{Answer, Rejection, RequestId, StreamOffset};
 
 use crate::check::Checked;

@@ -2,12 +2,12 @@
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_raft::NodeId;
-use graven_replica::archive::RecordReadError;
-use graven_replica::cursors::table::Move;
-use graven_replica::keys::commands::KeyRequest;
-use graven_replica::log_reader::{ReadCursor, Step};
+use graven_replica::features::cursors::table::Move;
+use graven_replica::features::keys::commands::KeyRequest;
+use graven_replica::features::snapshots::table::SnapshotMeta;
 use graven_replica::membership::change::MemberChange;
-use graven_replica::snapshots::table::SnapshotMeta;
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::log_reader::{ReadCursor, Step};
 use graven_replica::{Answer, LogOffset, Rejection, Replica, RequestId};
 use graven_wal::ReadError;
 

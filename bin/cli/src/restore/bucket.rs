@@ -8,7 +8,7 @@ use graven_node::bucket::restore::{Downloads, FetchError, Fetched, History, Sour
 use graven_node::bucket::{Bucket, ENDPOINT_VARIABLES, REGION_VARIABLES};
 use graven_node::config::{BucketSection, CredentialSource};
 use graven_node::init::{NewCluster, Setting};
-use graven_replica::disk::replay::Undone;
+use graven_replica::features::replay::Undone;
 
 use super::Restore;
 use crate::error::{CliResult, ErrorCode, Failure};

@@ -1,7 +1,7 @@
 //! Reports what a restore from a damaged bucket lacks.
 
 use graven_node::bucket::restore::{Loss, Lost};
-use graven_replica::bucket::MissingRecords;
+use graven_replica::workers::bucket::missing::MissingRecords;
 use serde_json::{Value, json};
 
 use crate::error::{CliResult, ErrorCode, Failure};

@@ -1,6 +1,6 @@
 //! Tests of the rules of a group.
 
-use graven_replica::groups::stored::{decode, encode};
+use graven_replica::features::groups::stored::{decode, encode};
 
 use super::*;
 
@@ -193,7 +193,7 @@ fn retention_finds_the_subscriptions_in_a_stored_group() {
     group.members[1].protocols[0].metadata = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff".to_vec();
     let groups = [stable(), group].map(|group| group.to_stored(Detail::Whole));
     for members in [encode(&groups[1..]), encode(&groups)] {
-        let mut stored = graven_replica::groups::table::ConsumerGroup::default();
+        let mut stored = graven_replica::features::groups::table::ConsumerGroup::default();
         stored.members = members.expect("small");
         assert_eq!(stored.subscriptions(), ["orders"]);
     }

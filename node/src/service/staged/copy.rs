@@ -1,4 +1,4 @@
-//! Commits Kafka's transactions; see [`graven_replica::staged::copy`].
+//! Commits Kafka's transactions; see [`graven_replica::features::staged::copy`].
 //!
 //! A commit copies the staged batches into their streams, in parts. The client's request copies the
 //! first part, which is usually the only one. A task on the leader copies the remaining parts, even
@@ -13,8 +13,9 @@ use graven_net::server::{ErrorCode, Failure};
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_replica::Replica;
-use graven_replica::staged::copy::{Copier, CopyError, Part, Progress};
-use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal};
+use graven_replica::features::staged::copy::{Part, Progress};
+use graven_replica::features::staged::{Action, Claim, ProducerEpoch, Refusal};
+use graven_replica::workers::copier::{Copier, CopyError};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};

@@ -1,4 +1,4 @@
-//! Requests about Kafka's transactions; their rules are in [`graven_replica::staged`].
+//! Requests about Kafka's transactions; their rules are in [`graven_replica::features::staged`].
 //!
 //! Only the leader serves these requests. The Kafka port checks the caller's rights to topics and
 //! groups.
@@ -15,9 +15,9 @@ use graven_net::task;
 use graven_net::tls::Role;
 use graven_net::wall_clock::now_ms;
 use graven_raft::Index;
+use graven_replica::features::staged::table::{Listed, OpenTransactions};
+use graven_replica::features::staged::{Action, Claim, STAGE_BYTES_MAX, StagedBatches};
 use graven_replica::shares::Submitter;
-use graven_replica::staged::table::{Listed, OpenTransactions};
-use graven_replica::staged::{Action, Claim, STAGE_BYTES_MAX, StagedBatches};
 use graven_replica::{Answer, Rejection, Replica, StreamOffset};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
@@ -157,7 +157,7 @@ impl NodeHandle {
     }
 
     /// Waits until `deadline` for the end of the transactions that currently have staged batches
-    /// for `streams`; see [`awaited`](graven_replica::staged::table::TransactionalIds::awaited).
+    /// for `streams`; see [`awaited`](graven_replica::features::staged::table::TransactionalIds::awaited).
     /// Returns the end offset of each existing stream, or `None` for a stream in which such a
     /// transaction is still open.
     pub fn settled_ends(

@@ -11,8 +11,8 @@ use graven_protocol::archive::{
     Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones,
 };
 use graven_raft::Index;
-use graven_replica::TableView;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::Stream;
 
 use crate::ask::{look, read_index, report};
 use crate::context::{NodeContext, ReplicatedLog};

@@ -7,10 +7,10 @@ use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::streams::StreamStart;
-use graven_replica::archive::RecordReadError;
-use graven_replica::streams::directory::Entries;
-use graven_replica::streams::reader::{StreamCursor, StreamStep};
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::streams::directory::Entries;
+use graven_replica::workers::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::{LogOffset, StreamOffset, View};
 use tokio::sync::watch;
 

@@ -3,8 +3,8 @@
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::streams::{StreamSource, StreamStart};
-use graven_replica::archive::RecordReadError;
-use graven_replica::streams::reader::{StreamCursor, StreamStep};
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::{LogOffset, LogPosition, StreamOffset};
 
 use super::feed::{follow, gone, unread};

@@ -1,4 +1,4 @@
-//! Requests about streams; the replicated table of streams is [`graven_replica::streams::table`].
+//! Requests about streams; the replicated table of streams is [`graven_replica::features::streams::table`].
 
 mod compacted;
 pub(crate) mod feed;
@@ -19,7 +19,7 @@ use graven_protocol::stream_retention::{
     StreamDetails, StreamRetention, TrimStream,
 };
 use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
-use graven_replica::streams::table::{NewStream, StreamCommand};
+use graven_replica::features::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Replica, StreamOffset};
 
 use self::feed::first_offset_or_less;

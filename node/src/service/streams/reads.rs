@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use graven_net::server::Failure;
-use graven_replica::archive::RecordReadError;
-use graven_replica::streams::directory::Entries;
+use graven_replica::workers::archive::reader::RecordReadError;
+use graven_replica::workers::streams::directory::Entries;
 use graven_replica::{LogOffset, View};
 use graven_wal::Age;
 use tokio::sync::watch;

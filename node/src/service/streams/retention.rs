@@ -17,9 +17,10 @@ use graven_net::wall_clock::now_ms;
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
-use graven_replica::streams::table::{StreamCommand, stream_of};
-use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
-use graven_replica::{LogOffset, StreamOffset, TableView, View};
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::{StreamCommand, stream_of};
+use graven_replica::features::streams::trim::{DueStreams, STREAMS_AT_ONCE};
+use graven_replica::{LogOffset, StreamOffset, View};
 use tracing::debug;
 
 use super::feed::unread;

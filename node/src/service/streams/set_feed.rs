@@ -12,8 +12,8 @@ use graven_net::tls::Access;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
-use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 

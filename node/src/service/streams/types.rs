@@ -11,7 +11,7 @@ use graven_net::server::{ErrorCode, Failure, Rejection};
 use graven_net::text_file;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::streams::StreamHead;
-use graven_replica::streams::table::{STREAMS_MAX, stream_of};
+use graven_replica::features::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 

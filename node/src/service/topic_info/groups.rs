@@ -17,10 +17,11 @@ use graven_net::wall_clock::now_ms;
 use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
 use graven_protocol::topics::split_partition;
 use graven_protocol::work::dead_letter_stream;
-use graven_replica::groups::members::{Consumers, consumers};
-use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::{State, WorkQueue};
-use graven_replica::{StreamOffset, TableView};
+use graven_replica::StreamOffset;
+use graven_replica::features::groups::members::{Consumers, consumers};
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::queue::{State, WorkQueue};
 
 use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
 use crate::ask::{read_index, report};

@@ -11,8 +11,9 @@ use graven_net::tls::{Access, Scope};
 use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
-use graven_replica::streams::table::Stream;
-use graven_replica::{StreamOffset, TableView};
+use graven_replica::StreamOffset;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::Stream;
 
 use super::execute::Execute;
 use super::rights::streams_of;

@@ -8,9 +8,10 @@ use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_net::wall_clock::now_ms;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
-use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::{Delivery, State, WorkQueue};
-use graven_replica::{StreamOffset, TableView};
+use graven_replica::StreamOffset;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::queue::{Delivery, State, WorkQueue};
 
 use super::reads::read;
 use super::{allows, named, stream_of};

@@ -1,4 +1,4 @@
-//! Cursors of streams and work queues; their rules are in [`graven_replica::work::queue`].
+//! Cursors of streams and work queues; their rules are in [`graven_replica::features::work::queue`].
 
 pub(crate) mod dead_letters;
 pub(crate) mod info;
@@ -22,10 +22,10 @@ use graven_protocol::work::{
     CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, MoveCursorOf, Report, Taken, Terms,
     WorkRecord, dropped_during_read,
 };
-use graven_replica::streams::reader::StreamCursor;
-use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::{TRIMMED, WorkQueue};
-use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::queue::{TRIMMED, WorkQueue};
+use graven_replica::features::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
+use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 

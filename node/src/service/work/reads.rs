@@ -6,8 +6,8 @@ use graven_frame::Frame;
 use graven_net::lock::lock;
 use graven_net::server::Failure;
 use graven_protocol::work::WorkRecord;
-use graven_replica::archive::RecordReadError;
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::archive::reader::RecordReadError;
 use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::work_positions::Position;

@@ -11,10 +11,10 @@ use graven_net::server::{Caller, Failure};
 use graven_protocol::topic_work::{TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::work::{TakeWork, Taken, Terms};
 use graven_replica::StreamOffset;
-use graven_replica::streams::table::Stream;
-use graven_replica::work::order::{Order, OrderedTake};
-use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
-use graven_replica::work::topic::{TakenFrom, TopicChange};
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::order::{Order, OrderedTake};
+use graven_replica::features::work::table::{Applied, CursorChange, CursorCommand};
+use graven_replica::features::work::topic::{TakenFrom, TopicChange};
 use tokio::time::Instant;
 
 use super::topic::{TopicCursor, WorkTurn};

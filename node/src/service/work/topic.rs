@@ -1,4 +1,4 @@
-//! Cursors and work queues of whole topics; their rules are in [`graven_replica::work::topic`].
+//! Cursors and work queues of whole topics; their rules are in [`graven_replica::features::work::topic`].
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use graven_net::wall_clock::now_ms;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{CountPartitions, CreateTopicCursor, ManageTopicCursor, TopicManagement};
 use graven_protocol::work::CursorName;
-use graven_replica::streams::table::Stream;
-use graven_replica::work::order::{Order, OrderedTake};
-use graven_replica::work::queue::WorkQueue;
-use graven_replica::work::table::CursorKey;
-use graven_replica::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::order::{Order, OrderedTake};
+use graven_replica::features::work::queue::WorkQueue;
+use graven_replica::features::work::table::CursorKey;
+use graven_replica::features::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
 use graven_replica::{Answer, LogOffset, Rejection, Replica, StreamOffset};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -7,10 +7,10 @@ use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::topic_work::{DescribeTopicCursor, PartitionCursor, TopicCursorInfo};
 use graven_protocol::work::{CursorInfo, CursorName};
-use graven_replica::TableView;
-use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::{UNFINISHED_MAX, WorkQueue};
-use graven_replica::work::topic::partitions_of;
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::work::queue::{UNFINISHED_MAX, WorkQueue};
+use graven_replica::features::work::topic::partitions_of;
 
 use super::info::{Found, describe, holders, unfinished, with_ages};
 use super::topic::{TopicCursor, partitions_max};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::streams::StreamStart;
-use graven_replica::streams::reader::StreamCursor;
-use graven_replica::streams::set::{Joined, LastRecords, Misses, SetCursor};
-use graven_replica::streams::table::Stream;
+use graven_replica::features::streams::table::Stream;
+use graven_replica::workers::streams::reader::StreamCursor;
+use graven_replica::workers::streams::set::{Joined, LastRecords, Misses, SetCursor};
 use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::NodeContext;

@@ -5,8 +5,9 @@
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 
+use graven_replica::Now;
 use graven_replica::background::Job;
-use graven_replica::{Now, TableView};
+use graven_replica::features::reports::view::TableView;
 use tokio::sync::mpsc::Sender;
 
 use super::Protocol;

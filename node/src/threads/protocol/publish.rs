@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use graven_net::server::LeaderView;
 use graven_raft::{NodeId, Role};
+use graven_replica::features::snapshots::table::SnapshotCatalogue;
 use graven_replica::membership::Members;
-use graven_replica::snapshots::table::SnapshotCatalogue;
 use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::watch;
 

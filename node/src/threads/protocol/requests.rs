@@ -3,7 +3,7 @@
 use graven_frame::Group;
 use graven_net::server::{self, Ack};
 use graven_replica::append::sessions::Placed;
-use graven_replica::transactions::Transacted;
+use graven_replica::features::transactions::Transacted;
 use graven_replica::{Answer, Now, Rejection, RequestId};
 use tokio::sync::oneshot;
 use tracing::debug;

@@ -31,10 +31,10 @@
 //!   `findings.rs`, `object_names.rs`.
 
 pub(crate) mod encoding;
-pub(crate) mod findings;
-pub(crate) mod holders;
-pub(crate) mod object_names;
+pub mod findings;
+pub mod holders;
+pub mod object_names;
 mod requests;
 pub mod table;
-pub(crate) mod timing;
-pub(crate) mod uploads;
+pub mod timing;
+pub mod uploads;

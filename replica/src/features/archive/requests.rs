@@ -31,7 +31,7 @@ impl Replica {
         ArchiveTask::deferred(&self.ctx, &self.tables, until)
     }
 
-    /// Handles the result of [`Archiver::round`](crate::archive::Archiver::round).
+    /// Handles the result of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round).
     pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);

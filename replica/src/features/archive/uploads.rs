@@ -1,6 +1,6 @@
 //! The bucket's replicated state: which archive files are in the bucket, which backup manifests
 //! (bases) this cluster has announced, and which objects are missing or damaged (the findings). All
-//! are stored in the [archive's table](crate::archive::table).
+//! are stored in the [archive's table](crate::features::archive::table).
 
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};

@@ -3,4 +3,4 @@
 //! The bucket's replicated state is part of the [archive's table](super::archive::uploads).
 
 mod requests;
-pub(crate) mod task;
+pub mod task;

@@ -1,5 +1,5 @@
 //! Named cursors, which store positions in the whole log. Cursors within a single stream are in
-//! [`crate::work`].
+//! [`crate::features::work`].
 
 pub mod commands;
 pub mod table;

@@ -4,10 +4,10 @@
 //! use. Outages must not count towards that period: time without a leader, with all nodes stopped,
 //! or before a backup was restored. So a new leader writes an entry that postpones expiry by the
 //! time since the log's last entry
-//! ([`StreamCommand::Exclude`](crate::streams::table::StreamCommand::Exclude)). Because that entry
+//! ([`StreamCommand::Exclude`](crate::features::streams::table::StreamCommand::Exclude)). Because that entry
 //! is in the log, all nodes compute the same expiry times.
 //!
-//! A second entry ([`encode_outage`](crate::work::table::encode_outage)) does the same for consumer
+//! A second entry ([`encode_outage`](crate::features::work::table::encode_outage)) does the same for consumer
 //! groups without members, for records that are kept for a while after they were read, and for the
 //! leases of workers. Time with a full disk is an outage too, because no use can be logged. If many
 //! table rows are affected, a series of entries ([`parts`]) replaces these two.
@@ -17,7 +17,7 @@
 //! entry is due when a quarter of the time from the last entry to the next expiry has passed. So
 //! each election extends a stream's life by at most that quarter.
 //!
-//! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]),
+//! Other expiry works differently: the leader alone times leases ([`crate::features::locks::leases`]),
 //! sessions expire by log position, and records by their timestamps.
 
 pub(crate) mod parts;

@@ -8,7 +8,7 @@
 //! Every grant of a lock has a fencing token. Fencing tokens, lease ids and queue positions come
 //! from one counter that never decreases. Disaster recovery may lose tokens that clients have seen.
 //! So the recovery raises the counter above all earlier values, as for key revisions
-//! ([`crate::keys::table`]), and ends all leases.
+//! ([`crate::features::keys::table`]), and ends all leases.
 //!
 //! Every node executes the commands of an entry in order. A command that is invalid in the current
 //! state has no effect.

@@ -3,4 +3,4 @@
 mod accessors;
 pub mod needed_files;
 mod usage;
-pub(crate) mod view;
+pub mod view;

@@ -2,7 +2,7 @@
 //!
 //! The host checks regularly that each of these files exists, and its scrubber verifies them. Log
 //! segments and archive files are not included: the log and the
-//! [archiver](crate::archive::Archiver) list those.
+//! [archiver](crate::workers::archive::archiver::Archiver) list those.
 
 use graven_raft::Index;
 use graven_snapshot::body;

@@ -400,7 +400,7 @@ impl Replica {
         self.features.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?.stop.as_ref()
     }
 
-    /// Handles the result of [`SizeSurveyor::run`](crate::archive::SizeSurveyor::run).
+    /// Handles the result of [`SizeSurveyor::run`](crate::workers::archive::size_survey::SizeSurveyor::run).
     pub fn size_surveyed(&mut self, now: Now, excess: Excess) {
         if let Some(marks) = &mut self.features.retention {
             marks.excess = Some(excess);

@@ -10,5 +10,5 @@
 mod lost;
 pub mod marks;
 mod requests;
-pub(crate) mod stop;
-pub(crate) mod survey;
+pub mod stop;
+pub mod survey;

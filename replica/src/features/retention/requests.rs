@@ -46,7 +46,7 @@ impl Replica {
 
     /// Requests a list of up to `max_streams` streams that hold more records than their retention
     /// policy allows. The answer is a [`DueStreams`], based on this node's clock and tables.
-    /// [`crate::streams::trim`] then plans the trims of those streams.
+    /// [`crate::features::streams::trim`] then plans the trims of those streams.
     pub fn due_streams(&mut self, now: Now, request: RequestId, max_streams: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let outage_since = self.features.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);

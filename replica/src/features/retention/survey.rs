@@ -1,4 +1,4 @@
-//! The inputs and the result of a [survey](crate::archive::SizeSurveyor), which measures the bytes
+//! The inputs and the result of a [survey](crate::workers::archive::size_survey::SizeSurveyor), which measures the bytes
 //! of the log that count towards `retention.bytes`.
 
 use std::sync::Arc;

@@ -29,6 +29,6 @@
 //!   from `node/http/src/schedule.rs`.
 
 pub(crate) mod batch;
-pub(crate) mod leader;
+pub mod leader;
 #[cfg(test)]
 mod tests;

@@ -25,9 +25,6 @@ use crate::replica::Replica;
 use crate::shares::Submitter;
 use crate::space::Demand;
 
-// Re-exports that keep released paths working.
-pub use crate::workers::copier::{Copier, CopyError};
-
 /// A transaction up to this size is committed by a single log entry, which appends all its records
 /// to their streams.
 pub(crate) const WHOLE_BYTES: u64 = 4 << 20;

@@ -1,4 +1,4 @@
-//! The stream table's state for [scheduled records](crate::scheduled). Until they are due, a
+//! The stream table's state for [scheduled records](crate::features::scheduled). Until they are due, a
 //! stream's scheduled records wait in its *hidden stream*, which clients cannot look up.
 
 use graven_protocol::ErrorCode;

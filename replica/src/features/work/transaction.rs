@@ -1,4 +1,4 @@
-//! The steps of a [transaction](crate::transactions) that change cursors.
+//! The steps of a [transaction](crate::features::transactions) that change cursors.
 //!
 //! Outside a transaction, a cursor request succeeds without effect if the cursor has already moved
 //! on, so that retries are safe. In a transaction, such a request fails instead; otherwise a late

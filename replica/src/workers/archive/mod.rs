@@ -1,4 +1,4 @@
-//! The files of the [archive](crate::archive): the archiver that writes them, and their readers.
+//! The files of the [archive](crate::features::archive): the archiver that writes them, and their readers.
 //!
 //! # Where the code is
 //!
@@ -29,7 +29,7 @@ pub mod plan;
 pub mod reach;
 pub mod reader;
 pub mod remote;
-pub(crate) mod size_survey;
+pub mod size_survey;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! The bucket: a continuous backup, and a home for the [archive](crate::archive)'s files.
+//! The bucket: a continuous backup, and a home for the [archive](crate::features::archive)'s files.
 //!
 //! The leader's `BucketUploader` uploads the committed log, the archive's files, named snapshots
 //! and backup manifests (*bases*). Its *sweeps* delete the objects that are no longer needed. The
@@ -27,18 +27,18 @@
 //!   `bin/cli/src/restore/bucket.rs`.
 
 mod backoff;
-pub(crate) mod files;
+pub mod files;
 mod inherited;
 mod inspect;
-pub(crate) mod listing;
+pub mod listing;
 mod log;
-pub(crate) mod missing;
-pub(crate) mod objects;
-pub(crate) mod repair;
+pub mod missing;
+pub mod objects;
+pub mod repair;
 pub mod restore;
-pub(crate) mod store;
+pub mod store;
 mod sweep;
 #[cfg(test)]
 mod tests;
-pub(crate) mod uploader;
+pub mod uploader;
 mod writes;

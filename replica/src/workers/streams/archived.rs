@@ -1,4 +1,4 @@
-//! Reads a stream from [packed](crate::archive) archive files.
+//! Reads a stream from [packed](crate::features::archive) archive files.
 //!
 //! Such a file stores appends in compressed blocks, and has an index. Each *row* of the index
 //! describes consecutive appends to one stream. The row also stores the log positions of earlier

@@ -1,4 +1,4 @@
-//! Plans the [trims](crate::streams::trim) of streams, by reading their oldest records.
+//! Plans the [trims](crate::features::streams::trim) of streams, by reading their oldest records.
 
 use std::ops::ControlFlow;
 

@@ -8,9 +8,12 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_replica::archive::remote::{ObjectFault, Objects};
-use graven_replica::archive::table::ArchiveCommand;
-use graven_replica::bucket::{BaseName, BucketCommand, BucketError, Name, Pending, Problem, Store};
+use graven_replica::features::archive::findings::Problem;
+use graven_replica::features::archive::object_names::{BaseName, Name};
+use graven_replica::features::archive::table::ArchiveCommand;
+use graven_replica::features::archive::uploads::BucketCommand;
+use graven_replica::workers::archive::remote::{ObjectFault, Objects};
+use graven_replica::workers::bucket::store::{BucketError, Pending, Store};
 
 use super::SETTINGS;
 use crate::rng::Rng;

@@ -7,8 +7,8 @@ use graven_frame::Frame;
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
 use graven_replica::StreamOffset;
 use graven_replica::append::idempotency_keys::KEY_MS;
-use graven_replica::transactions::entry::{Stamp, effects_of};
-use graven_replica::transactions::{Step, Transacted};
+use graven_replica::features::transactions::entry::{Stamp, effects_of};
+use graven_replica::features::transactions::{Step, Transacted};
 
 use super::streams::Streams;
 use super::{Checked, Violation, violated};

@@ -22,8 +22,8 @@ use graven_raft::Follower;
 use graven_replica::Footprint;
 use graven_replica::append::idempotency_keys::KEYS_MAX;
 use graven_replica::append::sessions::{RESULTS_MAX, SESSIONS_MAX};
-use graven_replica::snapshots::files::UPLOADS_MAX;
-use graven_replica::snapshots::table::NAMES_MAX;
+use graven_replica::features::snapshots::files::UPLOADS_MAX;
+use graven_replica::features::snapshots::table::NAMES_MAX;
 
 use super::{Checked, violated};
 

@@ -69,7 +69,7 @@ use std::ops::Range;
 
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
-use graven_replica::archive::table::FileId;
+use graven_replica::features::archive::table::FileId;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, Members};
 use graven_replica::{Chore, DiskJob, Rejection};

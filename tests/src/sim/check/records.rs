@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
 use graven_protocol::streams::StreamHeadRef;
-use graven_replica::archive::file::FEATURE_COMPACTED;
+use graven_replica::workers::archive::file::FEATURE_COMPACTED;
 
 use super::{Checked, violated};
 

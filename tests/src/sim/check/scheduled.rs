@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use graven_frame::Frame;
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::scheduled::leader::Scheduling;
-use graven_replica::transactions::entry::{Attempt, Stamp};
+use graven_replica::features::scheduled::leader::Scheduling;
+use graven_replica::features::transactions::entry::{Attempt, Stamp};
 
 use super::{Checked, violated};
 

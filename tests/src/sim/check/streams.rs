@@ -14,10 +14,10 @@ use graven_protocol::record_time::Clock;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
 use graven_replica::StreamOffset;
-use graven_replica::streams::reader::StreamStep;
-use graven_replica::streams::table::Stream;
-use graven_replica::streams::time_search::{TimeQuery, TimedOffset};
-use graven_replica::streams::trim::{DueStreams, PlannedTrims};
+use graven_replica::features::streams::table::Stream;
+use graven_replica::features::streams::trim::{DueStreams, PlannedTrims};
+use graven_replica::workers::streams::reader::StreamStep;
+use graven_replica::workers::streams::time_search::{TimeQuery, TimedOffset};
 
 use super::{Checked, violated};
 

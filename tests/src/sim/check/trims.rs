@@ -2,7 +2,7 @@
 //! or archived records are deleted.
 
 use graven_frame::Frame;
-use graven_replica::archive::table::{ArchiveCommand, FileId, Step};
+use graven_replica::features::archive::table::{ArchiveCommand, FileId, Step};
 
 use super::{Checked, violated};
 

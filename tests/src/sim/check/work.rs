@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use graven_protocol::work::{Finished, Report};
 use graven_replica::StreamOffset;
-use graven_replica::work::queue::{State, WorkQueue};
-use graven_replica::work::table::Applied;
+use graven_replica::features::work::queue::{State, WorkQueue};
+use graven_replica::features::work::table::Applied;
 
 use self::order::is_ordered;
 use super::{Checked, violated};

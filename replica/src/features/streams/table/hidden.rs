@@ -1,4 +1,4 @@
-//! The hidden streams in which [scheduled](crate::scheduled) records wait. Stream lookups for
+//! The hidden streams in which [scheduled](crate::features::scheduled) records wait. Stream lookups for
 //! readers and clients do not return hidden streams.
 
 use std::sync::Arc;

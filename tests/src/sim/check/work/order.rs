@@ -1,6 +1,6 @@
 //! Ordered queues: a stream never has two valid holds, and its records are finished in order.
 
-use graven_replica::work::queue::{State, WorkQueue};
+use graven_replica::features::work::queue::{State, WorkQueue};
 
 use super::Work;
 use crate::check::{Checked, violated};
