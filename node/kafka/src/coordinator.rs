@@ -15,8 +15,8 @@ use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_node::handle::NodeHandle;
+use graven_replica::features::groups::commands::is_group_name;
 use graven_replica::features::groups::table::GroupChange;
-use graven_replica::features::work::group_commands::is_group_name;
 use tokio::sync::Notify;
 use tracing::warn;
 

@@ -18,9 +18,9 @@ use std::io;
 
 use graven_net::tls::Access;
 use graven_protocol::transactions::TRANSACTIONS_LEVEL;
+use graven_replica::features::groups::commands::is_group_name;
 use graven_replica::features::staged::table::Listed;
 use graven_replica::features::staged::{Action, ID_BYTES_MAX, ProducerEpoch};
-use graven_replica::features::work::group_commands::is_group_name;
 
 use super::apis::Api;
 use super::commits;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use graven_replica::features::archive::object_names::Name;
+use graven_replica::features::bucket::object_names::Name;
 use tracing::debug;
 
 /// A file with the ages of bucket objects, which decide when the objects are deleted. An age counts

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::archive::ArchiveRange;
-use graven_replica::features::archive::object_names::Name;
 use graven_replica::features::archive::table::FileId;
+use graven_replica::features::bucket::object_names::Name;
 use graven_replica::workers::archive::file::READ_BYTES_MAX;
 use graven_replica::workers::archive::remote::{ObjectFault, Objects as _};
 

@@ -10,7 +10,7 @@ use graven_net::server::Failure;
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_raft::Role;
-use graven_replica::features::deliveries::DeliveryInput;
+use graven_replica::features::scheduled::deliveries::DeliveryInput;
 use graven_replica::workers::archive::reader::RecordReadError;
 use graven_replica::workers::archive::remote::ObjectFault;
 use graven_replica::workers::mover::{Mover, Plan};

@@ -10,9 +10,9 @@ use graven_protocol::partitioner::{FindPartitions, FoundPartitions};
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateOnce, CreateTopic};
+use graven_replica::features::streams::stamps::WithNonce;
 use graven_replica::features::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::features::topics::commands::TopicCommand;
-use graven_replica::features::topics::stamps::WithNonce;
 use graven_replica::{Answer, Replica, StreamOffset};
 
 use super::Admitted;

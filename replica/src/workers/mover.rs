@@ -15,8 +15,8 @@ use std::sync::Arc;
 use graven_frame::RECORD_HEADER_BYTES;
 use graven_protocol::streams::StreamStart;
 
-use crate::features::deliveries::{DeliveryInput, Move, Task};
 use crate::features::scheduled::batch::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
+use crate::features::scheduled::deliveries::{DeliveryInput, Move, Task};
 use crate::features::streams::front::Mark;
 use crate::features::streams::schedule::{Key, Schedule};
 use crate::features::streams::table::Stream;

@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use graven_raft::Index;
-use graven_replica::features::archive::object_names::{BaseName, Name};
-use graven_replica::features::archive::uploads::BucketCommand;
+use graven_replica::features::bucket::object_names::{BaseName, Name};
+use graven_replica::features::bucket::uploads::BucketCommand;
 use graven_replica::features::replay::ReplayedState;
 use graven_replica::workers::bucket::files::FileUploads;
 use graven_replica::workers::bucket::listing::Listing;

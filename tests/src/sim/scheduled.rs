@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::topics::Settings;
 use graven_protocol::transactions::PackedRecords;
-use graven_replica::features::deliveries::{DeliveryInput, Move};
+use graven_replica::features::scheduled::deliveries::{DeliveryInput, Move};
 use graven_replica::features::scheduled::leader::{CreateHidden, Scheduling};
 use graven_replica::features::streams::table::NewStream;
 use graven_replica::features::topics::commands::TopicCommand;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use graven_net::backoff::Backoff;
-use graven_replica::features::archive::object_names::Name;
 use graven_replica::features::archive::table::ArchiveFile;
+use graven_replica::features::bucket::object_names::Name;
 use graven_replica::workers::bucket::store::{BucketError, Pending, Store};
 
 use super::{FetchError, History};

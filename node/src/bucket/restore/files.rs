@@ -5,9 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use futures_util::StreamExt as _;
-use graven_replica::features::archive::findings::Findings;
-use graven_replica::features::archive::object_names::Name;
 use graven_replica::features::archive::table::{ArchiveFile, FileId, FileList};
+use graven_replica::features::bucket::findings::Findings;
+use graven_replica::features::bucket::object_names::Name;
 use graven_replica::features::replay::ReplayedState;
 use graven_replica::workers::bucket::missing::Coverage;
 use graven_replica::workers::bucket::store::BucketError;

@@ -8,7 +8,7 @@ use graven_net::tls::Access;
 use graven_protocol::first_append::{CreateForAppend, FIRST_APPEND_LEVEL, FirstAppend, Form, Identity, UndoCreation};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::features::topics::first_append::Creation;
+use graven_replica::features::streams::first_append::Creation;
 use graven_replica::{Answer, Rejection};
 
 use super::{info, new_stream};

@@ -10,10 +10,10 @@ use graven_protocol::wire;
 use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
-use super::findings::Findings;
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
-use super::uploads::{BucketCommand, Claims};
 use crate::codec::{TableError, Values};
+use crate::features::bucket::findings::Findings;
+use crate::features::bucket::uploads::{BucketCommand, Claims};
 use crate::offsets::LogOffset;
 
 /// Memory limit for decoding. Bincode counts each integer at its size in memory, which can exceed

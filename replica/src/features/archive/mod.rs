@@ -31,10 +31,7 @@
 //!   `findings.rs`, `object_names.rs`.
 
 pub(crate) mod encoding;
-pub mod findings;
 pub mod holders;
-pub mod object_names;
 mod requests;
 pub mod table;
 pub mod timing;
-pub mod uploads;

@@ -12,11 +12,11 @@ use graven_raft::Index;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
-use super::findings::Findings;
-use super::uploads::{BucketCommand, Claims};
 use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
-use crate::features::expiry::is_expiry;
+use crate::features::bucket::findings::Findings;
+use crate::features::bucket::uploads::{BucketCommand, Claims};
+use crate::features::retention::expiry::is_expiry;
 use crate::features::staged::entry::changes_transactional_ids;
 use crate::features::streams::table::changes_streams;
 use crate::membership::machine::is_machine_record;

@@ -3,7 +3,7 @@
 use super::task::{BucketTask, RepairTask};
 use crate::Replica;
 use crate::effect::Now;
-use crate::features::archive::uploads::BucketCommand;
+use crate::features::bucket::uploads::BucketCommand;
 
 impl Replica {
     /// The work for the task that scrubs and repairs the bucket.

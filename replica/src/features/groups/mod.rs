@@ -2,11 +2,12 @@
 //!
 //! # Where the code is
 //!
-//! - **Groups**: `table.rs`; their commands are checked in `work/group_commands.rs`.
+//! - **Groups**: `table.rs`; their commands are checked in `groups/commands.rs`.
 //! - **Topics and groups as a whole, for operators**: `members.rs` (members by topic), `stored.rs`
 //!   (the members' encoding). Elsewhere: `node/src/service/topic_info/`; over HTTP
 //!   `node/http/src/topics.rs`.
 
+pub mod commands;
 pub mod members;
 pub mod stored;
 mod subscriptions;

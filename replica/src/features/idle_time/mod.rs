@@ -20,6 +20,7 @@
 //! Other expiry works differently: the leader alone times leases ([`crate::features::locks::leases`]),
 //! sessions expire by log position, and records by their timestamps.
 
+pub(crate) mod outages;
 pub(crate) mod parts;
 
 use self::parts::Outage;

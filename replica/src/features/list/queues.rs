@@ -4,13 +4,13 @@
 use crate::commands::Queues;
 use crate::features::audit::commands::AuditQueue;
 use crate::features::cursors::commands::CursorQueue;
+use crate::features::groups::commands::GroupQueue;
 use crate::features::keys::commands::KeyQueue;
 use crate::features::locks::commands::LockQueue;
 use crate::features::staged::validate::QueuedAction;
-use crate::features::topics::stream_commands::StreamQueue;
+use crate::features::streams::commands::StreamQueue;
 use crate::features::transactions::validate::QueuedTransaction;
 use crate::features::work::commands::StreamCursorQueue;
-use crate::features::work::group_commands::GroupQueue;
 
 impl Default for Queues {
     fn default() -> Queues {

@@ -3,11 +3,11 @@
 use crate::features::archive::table::Archive;
 use crate::features::audit::table::Audit;
 use crate::features::cursors::table::Cursors;
-use crate::features::expiry::Expiry;
 use crate::features::idle_time::parts::Outages;
 use crate::features::keys::table::Keys;
 use crate::features::locks::table::Locks;
 use crate::features::producers::Producers;
+use crate::features::retention::expiry::Expiry;
 use crate::features::snapshots::table::SnapshotCatalogue;
 use crate::features::staged::table::TransactionalIds;
 use crate::features::streams::table::Streams;

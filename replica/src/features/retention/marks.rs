@@ -17,7 +17,7 @@
 //! followed by a pause.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention (`super::stop`); `crate::features::expiry` describes the exception. Retention is
+//! own retention (`super::stop`); `crate::features::retention::expiry` describes the exception. Retention is
 //! disabled on nodes with an embedded state machine, whose snapshots determine the trims.
 
 use std::collections::VecDeque;
@@ -36,8 +36,8 @@ use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
 use crate::features::archive::table::{ArchiveFile, FileClass, FileList};
-use crate::features::expiry::encode_expiry;
 use crate::features::list::Tables;
+use crate::features::retention::expiry::encode_expiry;
 use crate::log_view::{LogView, Mark};
 use crate::offsets::LogOffset;
 use crate::replica::Replica;

@@ -13,8 +13,8 @@ use graven_wal::sim::SimDisk;
 
 use super::leader::{CreateHidden, Scheduling};
 use crate::config::Retention;
-use crate::features::deliveries::{DeliveryInput, Move};
 use crate::features::retention::marks::RetentionMarks;
+use crate::features::scheduled::deliveries::{DeliveryInput, Move};
 use crate::features::streams::table::{NewStream, Stream, StreamCommand};
 use crate::features::topics::commands::TopicCommand;
 use crate::features::transactions::{Step, Transaction};

@@ -12,13 +12,17 @@
 //!   (the slowest consumer). Elsewhere: `node/src/service/streams/retention.rs`, which also trims
 //!   the log up to the first needed record.
 
+pub mod commands;
 pub(crate) mod entry;
+pub mod first_append;
 pub(crate) mod front;
+pub(crate) mod new_streams;
 pub(crate) mod partitions;
 pub mod removals;
 pub(crate) mod reserve;
 pub(crate) mod row;
 pub mod schedule;
+pub mod stamps;
 pub mod table;
 pub mod tombstones;
 pub mod trim;

@@ -3,7 +3,7 @@
 //!
 //! # Where the code is
 //!
-//! - **Requests**: `stream_commands.rs` (the queue), `commands.rs` (all partitions at once),
+//! - **Requests**: `streams/commands.rs` (the queue), `commands.rs` (all partitions at once),
 //!   `first_append.rs` (creation by an append), `stamps.rs` (who has created a stream, and when),
 //!   `new_streams.rs` (undoing a creation), `compaction.rs` (on and off).
 //! - **Kafka's producers and groups**: `features/producers.rs`, `features/groups`. Elsewhere:
@@ -11,7 +11,3 @@
 
 pub mod commands;
 pub(crate) mod compaction;
-pub mod first_append;
-mod new_streams;
-pub mod stamps;
-pub mod stream_commands;

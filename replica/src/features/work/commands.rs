@@ -10,7 +10,6 @@ use graven_protocol::ErrorCode;
 use graven_protocol::levels::ISOLATION_LEVEL;
 use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
-use super::group_commands::is_group_name;
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
 use super::slowest::{check_consumer, inherited_cursors};
@@ -20,6 +19,7 @@ use super::table::{
 use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::features::groups::commands::is_group_name;
 use crate::features::list::Tables;
 use crate::features::names::{CursorKey, check_name};
 use crate::offsets::StreamOffset;

@@ -10,7 +10,6 @@
 //!   `read --cursor`.
 
 pub mod commands;
-pub mod group_commands;
 pub mod order;
 pub mod queue;
 pub(crate) mod slowest;

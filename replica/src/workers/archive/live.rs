@@ -9,7 +9,7 @@ use graven_frame::{Frame, Group};
 use graven_protocol::streams::StreamHead;
 
 use super::packed::{PLAIN, Row};
-use crate::features::expiry::Expiry;
+use crate::features::retention::expiry::Expiry;
 use crate::features::streams::entry::commands_of;
 use crate::features::streams::table::{Stream, StreamCommand, stream_of};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};

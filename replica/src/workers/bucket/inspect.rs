@@ -1,8 +1,8 @@
 //! Tells what is wrong with an object from the errors of its reads.
 
 use super::store::{BucketError, Store};
-use crate::features::archive::findings::{Findings, Problem};
-use crate::features::archive::object_names::folder;
+use crate::features::bucket::findings::{Findings, Problem};
+use crate::features::bucket::object_names::folder;
 
 impl Problem {
     pub(super) fn of(cause: &BucketError) -> Problem {

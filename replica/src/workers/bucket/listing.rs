@@ -7,8 +7,8 @@ use graven_raft::Index;
 use super::objects::Base;
 use super::store::{BucketError, Store};
 use crate::effect::values::SnapshotMeta;
-use crate::features::archive::object_names::{BaseName, LogName, Name, folder};
 use crate::features::archive::table::{ArchiveFile, FileList};
+use crate::features::bucket::object_names::{BaseName, LogName, Name, folder};
 
 /// The objects of one cluster, with their sizes. Keys that do not parse as a [`Name`] are left out,
 /// and so are never deleted.

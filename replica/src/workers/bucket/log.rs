@@ -15,7 +15,7 @@ use super::backoff::JobPauses;
 use super::objects::{LOG_OBJECT_BYTES, build_log};
 use super::store::{BucketError, Store};
 use super::uploader::{BucketUploader, KnownObjects, Shared, Time};
-use crate::features::archive::object_names::{LogName, Name};
+use crate::features::bucket::object_names::{LogName, Name};
 use crate::features::bucket::task::BucketTask;
 
 impl<D: Disk> BucketUploader<D> {

@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::store::{BucketError, Store};
 use crate::codec::Fields;
 use crate::features::archive::encoding::{decode_command, encode_command};
-use crate::features::archive::object_names::{BaseName, LogName, Name};
 use crate::features::archive::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileList};
+use crate::features::bucket::object_names::{BaseName, LogName, Name};
 use crate::offsets::LogOffset;
 use crate::workers::archive::packed::numbers::{Extent, put_numbers, read_numbers};
 

@@ -1,6 +1,6 @@
 //! The task that finds and repairs bad objects. It runs on every node.
 //!
-//! A [finding](crate::features::archive::findings) reports that an object in the bucket is missing,
+//! A [finding](crate::features::bucket::findings) reports that an object in the bucket is missing,
 //! damaged or unreadable. Each node uploads its own copy of such an object. The leader reads the
 //! object again, and clears the finding if it is intact. The leader also scrubs all other objects.
 //!
@@ -22,9 +22,9 @@ use super::objects::{build_log, read_object};
 use super::restore::read_snapshot;
 use super::store::{BucketError, Store};
 use super::uploader::{BucketUploader, Time};
-use crate::features::archive::findings::Problem;
-use crate::features::archive::object_names::Name;
 use crate::features::archive::table::FileId;
+use crate::features::bucket::findings::Problem;
+use crate::features::bucket::object_names::Name;
 use crate::features::bucket::task::{BucketTask, RepairTask};
 use crate::workers::archive::file::assemble;
 

@@ -13,8 +13,8 @@ use super::listing::Listing;
 use super::objects::{Base, log_in, read_file};
 use super::store::{BucketError, Store};
 use crate::effect::values::SnapshotMeta;
-use crate::features::archive::object_names::{BaseName, LogName, Name, log_keys};
 use crate::features::archive::table::FileList;
+use crate::features::bucket::object_names::{BaseName, LogName, Name, log_keys};
 use crate::features::replay::ReplayedState;
 
 /// Maximum number of log objects that are fetched at once.

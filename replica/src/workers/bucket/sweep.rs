@@ -30,8 +30,8 @@ use super::listing::{Listing, Runs};
 use super::objects::{Base, read_log};
 use super::store::{BucketError, Store};
 use super::uploader::{BucketUploader, KnownObjects, Settings, Time};
-use crate::features::archive::findings::Problem;
-use crate::features::archive::object_names::{BaseName, LogName, Name};
+use crate::features::bucket::findings::Problem;
+use crate::features::bucket::object_names::{BaseName, LogName, Name};
 use crate::features::bucket::task::BucketTask;
 
 /// Maximum number of objects that one round deletes.

@@ -14,8 +14,8 @@ use super::listing::{Listing, Runs};
 use super::objects::Base;
 use super::store::BucketError;
 use super::writes::Writes;
-use crate::features::archive::findings::{Findings, Problem};
-use crate::features::archive::object_names::{LogName, Name};
+use crate::features::bucket::findings::{Findings, Problem};
+use crate::features::bucket::object_names::{LogName, Name};
 use crate::features::bucket::task::BucketTask;
 
 /// The uploader's timing settings for uploads and deletions.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::store::{BucketError, Store};
-use crate::features::archive::object_names::Name;
+use crate::features::bucket::object_names::Name;
 
 /// An object is written again after this many failed reads, and then whenever their number has
 /// doubled. The fault may be in the object, such as its encryption with a key that is now revoked.

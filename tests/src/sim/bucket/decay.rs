@@ -4,8 +4,8 @@
 //! It comes last, because a bucket that loses the only copy of a record breaks promises that the
 //! other phases check.
 
-use graven_replica::features::archive::findings::Problem;
-use graven_replica::features::archive::object_names::Name;
+use graven_replica::features::bucket::findings::Problem;
+use graven_replica::features::bucket::object_names::Name;
 use graven_replica::workers::archive::file::is_intact;
 use graven_replica::workers::bucket::listing::Listing;
 use graven_replica::workers::bucket::store::Store as _;

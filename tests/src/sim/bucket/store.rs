@@ -8,10 +8,10 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_replica::features::archive::findings::Problem;
-use graven_replica::features::archive::object_names::{BaseName, Name};
 use graven_replica::features::archive::table::ArchiveCommand;
-use graven_replica::features::archive::uploads::BucketCommand;
+use graven_replica::features::bucket::findings::Problem;
+use graven_replica::features::bucket::object_names::{BaseName, Name};
+use graven_replica::features::bucket::uploads::BucketCommand;
 use graven_replica::workers::archive::remote::{ObjectFault, Objects};
 use graven_replica::workers::bucket::store::{BucketError, Pending, Store};
 

@@ -18,9 +18,9 @@ use graven_wal::Disk;
 
 use super::{Archiver, FETCHES_MAX, Round};
 use crate::features::archive::holders::ArchiveTask;
-use crate::features::archive::object_names::Name;
 use crate::features::archive::table::{Archive, ArchiveFile, FileId, FileList};
 use crate::features::archive::timing::Timing;
+use crate::features::bucket::object_names::Name;
 use crate::workers::archive::file::assemble;
 use crate::workers::archive::remote::{ObjectFault, Objects};
 

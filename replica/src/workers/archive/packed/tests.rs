@@ -7,8 +7,8 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::features::archive::object_names::{BaseName, Name};
 use crate::features::archive::table::Packed;
+use crate::features::bucket::object_names::{BaseName, Name};
 use crate::workers::archive::tests::golden::{CLUSTER, Golden, at_once};
 use crate::workers::bucket::listing::Listing;
 use crate::workers::bucket::objects::Base;

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use graven_wal::sim::SimDisk;
 
 use super::*;
-use crate::features::archive::object_names::{Name, folder};
 use crate::features::archive::table::ArchiveFile;
+use crate::features::bucket::object_names::{Name, folder};
 use crate::features::replay::ReplayedState;
 use crate::workers::archive::packed::{PackedFile, window};
 use crate::workers::archive::remote::{ObjectFault, Objects, Remote, has_intact_index, store_index};

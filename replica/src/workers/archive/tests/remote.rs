@@ -8,10 +8,10 @@ use graven_protocol::bucket::BUCKET_LEVEL;
 use graven_wal::Disk as _;
 
 use super::*;
-use crate::features::archive::findings::{Findings, Problem};
-use crate::features::archive::object_names::Name;
 use crate::features::archive::table::{ArchiveCommand, ArchiveFile, Change};
-use crate::features::archive::uploads::BucketCommand;
+use crate::features::bucket::findings::{Findings, Problem};
+use crate::features::bucket::object_names::Name;
+use crate::features::bucket::uploads::BucketCommand;
 use crate::tables::table::Table as _;
 use crate::workers::archive::archiver::Placement;
 use crate::workers::archive::remote::{ObjectFault, Objects};

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 
 use graven_protocol::levels::STAMP_LEVEL;
 
-use super::stream_commands::StreamQueue;
+use super::commands::StreamQueue;
 use crate::commands::queue::{Command, Draft};
 use crate::effect::{Rejection, RequestId};
 use crate::features::streams::table::StreamCommand;
@@ -43,12 +43,12 @@ impl<C: Command<Queue = StreamQueue>> Command for WithNonce<C> {
 
 /// The nonces of the requests that wait in the leader's queue.
 #[derive(Debug, Default)]
-pub(super) struct Nonces(HashMap<RequestId, NonZeroU64>);
+pub(crate) struct Nonces(HashMap<RequestId, NonZeroU64>);
 
 impl Nonces {
     /// Adds stamps to the commands of an entry. `creating` has the requests that create streams, in
     /// the order of their commands. Further partitions have commands, but no requests.
-    pub(super) fn stamp(&self, commands: Vec<StreamCommand>, creating: &[(RequestId, String)]) -> Vec<StreamCommand> {
+    pub(crate) fn stamp(&self, commands: Vec<StreamCommand>, creating: &[(RequestId, String)]) -> Vec<StreamCommand> {
         let mut creating = creating.iter().peekable();
         let mut stamped = Vec::with_capacity(commands.len() + 1);
         let mut has_stamp = false;
@@ -67,7 +67,7 @@ impl Nonces {
         stamped
     }
 
-    pub(super) fn forget_drafted(&mut self, draft: &Draft) {
+    pub(crate) fn forget_drafted(&mut self, draft: &Draft) {
         for request in draft.unlogged.iter().map(|(request, _)| request).chain(&draft.deferred) {
             self.0.remove(request);
         }

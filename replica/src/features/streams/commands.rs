@@ -23,8 +23,10 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
 use crate::features::scheduled::leader::CreateHidden;
 use crate::features::staged::keeps_open;
+use crate::features::streams::new_streams::NewStreams;
 use crate::features::streams::partitions::check_whole;
 use crate::features::streams::schedule::{check_close, hidden_name, target_of};
+use crate::features::streams::stamps::Nonces;
 use crate::features::streams::table::{
     NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, TableLimit, Topic,
     encode_commands,
@@ -32,8 +34,6 @@ use crate::features::streams::table::{
 use crate::features::streams::trim::{PlannedTrim, PlannedTrims};
 use crate::features::topics::commands::{self as topics, TopicCommand};
 use crate::features::topics::compaction;
-use crate::features::topics::new_streams::NewStreams;
-use crate::features::topics::stamps::Nonces;
 use crate::features::work::slowest::Slowest;
 use crate::features::work::table::StreamCursors;
 use crate::offsets::{LogOffset, StreamOffset};
@@ -56,8 +56,8 @@ pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
     topics: Waiting<(Submitter, TopicCommand)>,
-    pub(super) nonces: Nonces,
-    pub(super) new_streams: NewStreams,
+    pub(crate) nonces: Nonces,
+    pub(crate) new_streams: NewStreams,
 
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
@@ -408,7 +408,7 @@ impl Queue for StreamQueue {
 
 /// Checks that `count` new streams fit into the stream table, and into the quota of the client
 /// `by`.
-pub(super) fn check_room(streams: &Streams, by: &Submitter, count: usize) -> Result<(), Rejection> {
+pub(crate) fn check_room(streams: &Streams, by: &Submitter, count: usize) -> Result<(), Rejection> {
     Validator::new(streams).grow(by, count, count * COMMAND_BYTES_MAX)
 }
 

@@ -6,7 +6,7 @@
 use graven_frame::HEADER_BYTES;
 use graven_protocol::first_append::{FirstAppend, Form, Identity};
 
-use super::stream_commands::check_room;
+use super::commands::check_room;
 use crate::append::idempotency_keys::KEY_BIT;
 use crate::append::retries::sequence_used;
 use crate::clock::timestamp;

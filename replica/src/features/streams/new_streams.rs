@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use graven_protocol::first_append::{FIRST_APPEND_LEVEL, UndoCreation};
 
-use super::stream_commands::StreamQueue;
+use super::commands::StreamQueue;
 use crate::commands::queue::{Command, Draft, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::features::list::Tables;
@@ -22,14 +22,14 @@ use crate::space::Demand;
 const CREATED_MAX: usize = 512;
 
 #[derive(Debug, Default)]
-pub(super) struct NewStreams {
+pub(crate) struct NewStreams {
     /// The streams that only their creators have opened, by id, as they were when created.
     created: BTreeMap<u64, Arc<Stream>>,
-    pub(super) undos: Waiting<UndoCreation>,
+    pub(crate) undos: Waiting<UndoCreation>,
 }
 
 impl NewStreams {
-    pub(super) fn on_created(&mut self, stream: &Arc<Stream>) {
+    pub(crate) fn on_created(&mut self, stream: &Arc<Stream>) {
         self.created.insert(stream.info.id, Arc::clone(stream));
         if self.created.len() > CREATED_MAX {
             self.created.pop_first();
@@ -37,12 +37,12 @@ impl NewStreams {
     }
 
     /// Notes that a further caller has got the id of a stream, and relies on it.
-    pub(super) fn on_opened(&mut self, id: u64) {
+    pub(crate) fn on_opened(&mut self, id: u64) {
         self.created.remove(&id);
     }
 
     /// Answers the waiting undos, and returns the ids of the streams that the entry must drop.
-    pub(super) fn draft(&mut self, tables: &Tables, draft: &mut Draft) -> Vec<u64> {
+    pub(crate) fn draft(&mut self, tables: &Tables, draft: &mut Draft) -> Vec<u64> {
         let mut dropped = Vec::new();
         while let Some((request, UndoCreation { name, id })) = self.undos.pop() {
             if self.created.get(&id).is_some_and(|stream| stream.info.name == name && is_unused(tables, stream)) {

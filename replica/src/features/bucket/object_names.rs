@@ -89,7 +89,7 @@ impl Name {
 
     /// The object's key as shown in messages. For missing log objects whose names are unknown, it
     /// is a wildcard pattern.
-    pub(super) fn pattern(&self, cluster: u128) -> String {
+    pub(crate) fn pattern(&self, cluster: u128) -> String {
         match self {
             Name::Log(log) if log.is_gap() => log_keys(cluster, log.first),
             _ => self.key(cluster),

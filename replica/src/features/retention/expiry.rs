@@ -71,6 +71,6 @@ pub(crate) fn is_expiry(body: &[u8]) -> bool {
     body.starts_with(&tags::EXPIRY)
 }
 
-pub(super) fn encode_expiry(before: LogOffset) -> Vec<u8> {
+pub(crate) fn encode_expiry(before: LogOffset) -> Vec<u8> {
     [tags::EXPIRY, before.0.to_le_bytes()].concat()
 }
