@@ -12,14 +12,14 @@
 
 use std::io;
 
-use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 use crate::error::OpenError;
 use crate::format::{IDENTITY_AT, IDENTITY_BYTES, OPENING_BYTES, OPENING_MAGIC, segment_name};
 use crate::limits::{InvalidOption, settled_options};
-use crate::log::Wal;
 use crate::open::{identify, io_at, list_segments_under_change, lock, open_locked, survey};
+use crate::reader::view::UNREADABLE;
+use crate::storage::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 use crate::types::{Identity, Options, Recovered};
-use crate::view::UNREADABLE;
+use crate::writer::log::Wal;
 
 /// Name of the journal file that exists while the log's identity is being changed.
 pub(crate) const JOURNAL: &str = "adopting";

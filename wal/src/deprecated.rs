@@ -1,12 +1,12 @@
 //! Old names of public items, for programs that were written against them.
 #![allow(deprecated, reason = "old names refer to each other")]
 
-use crate::disk::Disk;
 use crate::error::{OpenError, SegmentId};
-use crate::free_space::FreeSpace;
-use crate::log::Wal;
 use crate::repair::{LogRepair, ReadableEntries, RepairError, SegmentRepair};
 use crate::salvage::{Consent, SalvagePlan, salvage};
+use crate::space::free_space::FreeSpace;
+use crate::storage::disk::Disk;
+use crate::writer::log::Wal;
 
 /// The old name of [`FreeSpace`].
 #[deprecated(note = "renamed to `FreeSpace`")]
@@ -88,8 +88,8 @@ pub fn repair<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenEr
 pub mod mend {
     use std::io;
 
-    use crate::disk::Disk;
     use crate::error::OpenError;
+    use crate::storage::disk::Disk;
     use crate::types::LogBase;
 
     pub use crate::repair::{
@@ -132,10 +132,10 @@ pub mod mend {
 /// The old name of [`crate::change_identity`].
 #[deprecated(note = "renamed to `change_identity`")]
 pub mod adopt {
-    use crate::disk::Disk;
     use crate::error::OpenError;
-    use crate::log::Wal;
+    use crate::storage::disk::Disk;
     use crate::types::{Identity, Options, Recovered};
+    use crate::writer::log::Wal;
 
     pub use crate::change_identity::{IdentityChange, pending};
 

@@ -1,11 +1,10 @@
 //! Error types of the log, one per operation.
 
-use std::fmt;
-use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::{fmt, io};
 
-use crate::disk::is_unreadable;
+use crate::storage::disk::is_unreadable;
 
 /// A segment's number; its file is named by 16 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

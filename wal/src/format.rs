@@ -2,9 +2,9 @@
 
 use graven_frame::{Chain, Fields, Header, MAX_INDEX};
 
-use crate::index::{Points, PointsInFile, ascend};
-use crate::segment_fill::MIN_SEGMENT_BYTES;
+use crate::reader::index::{Points, PointsInFile, ascend};
 use crate::types::{HardState, Identity, LogBase, TermRun};
+use crate::writer::segment_fill::MIN_SEGMENT_BYTES;
 
 /// The segment format version that this code writes, and the newest that it reads.
 pub(crate) const FORMAT_VERSION: u32 = 1;

@@ -8,19 +8,19 @@ use std::sync::atomic::Ordering;
 
 use graven_frame::{Frame, Header};
 
-use crate::disk::{Disk, DiskFile};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, PREFIX_BYTES, segment_name, segment_of};
 use crate::journal;
+use crate::open::recovery::SegmentVerdict;
+use crate::open::replay::{Ending, Replay};
+use crate::open::scan::{Content, Probe, Scanner};
 use crate::open::{
     Surveyed, begun, check_successor, check_unlocked, identify, io_at, judge, list_segments, refuse, survey,
 };
-use crate::recovery::SegmentVerdict;
+use crate::reader::view::UNREADABLE;
 use crate::repair::{TolerantDisk, UnreadableRange};
-use crate::replay::{Ending, Replay};
-use crate::scan::{Content, Probe, Scanner};
+use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{HardState, Identity, LogBase, Options, TermRun};
-use crate::view::UNREADABLE;
 
 #[allow(deprecated, reason = "old names stay usable")]
 pub use crate::deprecated::{RepairPlan, repair};

@@ -3,8 +3,8 @@
 use graven_frame::MAX_INDEX;
 
 use crate::error::{AppendError, CreateError, OpenError};
-use crate::segment_fill::MIN_SEGMENT_BYTES;
 use crate::types::Options;
+use crate::writer::segment_fill::MIN_SEGMENT_BYTES;
 
 /// Refuses an entry index or a record offset that recovery would take for damage.
 pub(crate) fn check_numbers(index: u64, next_offset: u64) -> Result<(), AppendError> {

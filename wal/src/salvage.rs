@@ -16,21 +16,21 @@ use std::io;
 
 use graven_frame::{HEADER_BYTES, decode_header};
 
-use crate::disk::{Disk, DiskFile, WriteMode, remove_if_there};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, Prefix, PrefixFound, RecordKind, SMALL_PAYLOAD,
     SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, encode_reset, extent, segment_name,
 };
 use crate::journal::salvage::{plan_state, replace_state};
+use crate::open::recovery::SegmentVerdict;
+use crate::open::replay::Replay;
 use crate::open::{
     SHORTER, Surveyed, begun, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey,
 };
-use crate::recovery::SegmentVerdict;
+use crate::reader::view::UNREADABLE;
 use crate::repair::TolerantDisk;
-use crate::replay::Replay;
+use crate::storage::disk::{Disk, DiskFile, WriteMode, remove_if_there};
 use crate::types::{HardState, Identity, LogBase, Options};
-use crate::view::UNREADABLE;
 
 /// Whether a salvage only reports its plan, or truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_frame::Chain;
 
-use crate::disk::WriteMode;
+use crate::storage::disk::WriteMode;
 
 /// The cluster and node that own a data directory. Stored in the header of every segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

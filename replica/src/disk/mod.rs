@@ -4,7 +4,7 @@
 //!
 //! - **A leader with a slow disk**: `slow_leader.rs`.
 //! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
-//!   `wal/src/repair.rs`; at start `node/src/transfer/startup_repair.rs`, while running
+//!   `wal/src/repair/mod.rs`; at start `node/src/transfer/startup_repair.rs`, while running
 //!   `node/src/threads/scrub.rs`.
 //! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the periodic check for
 //!   missing files (roll call) in `node/src/threads/scrub.rs`.

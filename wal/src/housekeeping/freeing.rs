@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::disk::DiskFile;
+use crate::storage::disk::DiskFile;
 
 const STEP_BYTES: u64 = 1 << 20;
 /// Pause between two steps of freeing a deleted segment. Each step frees [`STEP_BYTES`], plus as
@@ -84,7 +84,7 @@ impl<F: DiskFile> Freeing<F> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{Disk, RealDisk, WriteMode};
+    use crate::storage::disk::{Disk, RealDisk, WriteMode};
 
     #[test]
     fn space_is_freed_in_steps_that_keep_up_with_appends_and_at_once_without_them() {

@@ -8,10 +8,10 @@ mod freeing;
 use std::time::{Duration, Instant};
 
 use self::freeing::Freeing;
-use crate::disk::Disk;
 use crate::error::AppendError;
-use crate::log::Wal;
+use crate::storage::disk::Disk;
 use crate::types::PrepareState;
+use crate::writer::log::Wal;
 
 /// The housekeeping that one log is owed.
 pub struct Housekeeping<D: Disk> {

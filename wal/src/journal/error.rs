@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::is_full;
 use crate::error::{AppendError, CreateError, Damage, OpenError, ReadError};
+use crate::storage::disk::is_full;
 
 /// Why a call of a [`crate::Journal`] failed. The call has changed nothing, unless the error is
 /// [`JournalError::Failed`].

@@ -39,12 +39,12 @@ pub use self::pending::Pending;
 use self::queue::Queue;
 use self::state::METADATA_BYTES_MAX;
 use self::writer::{Operation, Writer};
-use crate::disk::{Disk, RealDisk};
 use crate::error::OpenError;
 use crate::inspect;
 use crate::open::io_at;
-use crate::standalone::{create_directory, open_or_create};
+use crate::storage::disk::{Disk, RealDisk};
 use crate::types::{Counters, Identity, Options, RecoveryReport, SyncMethod, WalStats};
+use crate::writer::standalone::{create_directory, open_or_create};
 
 /// A durable sequence of byte strings, called items, which are numbered from 0.
 ///

@@ -14,7 +14,7 @@ use super::batch::Batch;
 use super::pending::{Completion, Pending};
 use super::writer::{CHECK_EVERY, Operation, Writer};
 use super::{JournalError, lock};
-use crate::disk::Disk;
+use crate::storage::disk::Disk;
 
 pub(super) struct Queue<D: Disk> {
     path: PathBuf,

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::batch;
 use super::state::{self, FILE_NAME, State};
-use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::open::io_at;
+use crate::open::replay::Replay;
 use crate::reader::{LogReader, Shared};
-use crate::replay::Replay;
 use crate::salvage::{SalvagePlan, keep_file_aside, quarantine_name};
+use crate::storage::disk::Disk;
 
 /// Returns the state of the salvaged journal, and adds its description to `plan`. `None` if the
 /// journal is intact.

@@ -10,9 +10,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use graven_frame::{Fields, MAX_INDEX};
 
-use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::open::io_at;
+use crate::storage::disk::{Disk, DiskFile, WriteMode, is_unreadable};
 use crate::types::LogBase;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

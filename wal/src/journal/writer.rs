@@ -16,14 +16,14 @@ use super::JournalError;
 use super::batch::{self, Batch};
 use super::contents::Contents;
 use super::state::{self, FILE_NAME, State};
-use crate::disk::{Disk, WriteMode};
 use crate::error::{AppendError, OpenError, ReadError};
 use crate::format::extent;
 use crate::housekeeping::Housekeeping;
 use crate::limits::check_numbers;
-use crate::log::Wal;
 use crate::open::io_at;
+use crate::storage::disk::{Disk, WriteMode};
 use crate::types::{LogBase, PrepareState, RecoveryReport};
+use crate::writer::log::Wal;
 
 pub(super) struct Writer<D: Disk> {
     wal: Wal<D>,

@@ -10,7 +10,7 @@
 
 use std::io;
 
-use crate::disk::{Disk, WriteMode, remove_if_there};
+use crate::storage::disk::{Disk, WriteMode, remove_if_there};
 
 pub(crate) const REQUEST: &str = "mend-at-start";
 

@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, HEADER_BYTES};
 
-use crate::disk::{Disk, DiskFile};
 use crate::error::SegmentId;
 use crate::format::{Opening, PREFIX_BYTES, extent, segment_name};
-use crate::log::follows;
+use crate::open::scan::{Content, Probe, Scanner};
 use crate::repair::error::io_of;
 use crate::repair::plan::{GapRef, Group, Item, RaftState, Target};
 use crate::repair::replacement::Replacement;
@@ -17,8 +16,9 @@ use crate::repair::survey::Run;
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::repair::{Filled, RepairError};
 use crate::salvage::{keep_aside, quarantine_name};
-use crate::scan::{Content, Probe, Scanner};
+use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{Identity, LogBase};
+use crate::writer::log::follows;
 
 #[derive(Debug)]
 pub(crate) struct Filling {

@@ -1,10 +1,10 @@
 //! Ways to end a repair that cannot get all missing entries: truncating the log before them, or
 //! abandoning the repair.
 
-use crate::disk::Disk;
 use crate::repair::error::{RepairError, io_of};
 use crate::repair::survey::entry_of;
 use crate::repair::{LogRepair, RepairState, examine, initial_state, remove_unfinished};
+use crate::storage::disk::Disk;
 
 impl<D: Disk> LogRepair<D> {
     /// Tells the repair that entries up to `index` are committed, as known from a checkpoint.

@@ -8,7 +8,7 @@
 
 use std::io;
 
-use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
+use crate::storage::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 
 pub(crate) const MARKER: &str = "recovering";
 /// Temporary name of the `recovering` marker file, until its content is durable.

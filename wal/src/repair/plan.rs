@@ -268,7 +268,8 @@ pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     let mut named: Vec<LogBase> =
         segments.iter().filter_map(|segment| segment.footer.as_ref()).map(|footer| footer.base).collect();
     named.push(LogBase::default());
-    if let Some(base) = head.and_then(|head| named.iter().find(|base| crate::log::follows(base, &head).is_ok())) {
+    if let Some(base) = head.and_then(|head| named.iter().find(|base| crate::writer::log::follows(base, &head).is_ok()))
+    {
         return *base;
     }
 

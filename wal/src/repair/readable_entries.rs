@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use graven_frame::Frame;
 
-use crate::disk::{Disk, DiskFile};
 use crate::format::{OPENING_BYTES, Opening, OpeningFound, PREFIX_BYTES, segment_name};
+use crate::open::scan::{Content, Probe, Scanner};
 use crate::repair::LogRepair;
 use crate::repair::survey::{Run, read_segment};
-use crate::scan::{Content, Probe, Scanner};
+use crate::storage::disk::{Disk, DiskFile};
 
 /// Maximum number of cached read positions, about one per concurrent reader. With a cached
 /// position, a sequential reader need not scan the file from its start for each batch.

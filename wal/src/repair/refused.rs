@@ -2,15 +2,15 @@
 
 use std::io;
 
-use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode};
 use crate::error::SegmentId;
 use crate::format::{OPENING_BYTES, segment_name, segment_of};
 use crate::open::Surveyed;
-use crate::recovery::RecordsIn;
+use crate::open::recovery::RecordsIn;
+use crate::reader::view::UNREADABLE;
 use crate::repair::Place;
 use crate::repair::survey::{Part, Segment};
 use crate::repair::tolerant_disk::{TolerantDisk, UnreadableRange};
-use crate::view::UNREADABLE;
+use crate::storage::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode};
 
 /// Adds every unreadable block to the damage of its segment, even if the block held no records.
 /// Returns the remaining unreadable ranges, which lie in spare files.

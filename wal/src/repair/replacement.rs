@@ -8,13 +8,13 @@ use std::io;
 
 use graven_frame::{Header, Kind};
 
-use crate::disk::{Disk, DiskFile, WriteMode};
 use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, POINT_SPACING, PREFIX_BYTES, Point, Prefix, RecordKind, SMALL_RECORD,
     TRAILER_BYTES, TWIN_BLOCK, encode_hard_state, encode_reset, encode_trailer, extent, segment_name, twin_of,
 };
-use crate::log::head_crc;
+use crate::storage::disk::{Disk, DiskFile, WriteMode};
 use crate::types::{HardState, LogBase, TermRun};
+use crate::writer::log::head_crc;
 
 /// Name prefix of the temporary files in which segments are rebuilt; the segment's id follows.
 pub(crate) const REPLACEMENT_PREFIX: &str = "mended-";

@@ -10,12 +10,11 @@ use std::sync::Arc;
 
 use graven_frame::Frame;
 
-use crate::disk::{Disk, DiskFile};
 use crate::error::SegmentId;
 use crate::format::{OPENING_BYTES, Opening, OpeningFound, segment_name};
-use crate::index::{Points, PointsInFile, SegmentIndex};
-use crate::log::Wal;
-use crate::pool::Failure;
+use crate::reader::index::{Points, PointsInFile, SegmentIndex};
+use crate::reader::scrub::MISSING;
+use crate::reader::view::View;
 use crate::repair::build::{At, Builder, Filling};
 use crate::repair::error::io_of;
 use crate::repair::plan::plan;
@@ -24,9 +23,10 @@ use crate::repair::sequence::Sequence;
 use crate::repair::survey::{Run, Segment, entry_of, lost_segment, read_segment};
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::repair::{Filled, RepairError};
-use crate::scrub::MISSING;
+use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{Counters, Identity, LogBase};
-use crate::view::View;
+use crate::writer::log::Wal;
+use crate::writer::pool::Failure;
 
 /// Repair of one sealed segment of an open log. Dropping an unfinished repair leaves the segment
 /// unchanged.

@@ -12,11 +12,11 @@
 //! replaces its own entries (Raft paper 5.3, Log Matching).
 
 use crate::error::{OpenError, SegmentId};
-use crate::log::follows;
+use crate::open::replay::Unanchored;
 use crate::repair::After;
 use crate::repair::survey::{Broken, Part, Run, Segment};
-use crate::replay::Unanchored;
 use crate::types::{HardState, LogBase};
+use crate::writer::log::follows;
 
 /// The reconstructed content of a damaged log: runs of intact entries and ranges of missing entries
 /// (gaps), in log order.

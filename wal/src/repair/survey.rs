@@ -2,14 +2,14 @@
 
 use graven_frame::{Header, Kind};
 
-use crate::disk::{Disk, DiskFile};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, TRAILER_BYTES, segment_name};
-use crate::log::follows;
+use crate::open::scan::{Content, NextGood, Probe, Record, Scanner};
 use crate::open::{SHORTER, io_at};
 use crate::repair::NO_LAST;
-use crate::scan::{Content, NextGood, Probe, Record, Scanner};
+use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{HardState, LogBase};
+use crate::writer::log::follows;
 
 /// A sequence of valid consecutive entries in one segment.
 #[derive(Debug, Clone)]

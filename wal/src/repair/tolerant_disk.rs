@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::disk::{Disk, DiskFile, DiskMap, LockError, WriteMode, is_unreadable};
+use crate::storage::disk::{Disk, DiskFile, DiskMap, LockError, WriteMode, is_unreadable};
 
 /// Filler for unreadable bytes. It is nonzero, so that they do not pass for unused space.
 pub(crate) const REFUSED: u8 = 0xA5;

@@ -1,0 +1,236 @@
+//! Saves a copy of each torn write before recovery truncates it from the end of the log.
+//!
+//! There is no evidence that a torn write was ever acknowledged, but its bytes are kept for
+//! inspection. The first [`CUT_FILES`] torn writes get a file each. Later torn writes, and any that
+//! are found while the disk is full, are appended to the shared file [`CUT_AREA`]. That file is
+//! preallocated, so that a full disk does not keep a node from starting. If a torn write does not
+//! fit even there, the log does not open.
+
+use std::io;
+
+use crate::error::{OpenError, SegmentId};
+use crate::open::io_at;
+use crate::storage::disk::{Disk, DiskFile, WriteMode, is_full};
+use crate::types::RecoveryReport;
+
+/// Name of the preallocated file that collects copies of torn writes.
+///
+/// Each copy consists of a header and the torn bytes, both padded to a multiple of 512 bytes. The
+/// header holds `GRVC`, the CRC of the bytes, segment id, position and length (8 bytes each), and a
+/// CRC of the header itself. The content ends at the first block without a header.
+pub(crate) const CUT_AREA: &str = "cut";
+/// Name prefix of the files that each hold a copy of one torn write.
+pub(crate) const CUT_PREFIX: &str = "cut-";
+/// Maximum number of torn writes that are saved in a file of their own. The operator may delete
+/// these files to make room for new copies.
+pub(crate) const CUT_FILES: usize = 32;
+/// Free space kept preallocated for saving torn writes: several times what a busy node writes
+/// between two syncs.
+pub(crate) const CUT_AREA_BYTES: u64 = 1 << 20;
+/// Chunk size for copying and comparing torn writes.
+const STEP_BYTES: u64 = 256 << 10;
+
+/// Creates the file that collects torn writes, if necessary, and preallocates its free space. The
+/// file's directory entry is durable after the next sync of the directory.
+pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
+    let area = match disk.open(CUT_AREA, Some(WriteMode::Buffered)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(CUT_AREA, WriteMode::Buffered)?,
+        opened => opened?,
+    };
+    let len = area.len()?;
+    let wanted = used(&area)? + CUT_AREA_BYTES;
+    if len < wanted {
+        area.allocate(wanted)?;
+        // Sync the allocation, or the file could survive a power failure without its space.
+        area.sync_data()?;
+    }
+    Ok(())
+}
+
+/// Durably removes the file that collects torn writes, unless it holds one.
+pub(crate) fn remove_if_unused<D: Disk>(disk: &D) -> io::Result<()> {
+    match disk.open(CUT_AREA, None) {
+        Ok(area) if used(&area)? == 0 => disk.remove_unfinished(CUT_AREA),
+        _ => Ok(()),
+    }
+}
+
+/// Durably saves a copy of the torn write at `from..to` of a segment, before recovery truncates
+/// those bytes.
+pub(crate) fn save<D: Disk>(
+    disk: &D,
+    file: &D::File,
+    id: u64,
+    from: u64,
+    to: u64,
+    report: &mut RecoveryReport,
+) -> Result<(), OpenError> {
+    report.torn_bytes += to - from;
+    let read = |cause| io_at("read", id, from)(cause);
+    let file_count = disk.list().map_err(read)?.iter().filter(|name| name.starts_with(CUT_PREFIX)).count();
+
+    let mut name = format!("{CUT_PREFIX}{id:016x}-{from:x}");
+    let mut number = 1;
+    let saved = loop {
+        match is_copy_of(disk, &name, file, from, to).map_err(read)? {
+            // A copy of this torn write already exists: an earlier recovery saved the copy, and
+            // crashed before truncating the log.
+            Some(true) => break Ok(()),
+            None if file_count >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
+            None => break write(disk, &name, file, from, to),
+            Some(false) => number += 1,
+        }
+        name = format!("{CUT_PREFIX}{id:016x}-{from:x}-{number}");
+    };
+
+    let saved = match saved {
+        Err(cause) if is_full(&cause) => {
+            let _ = disk.remove(&name);
+            name = CUT_AREA.to_owned();
+            append(disk, file, id, from, to)
+        }
+        saved => saved,
+    };
+
+    match saved {
+        Ok(()) => report.saved_as = Some(name),
+        Err(cause) if is_full(&cause) => {
+            return Err(OpenError::NoRoomForCut { segment: SegmentId(id), at: from, bytes: to - from });
+        }
+        Err(cause) => return Err(io_at("keep the cut bytes of", id, from)(cause)),
+    }
+    Ok(())
+}
+
+fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<()> {
+    let kept = disk.create(name, WriteMode::Buffered)?;
+    kept.allocate(to - from)?;
+    copy(file, &kept, from, to, 0)?;
+    kept.sync_data()?;
+    // A power failure before this sync is harmless: the log is not truncated yet, so the next
+    // recovery saves the same bytes again.
+    disk.sync_dir()
+}
+
+/// Appends a torn write to the shared file [`CUT_AREA`], which grows if the disk has space.
+fn append<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> io::Result<()> {
+    let reserved = reserve(disk);
+    let area = disk.open(CUT_AREA, Some(WriteMode::Buffered))?;
+
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(b"GRVC");
+    header[4..8].copy_from_slice(&crc_of(file, from, to)?.to_le_bytes());
+    for (slot, number) in header[8..32].chunks_exact_mut(8).zip([id, from, to - from]) {
+        slot.copy_from_slice(&number.to_le_bytes());
+    }
+    let crc = crc32fast::hash(&header[..32]);
+    header[32..].copy_from_slice(&crc.to_le_bytes());
+
+    let mut at = 0;
+    while let Some((stored, end)) = kept_at(&area, at)? {
+        if stored == header {
+            // A copy of this torn write already exists: an earlier recovery saved the copy, and
+            // crashed before truncating the log.
+            return area.sync_data();
+        }
+        at = end;
+    }
+
+    let end = at + BLOCK_BYTES + (to - from).next_multiple_of(BLOCK_BYTES);
+    if end > area.len()? {
+        reserved?;
+        area.allocate(end)?;
+        area.sync_data()?;
+    }
+
+    // Write and sync the data before its header, so that a valid header implies complete data.
+    copy(file, &area, from, to, at + BLOCK_BYTES)?;
+    area.sync_data()?;
+    area.write_at(at, &header)?;
+    area.sync_data()
+}
+
+/// The position after the last torn write saved in the file [`CUT_AREA`].
+fn used<F: DiskFile>(area: &F) -> io::Result<u64> {
+    let mut at = 0;
+    while let Some((_, end)) = kept_at(area, at)? {
+        at = end;
+    }
+    Ok(at)
+}
+
+/// Reads the header of the saved torn write at `at`. Returns the header and the position of the
+/// next saved write; `None` if there is no valid header.
+fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYTES], u64)>> {
+    let len = area.len()?;
+    if at + BLOCK_BYTES > len {
+        return Ok(None);
+    }
+
+    let mut stored = [0; HEADER_BYTES];
+    area.read_exact_at(at, &mut stored)?;
+    if !stored.starts_with(b"GRVC") || crc32fast::hash(&stored[..32]).to_le_bytes() != stored[32..] {
+        return Ok(None);
+    }
+
+    let mut bytes = [0; 8];
+    bytes.copy_from_slice(&stored[24..32]);
+    let end = at + BLOCK_BYTES + u64::from_le_bytes(bytes).min(len).next_multiple_of(BLOCK_BYTES);
+    Ok(Some((stored, end)))
+}
+
+/// Size of the header that precedes each saved copy of a torn write in the file [`CUT_AREA`].
+const HEADER_BYTES: usize = 36;
+/// Alignment of headers and data in the file [`CUT_AREA`].
+const BLOCK_BYTES: u64 = 512;
+
+fn crc_of<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<u32> {
+    let mut hasher = crc32fast::Hasher::new();
+    pieces(file, from, to, |_, piece| {
+        hasher.update(piece);
+        Ok(())
+    })?;
+    Ok(hasher.finalize())
+}
+
+fn copy<F: DiskFile>(file: &F, kept: &F, from: u64, to: u64, at: u64) -> io::Result<()> {
+    pieces(file, from, to, |next, piece| kept.write_at(at + (next - from), piece))
+}
+
+/// Reads the bytes `from..to` in chunks, and passes each chunk to `take` with its file position.
+fn pieces<F: DiskFile>(
+    file: &F,
+    from: u64,
+    to: u64,
+    mut take: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; STEP_BYTES.min(to - from) as usize];
+    let mut next = from;
+    while next < to {
+        let len = buffer.len().min((to - next) as usize);
+        file.read_exact_at(next, &mut buffer[..len])?;
+        take(next, &buffer[..len])?;
+        next += len as u64;
+    }
+    Ok(())
+}
+
+/// Whether the file `name` equals the bytes `from..to` of `file`; `None` if `name` does not exist.
+fn is_copy_of<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<Option<bool>> {
+    let kept = match disk.open(name, None) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    if kept.len()? != to - from {
+        return Ok(Some(false));
+    }
+
+    let mut same = true;
+    let mut stored = vec![0; STEP_BYTES.min(to - from) as usize];
+    pieces(file, from, to, |next, piece| {
+        kept.read_exact_at(next - from, &mut stored[..piece.len()])?;
+        same &= stored[..piece.len()] == *piece;
+        Ok(())
+    })?;
+    Ok(Some(same))
+}

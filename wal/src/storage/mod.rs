@@ -1,0 +1,13 @@
+//! Files and memory maps, and the workarounds for single file systems.
+
+pub(crate) mod borrow;
+#[cfg(target_os = "linux")]
+pub(crate) mod btrfs;
+pub(crate) mod disk;
+pub(crate) mod inode;
+pub(crate) mod map;
+#[doc(hidden)]
+pub mod raw;
+pub(crate) mod space_wait;
+#[cfg(target_os = "linux")]
+pub(crate) mod xfs;

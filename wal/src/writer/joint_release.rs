@@ -1,0 +1,53 @@
+//! Deletes several segments at the start of the log as one atomic step.
+//!
+//! If a segment overwrites entries of its predecessor, the log cannot begin with that segment. So a
+//! crash must never leave it without its predecessor. The deletion therefore starts by renaming the
+//! oldest segment to a marker file, whose name holds the id of the first segment to keep. While the
+//! marker exists, all segments with lower ids are ignored, and opening the log finishes their
+//! deletion.
+
+use std::io;
+use std::ops::Range;
+
+use crate::format::{segment_name, segment_of};
+use crate::storage::disk::{Disk, WriteMode};
+use crate::storage::space_wait::SpaceWait;
+
+/// Deletes the segments `ids`, which must be the oldest of the log.
+pub(crate) fn remove<D: Disk>(disk: &D, ids: Range<u64>, wait: &SpaceWait) -> io::Result<()> {
+    let marker = marker_name(ids.end);
+    match wait.repeat(|| disk.rename(&segment_name(ids.start), &marker)) {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => drop(disk.create(&marker, WriteMode::Buffered)?),
+        renamed => renamed?,
+    }
+    finish(disk)
+}
+
+/// If a marker file exists, deletes the segments before the one that it names, and then the marker.
+pub(crate) fn finish<D: Disk>(disk: &D) -> io::Result<()> {
+    let names = disk.list()?;
+    let Some(kept) = first_kept(&names) else { return Ok(()) };
+
+    // The marker file must be durable before the first segment is deleted. It may be removed only
+    // after all deletions are durable.
+    disk.sync_dir()?;
+    for name in names.iter().filter(|name| segment_of(name).is_some_and(|id| id < kept)) {
+        disk.remove(name)?;
+    }
+    disk.sync_dir()?;
+
+    disk.remove(&marker_name(kept))?;
+    disk.sync_dir()
+}
+
+/// The id of the first segment to keep, if the directory listing `names` has the marker file of an
+/// unfinished deletion.
+pub(crate) fn first_kept(names: &[String]) -> Option<u64> {
+    names.iter().filter_map(|name| u64::from_str_radix(name.strip_prefix(MARKER_PREFIX)?, 16).ok()).max()
+}
+
+fn marker_name(first_kept: u64) -> String {
+    format!("{MARKER_PREFIX}{first_kept:016x}")
+}
+
+const MARKER_PREFIX: &str = "deleting-before-";
