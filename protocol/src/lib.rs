@@ -5,77 +5,56 @@
 //! [`append`] and [`feed`], which carry records, have a hand-written encoding. [`role_needed`]
 //! defines the role that each request needs.
 
-pub mod access;
-mod actions;
-pub mod append;
-pub mod archive;
-pub mod audit;
-pub mod backup;
-pub mod bucket;
-pub mod call;
+mod cluster;
+mod connection;
 mod failure;
-pub mod feed;
-pub mod first_append;
-pub mod group_header;
-mod handshake;
-mod health;
-#[doc(hidden)]
-pub mod incarnation;
-pub mod inventory;
 pub mod keys;
 pub mod levels;
 pub mod locks;
-mod members;
-pub mod operation;
-pub mod partitioner;
-pub mod positions;
+mod log;
 pub mod reason;
-pub mod receipts;
-pub mod record_fields;
-pub mod record_meta;
-pub mod record_time;
-mod requests;
-pub mod scheduled;
-pub mod snapshots;
-pub mod space;
-mod stages;
-mod status;
-mod stream_kind;
-pub mod stream_retention;
-pub mod stream_sets;
-pub mod streams;
-pub mod tables;
-pub mod tokens;
-pub mod topic_info;
-pub mod topic_work;
-pub mod topics;
+mod records;
+mod security;
+mod storage;
+mod streaming;
 pub mod transactions;
-mod values;
-pub mod wire;
-pub mod work;
-pub mod zones;
 
-pub use actions::{Action, role_needed};
-pub use failure::{Detail, ErrorCode, Failure, Outcome};
-pub use handshake::{
-    ALPN, CLOSE_BUSY, CLOSE_DONE, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, LeaderView,
-    OLDEST_VERSION, VERSION, Welcome,
-};
-pub use health::{NodeHealth, PeerHealth, SocketHealth, StorageHealth, SyncHealth, Usage};
-pub use levels::FEATURE_LEVEL;
-pub use members::{MemberChange, MemberEntry, MemberList, MemberRole, NewMember};
-pub use requests::{Request, Response, TokenInfo, is_newer_request};
-pub use snapshots::{SnapshotEntry, SnapshotInfo, SnapshotState};
-pub use stages::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
-pub use status::{
+pub use cluster::health::{NodeHealth, PeerHealth, SocketHealth, StorageHealth, SyncHealth, Usage};
+pub use cluster::members::{MemberChange, MemberEntry, MemberList, MemberRole, NewMember};
+pub use cluster::stages::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
+pub use cluster::status::{
     Bounds, ClusterStatus, DamagedRange, FollowerLag, MemberReport, NodeReport, NodeRole, NodeState, NodeStats,
     NodeStatus,
 };
-pub use stream_kind::StreamKind;
-pub use values::{NodeValue, NodeValues, VALUES_MAX};
+pub use cluster::values::{NodeValue, NodeValues, VALUES_MAX};
+pub use cluster::{tables, zones};
+pub use connection::handshake::{
+    ALPN, CLOSE_BUSY, CLOSE_DONE, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, LeaderView,
+    OLDEST_VERSION, VERSION, Welcome,
+};
+#[doc(hidden)]
+pub use connection::incarnation;
+pub use connection::requests::{Request, Response, TokenInfo, is_newer_request};
+pub use connection::stream_kind::StreamKind;
+pub use connection::{call, operation, wire};
+pub use failure::{Detail, ErrorCode, Failure, Outcome};
+pub use levels::FEATURE_LEVEL;
+pub use log::{append, feed, group_header, positions, receipts};
+pub use records::{record_fields, record_meta, record_time};
+pub use security::actions::{Action, role_needed};
+pub use security::{access, audit, tokens};
+pub use snapshots::{SnapshotEntry, SnapshotInfo, SnapshotState};
+pub use storage::{archive, backup, bucket, inventory, snapshots, space};
+pub use streaming::{
+    first_append, partitioner, scheduled, stream_retention, stream_sets, streams, topic_info, topic_work, topics, work,
+};
 
 #[allow(deprecated, reason = "former names stay")]
-pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
+pub use self::cluster::health::PlaceHealth;
+#[allow(deprecated, reason = "former names stay")]
+pub use self::cluster::stages::Spread;
+#[allow(deprecated, reason = "former names stay")]
+pub use self::cluster::status::Behind;
 
 /// Maximum size of a control message. Most have a few hundred bytes; a status report on seven nodes
 /// has less than 4 KiB.

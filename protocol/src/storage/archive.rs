@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
-use super::stream_retention::{Keep, StreamRetention};
-use super::topics::{CreateTopic, Settings};
 use crate::access::Role;
 pub use crate::levels::{COMPACTED_LEVEL, PACKED_LEVEL};
+use crate::operation::{Operation, Semantics};
+use crate::stream_retention::{Keep, StreamRetention};
+use crate::topics::{CreateTopic, Settings};
 use crate::{ErrorCode, Failure};
 
 /// The name of the topic setting that turns on compaction.

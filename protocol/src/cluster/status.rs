@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::NodeValue;
+use crate::NodeValue;
 
 /// The output of `graven status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -68,16 +68,16 @@ pub struct NodeStatus {
     /// the node stopped permanently, if the node told its peers.
     pub trouble: Option<String>,
     /// The first damaged range of the log, when `state` is `recovering` or `damaged`. Not part of
-    /// the wire format: the client fetches it with [`Request::Damage`](super::Request::Damage).
+    /// the wire format: the client fetches it with [`Request::Damage`](crate::Request::Damage).
     #[serde(with = "json_only")]
     pub recovering: Option<DamagedRange>,
     /// The node's lag behind the leader; `None` for the leader itself. Not part of the wire format:
     /// the client fetches it from the leader with
-    /// [`Request::Followers`](super::Request::Followers).
+    /// [`Request::Followers`](crate::Request::Followers).
     #[serde(with = "json_only")]
     pub behind: Option<FollowerLag>,
     /// Status fields added in later versions, by name. JSON shows them like ordinary fields. The
-    /// client fetches them separately, with [`Request::NodeValues`](super::Request::NodeValues),
+    /// client fetches them separately, with [`Request::NodeValues`](crate::Request::NodeValues),
     /// which older nodes do not support.
     #[serde(skip)]
     pub more: BTreeMap<String, Option<NodeValue>>,
@@ -163,11 +163,11 @@ pub struct DamagedRange {
 mod json_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: Serialize, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
         if to.is_human_readable() { value.serialize(to) } else { to.serialize_unit() }
     }
 
-    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
+    pub(crate) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
         if from.is_human_readable() { Option::deserialize(from) } else { <()>::deserialize(from).map(|()| None) }
     }
 }
@@ -247,7 +247,7 @@ pub enum NodeState {
     DiskFull,
 }
 
-/// The answer to [`Request::NodeStatus`](super::Request::NodeStatus).
+/// The answer to [`Request::NodeStatus`](crate::Request::NodeStatus).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NodeReport {

@@ -6,10 +6,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use super::streams::StreamStart;
 use super::work::{CursorName, TakeWork, Taken, Unfinished};
 use crate::access::Role;
+use crate::operation::{Operation, Semantics};
 use crate::{ErrorCode, Failure};
 
 /// Asks for the number of a topic's partitions. Linearizable.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use super::streams::{StreamAttributes, StreamInfo, StreamSource};
 use crate::access::Role;
 pub use crate::levels::STREAM_RETENTION_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// How long a stream keeps its records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl StreamDetails {
     }
 }
 
-/// Creates a stream like [`Request::CreateStream`](super::Request::CreateStream), and also sets its
+/// Creates a stream like [`Request::CreateStream`](crate::Request::CreateStream), and also sets its
 /// retention. The reply has the stream's id, and whether this request created the stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]

@@ -8,8 +8,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use graven_frame::{GROUP_HEADER_BYTES, MAX_GROUP_BYTES};
 
-use super::{ErrorCode, Failure, LeaderView, Outcome};
-use crate::wire;
+use crate::{ErrorCode, Failure, LeaderView, Outcome, wire};
 
 /// Size of the prefix that precedes each batch of records on an append stream: the batch's length
 /// (u32) and its CRC32 (u32).

@@ -1,5 +1,5 @@
 //! Operations: named requests in a generic envelope. A new feature can add one without a new kind
-//! of stream or a new variant of [`Request`](super::Request).
+//! of stream or a new variant of [`Request`](crate::Request).
 //!
 //! The client sends a u32 length and the envelope: the length of the operation's name (u8), the
 //! name, and the operation in bincode. The node answers as for a [call](super::call), with the
@@ -9,11 +9,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{ErrorCode, Failure};
 use crate::access::Role;
 pub use crate::levels::OPERATIONS_LEVEL;
-use crate::wire;
 use crate::wire::WireError;
+use crate::{ErrorCode, Failure, wire};
 
 /// Maximum size of an encoded operation, and of its reply. This is twice the size limit for a value
 /// in the key-value store.

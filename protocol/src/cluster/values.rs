@@ -6,12 +6,12 @@
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::LatencyHistogram;
+use crate::LatencyHistogram;
 
-/// The answer to [`Request::NodeValues`](super::Request::NodeValues).
+/// The answer to [`Request::NodeValues`](crate::Request::NodeValues).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeValues {
-    /// Additional named fields of [`NodeStatus`](super::NodeStatus). A field whose value the node
+    /// Additional named fields of [`NodeStatus`](crate::NodeStatus). A field whose value the node
     /// does not know is omitted.
     pub status: Vec<(String, NodeValue)>,
     /// The node's metrics by name, counted since its start.
@@ -36,7 +36,7 @@ pub enum NodeValue {
 
 impl NodeValue {
     /// Serializes the value as plain JSON: a number, a string, a boolean or an object.
-    pub(super) fn serialize_plain<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize_plain<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
             NodeValue::Number(number) => number.serialize(to),
             NodeValue::Text(text) => text.serialize(to),

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
+use crate::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 
 /// Key of a [`Failure`] detail. A node sends this detail when a client asks for the saved state of
 /// an embedded state machine, and the node has no such state. The value 0 means that this node

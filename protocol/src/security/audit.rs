@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use crate::access::Role;
 pub use crate::levels::AUDIT_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// One entry of the audit log. Its encoding is part of the log and checkpoint formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -360,7 +360,7 @@ pub struct StreamInfo {
     pub is_dropped: bool,
 }
 
-/// Where a subscription to a named stream starts. Like [`Start`](super::feed::Start), but offsets
+/// Where a subscription to a named stream starts. Like [`Start`](crate::feed::Start), but offsets
 /// count within the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamStart {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use crate::access::Role;
 pub use crate::levels::BUCKET_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// Asks the leader to verify the bucket by reading every object that the cluster needs. `None`
 /// starts a verification run, and the reply has the run's number. Repeat the request with that

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
-use super::stream_sets::StreamSet;
 use crate::access::Role;
+use crate::operation::{Operation, Semantics};
+use crate::stream_sets::StreamSet;
 
 /// What a reader reads from: the whole log, one stream, or a set of streams.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, LeaderView};
 pub use crate::levels::CALLS_LEVEL;
+use crate::{Failure, LeaderView};
 
 /// Maximum size of a request to the application that embeds graven's nodes as a library, and of
 /// that application's answer.

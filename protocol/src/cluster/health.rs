@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The answer to [`Request::NodeHealth`](super::Request::NodeHealth): raw measurements, which the
+/// The answer to [`Request::NodeHealth`](crate::Request::NodeHealth): raw measurements, which the
 /// client evaluates.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]

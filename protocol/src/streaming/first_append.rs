@@ -7,13 +7,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Failure;
-use super::operation::{Operation, Semantics};
 use super::scheduled::Due;
 use super::stream_retention::{CreateStream, StreamRetention};
 use super::streams::StreamAttributes;
+use crate::Failure;
 use crate::access::Role;
 pub use crate::levels::FIRST_APPEND_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// Like [`CreateStream`], but first checks whether the leader would accept `append`. If not, the
 /// operation fails with the reason, and creates no stream. If the stream exists already, `append`

@@ -5,11 +5,11 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use super::stream_retention::{CreateStream, StreamChanges};
 use super::streams::{Producer, ProducerRef};
 use crate::access::Role;
 pub use crate::levels::KAFKA_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// Name of an internal topic setting. The leader sets it when partitions are added to a topic that
 /// already has records. Clients can neither see nor change the setting.

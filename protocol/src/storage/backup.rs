@@ -2,12 +2,12 @@
 //!
 //! The client sends one [`BackupRequest`] and finishes its side of the stream. The node sends, in
 //! this order: a length-prefixed (u32, little-endian) [`BackupReply`], the checkpoint if there is
-//! one, and the log entries. The entries are encoded as [`feed`](super::feed) items: `Frame` for
+//! one, and the log entries. The entries are encoded as [`feed`](crate::feed) items: `Frame` for
 //! each entry, then `Done` or `Failed`.
 
 use serde::{Deserialize, Serialize};
 
-use super::Failure;
+use crate::Failure;
 
 /// The part of the log that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

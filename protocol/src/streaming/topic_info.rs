@@ -6,11 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use super::stream_retention::StreamRetention;
 use super::streams::StreamInfo;
 use super::work::Unfinished;
 use crate::access::Role;
+use crate::operation::{Operation, Semantics};
 
 /// Describes the partitions of the named topic, from one consistent view of the cluster's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Operation, Semantics};
 use crate::access::Role;
+use crate::operation::{Operation, Semantics};
 
 /// Assigns a zone to the node that receives this request. Fails if the node's configuration file
 /// sets a different zone.

@@ -30,7 +30,7 @@ pub enum MemberChange {
     },
     /// Changes the addresses of a member, each in the form `HOST:PORT`. This variant is never sent,
     /// because an older node could not decode it. The client sends
-    /// [`Request::MoveMember`](super::Request::MoveMember) instead, which an older node refuses
+    /// [`Request::MoveMember`](crate::Request::MoveMember) instead, which an older node refuses
     /// cleanly.
     Move {
         name: String,

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::TokenInfo;
-use super::operation::{Operation, Semantics};
+use crate::TokenInfo;
 use crate::access::{Role, Scope};
+use crate::operation::{Operation, Semantics};
 
-/// [`Request::AddToken`](super::Request::AddToken) for a token that is restricted to certain
+/// [`Request::AddToken`](crate::Request::AddToken) for a token that is restricted to certain
 /// streams, keys and locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]

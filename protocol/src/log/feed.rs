@@ -8,9 +8,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use graven_frame::{HEADER_BYTES, MAX_BODY_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::MAX_MESSAGE_BYTES;
-use super::stream_sets::StreamSet;
-use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
+use crate::MAX_MESSAGE_BYTES;
+use crate::stream_sets::StreamSet;
+use crate::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 
 /// Size of the header of each message (log entry, heartbeat, ...) on a subscribe stream.
 pub const ITEM_BYTES: usize = 24;
@@ -101,7 +101,7 @@ pub enum ItemHead {
     CaughtUp { next_offset: u64 },
     /// The subscription has reached its requested end offset. Nothing follows on the stream.
     Done,
-    /// The subscription has failed. An encoded [`Failure`](super::Failure) of `len` bytes follows,
+    /// The subscription has failed. An encoded [`Failure`](crate::Failure) of `len` bytes follows,
     /// and ends the stream.
     Failed { len: usize },
     /// Sent in a subscription to several streams when unread records of one stream were trimmed.

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::audit::AuditEvent;
-use super::operation::{Operation, Semantics};
 use crate::access::Role;
+use crate::audit::AuditEvent;
 pub use crate::levels::OUTSIDE_AUTHORITY_LEVEL;
+use crate::operation::{Operation, Semantics};
 
 /// Maximum number of records that one receipt covers. A receipt has a digest of each record.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;

@@ -1,0 +1,10 @@
+//! The handshake, and the envelopes in which requests travel.
+
+pub mod call;
+pub(crate) mod handshake;
+#[doc(hidden)]
+pub mod incarnation;
+pub mod operation;
+pub(crate) mod requests;
+pub(crate) mod stream_kind;
+pub mod wire;
