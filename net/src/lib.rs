@@ -18,66 +18,56 @@
 
 #[macro_use]
 mod debug;
-#[cfg(feature = "peer")]
-mod admission;
-mod append_io;
-#[doc(hidden)]
-pub mod backoff;
-#[cfg(feature = "peer")]
-pub mod bulk;
-#[doc(hidden)]
-pub mod byte_budget;
 #[cfg(all(test, feature = "peer"))]
 #[path = "../tests/golden/mod.rs"]
 mod captures;
-mod chunk_queue;
-mod chunk_writer;
 pub mod client;
 #[doc(hidden)]
 pub mod cluster_status;
-mod congestion;
-#[cfg(feature = "peer")]
-mod fair_schedule;
+mod endpoint;
+mod framing;
 #[cfg(any(feature = "fuzzing", all(test, feature = "peer")))]
 pub mod fuzzing;
-#[cfg(feature = "peer")]
-mod handshake_threads;
-#[doc(hidden)]
-pub mod in_process;
-#[doc(hidden)]
-pub mod lock;
-#[cfg(feature = "peer")]
-#[doc(hidden)]
-pub mod open_files;
-#[cfg(feature = "peer")]
-pub mod peer;
+mod host;
+mod limits;
 #[doc = include_str!("../PROTOCOL.md")]
 pub mod protocol;
 #[cfg(feature = "peer")]
-mod rate_limit;
-#[cfg(feature = "peer")]
-pub mod raw;
-mod replies;
-#[doc(hidden)]
-pub mod resolve;
-mod runtime;
+mod raft;
 #[cfg(feature = "peer")]
 pub mod server;
-mod socket;
-#[doc(hidden)]
-pub mod task;
-mod tcp_frames;
-#[doc(hidden)]
-pub mod text_file;
 pub mod tls;
-pub mod transport;
-#[doc(hidden)]
-pub mod wall_clock;
-pub mod wire;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
+#[doc(hidden)]
+pub use endpoint::in_process;
+#[cfg(feature = "peer")]
+pub use endpoint::raw;
+#[doc(hidden)]
+pub use endpoint::resolve;
+pub use endpoint::transport;
+pub use framing::wire;
 #[doc(no_inline)]
 pub use graven_frame::{self as frame, Frame};
 #[doc(hidden)]
 pub use graven_protocol::incarnation;
+#[doc(hidden)]
+pub use host::lock;
+#[doc(hidden)]
+pub use host::task;
+#[doc(hidden)]
+pub use host::text_file;
+#[doc(hidden)]
+pub use host::wall_clock;
+#[doc(hidden)]
+pub use limits::backoff;
+#[doc(hidden)]
+pub use limits::byte_budget;
+#[cfg(feature = "peer")]
+#[doc(hidden)]
+pub use limits::open_files;
+#[cfg(feature = "peer")]
+pub use raft::bulk;
+#[cfg(feature = "peer")]
+pub use raft::peer;

@@ -17,12 +17,12 @@ use graven_protocol::feed::ItemHead;
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use tokio::time::Instant;
 
+use super::connection::link::Need;
 use super::error::RequestError;
-use super::link::Need;
-use super::reader::{End, Reader};
 use super::subscription::ACCEPT_TIMEOUT;
+use super::subscription::reader::{End, Reader};
 use super::{Client, Inner};
-use crate::chunk_queue::body_for;
+use crate::framing::chunk_queue::body_for;
 use crate::wire;
 
 /// A download of the log in progress, which yields one entry at a time. Made by [`Client::backup`].

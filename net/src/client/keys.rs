@@ -16,12 +16,12 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection_pool::ConnectionPool;
-use super::link::{Link, Need};
-use super::reader::SILENCE_TIMEOUT;
-use super::send_once::{Reply, send_once};
+use super::connection::link::{Link, Need};
+use super::connection::pool::ConnectionPool;
+use super::requests::send_once::{Reply, send_once};
+use super::subscription::reader::SILENCE_TIMEOUT;
 use super::{Client, Inner, RequestError};
-use crate::replies::{Received, read_reply};
+use crate::framing::replies::{Received, read_reply};
 use crate::task;
 
 /// The condition under which a put or a delete is applied, for compare-and-swap.

@@ -72,84 +72,55 @@ use tokio::time::Instant;
 
 pub use self::append::AppendOptions;
 use self::append::SharedSession;
-use self::append_stream::Sessions;
-pub use self::appender::{AckStream, AppendSender, Appender};
+pub use self::append::appender::{AckStream, AppendSender, Appender};
+pub use self::append::batch::{Batch, IntoBatch};
+use self::append::stream::Sessions;
+pub use self::append::topic_writer::TopicWriter;
 pub use self::backup::{BackupHead, BackupStream};
-pub use self::batch::{Batch, IntoBatch};
 pub use self::config::{ClientConfig, ConfigError};
-use self::connection_pool::ConnectionPool;
+use self::connection::link::Need;
+use self::connection::pool::ConnectionPool;
 pub use self::cursors::Cursor;
-pub use self::entry_records::{BorrowedRecord, Record, Records, RecordsIter};
+pub use self::cursors::stream::StreamCursor;
+pub use self::cursors::topic::TopicCursor;
 pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
 pub use self::keys::*;
-use self::lease::LeaseJob;
-pub use self::lease::since_boot;
-use self::link::Need;
+use self::locks::lease::LeaseJob;
+pub use self::locks::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 #[doc(hidden)]
 pub use self::status::DialRefusal;
 pub use self::streams::NamedStream;
-pub use self::subscribe_options::SubscribeOptions;
+pub use self::subscription::entry_records::{BorrowedRecord, Record, Records, RecordsIter};
+pub use self::subscription::options::SubscribeOptions;
 pub use self::subscription::{Item, Subscription};
-pub use self::topic_cursor::TopicCursor;
-pub use self::topic_writer::TopicWriter;
 pub use self::transactions::Transaction;
 use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
-pub use self::work_cursor::StreamCursor;
 use crate::in_process::InProcess;
 use crate::task;
 pub use crate::tls::Scope;
 pub use crate::transport::Mtu;
 
 mod append;
-mod append_stream;
-mod appender;
 mod backup;
-mod batch;
-mod call;
 mod config;
-mod connection_pool;
+mod connection;
 mod cursors;
-mod dial;
-mod earlier_trims;
-mod entry_records;
 mod error;
 mod keys;
-mod known_nodes;
-mod leader;
-mod lease;
-mod link;
 mod locks;
-mod maintenance;
-mod position;
-mod probe;
-mod reader;
 mod record;
-mod renewal;
-mod replay;
-mod retries;
-mod scheduled;
-mod search;
-mod send_once;
-mod session;
+mod requests;
 mod snapshots;
-mod standby;
 mod status;
-mod stream_sets;
 mod streams;
-mod subscribe_options;
 mod subscription;
-mod tcp_connection;
-mod tcp_dial;
 mod tokens;
-mod topic_cursor;
-mod topic_writer;
 mod transactions;
 mod work;
-mod work_cursor;
 
 /// A connection to a cluster. Clones share the connection, which is closed when the last clone is
 /// dropped.
@@ -169,7 +140,7 @@ pub enum Consistency {
 }
 
 #[derive(Debug)]
-struct Inner {
+pub(crate) struct Inner {
     pool: Arc<ConnectionPool>,
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
@@ -256,10 +227,10 @@ impl Client {
 
         // Unlike the client's other tasks, the lease task outlives the client, because it must
         // still end the client's leases.
-        task::spawn(lease::renew_leases(pool.clone(), jobs));
+        task::spawn(locks::lease::renew_leases(pool.clone(), jobs));
         let tasks = [
             task::spawn(pool.clone().maintain()).abort_handle(),
-            task::spawn(append_stream::run(pool.clone(), sessions.clone())).abort_handle(),
+            task::spawn(append::stream::run(pool.clone(), sessions.clone())).abort_handle(),
         ];
 
         let inner = Inner {
@@ -399,7 +370,7 @@ impl Client {
     async fn own_removal(&self, change: &MemberChange) {
         const POLL: Duration = Duration::from_millis(20);
 
-        if let dial::Route::InProcess(local) = &self.inner.pool.route
+        if let connection::dial::Route::InProcess(local) = &self.inner.pool.route
             && let MemberChange::Remove { name } | MemberChange::Replace { old: name, .. } = change
             && **name == *local.node
             // An earlier removal says nothing about the new member of a replacement.

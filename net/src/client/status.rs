@@ -10,8 +10,9 @@ use graven_protocol::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::dial::BUSY;
-use super::{Client, Inner, RequestError, probe, unexpected};
+use super::connection::dial::BUSY;
+use super::connection::probe;
+use super::{Client, Inner, RequestError, unexpected};
 use crate::cluster_status::{self, Nodes};
 use crate::resolve;
 

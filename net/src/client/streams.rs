@@ -19,10 +19,10 @@ use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::OnceCell;
 
-use super::batch::{Batch, IntoBatch};
-use super::call::if_supported;
-use super::session::Conditions;
-use super::subscribe_options::SubscribedStream;
+use super::append::batch::{Batch, IntoBatch};
+use super::append::session::Conditions;
+use super::requests::call::if_supported;
+use super::subscription::options::SubscribedStream;
 use super::{
     AppendError, AppendOptions, Appender, Client, Consistency, Inner, RequestError, StreamCursor, SubscribeError,
     SubscribeOptions, Subscription, Work, WorkOptions, subscription, unexpected,
@@ -50,7 +50,7 @@ struct Shared {
 
 /// Identifies the named stream that an append goes to.
 #[derive(Debug, Clone)]
-pub(super) struct StreamMark {
+pub(crate) struct StreamMark {
     pub(super) id: u64,
     pub(super) name: Arc<str>,
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_protocol::{Request, Response, TokenInfo};
 
-use super::call::if_supported;
+use super::requests::call::if_supported;
 use super::{Client, RequestError, unexpected};
 use crate::tls::{Role, Scope, token_digest};
 use crate::wall_clock::now_ms;

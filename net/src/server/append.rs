@@ -22,9 +22,9 @@ use super::client_limits::ClientLimits;
 use super::context::{ServerContext, Violation, check_role};
 use super::flow_control::ReceiveWindow;
 use super::{AppendReply, Busy, Caller, ErrorCode, Failure, Rejection, Service};
-use crate::append_io::{StreamReader, StreamWriter};
 use crate::byte_budget::ByteBudget;
-use crate::chunk_queue::{ChunkQueue, body_for, peek};
+use crate::framing::append_io::{StreamReader, StreamWriter};
+use crate::framing::chunk_queue::{ChunkQueue, body_for, peek};
 
 /// State shared by the append streams of one connection.
 pub(super) struct AppendContext {

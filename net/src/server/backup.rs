@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::large_meta::ClientVersion;
 use super::subscribe::{fail as fail_item, frame_items};
 use super::{BackupRequest, Caller, Failure, Outcome, Service};
-use crate::chunk_writer::{ChunkWriteError, write_all};
+use crate::framing::chunk_writer::{ChunkWriteError, write_all};
 use crate::wire;
 
 /// What [`Service::backup`] returns: the header, the checkpoint and the entries to send.

@@ -11,7 +11,7 @@ use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::keys::read_value;
 use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
-use crate::chunk_writer::finish;
+use crate::framing::chunk_writer::finish;
 use crate::wire;
 
 /// Serves a stream that carries one operation, or one call to the program that embeds the node.

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use crate::byte_budget::ByteBudget;
+use crate::limits::rate_limit::TokenBucket;
 use crate::lock::lock;
-use crate::rate_limit::TokenBucket;
 
 /// The node's resource limits. Each limit applies to all clients together, unless the field's
 /// comment says otherwise.

@@ -11,8 +11,8 @@ use super::client_limits::ClientLimits;
 use super::tcp_executor::TcpExecutor;
 use super::{Caller, Failure};
 use crate::byte_budget::ByteBudget;
-use crate::handshake_threads::HandshakeThreads;
-use crate::rate_limit::LogLimiter;
+use crate::endpoint::handshake_threads::HandshakeThreads;
+use crate::limits::rate_limit::LogLimiter;
 
 pub(super) struct ServerContext<S> {
     pub(super) service: S,

@@ -34,10 +34,10 @@ use super::{
     Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call,
     in_process, keys, local, snapshots, streams,
 };
-use crate::chunk_writer::{ChunkBuffer, finish};
+use crate::framing::chunk_writer::{ChunkBuffer, finish};
+use crate::framing::replies::{Received, exchange, read_reply};
 use crate::in_process::InProcess;
 use crate::peer::{ForwardedStream, PeerStreams};
-use crate::replies::{Received, exchange, read_reply};
 use crate::tls::{Role, Scope};
 use crate::wire;
 

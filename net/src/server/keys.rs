@@ -11,7 +11,7 @@ use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::{Caller, ErrorCode, Failure, KeyPage, Service, streams};
 use crate::byte_budget::Charge;
-use crate::chunk_writer::{ChunkBuffer, finish};
+use crate::framing::chunk_writer::{ChunkBuffer, finish};
 use crate::wire::{self, ReadMessageError};
 
 /// Serves one request to the key-value store: a put, a delete, a read or a watch.

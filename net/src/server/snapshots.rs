@@ -17,7 +17,7 @@ use super::client_limits::{CLIENT_DOWNLOADS_MAX, DOWNLOADS_MAX};
 use super::context::{ServerContext, check_role};
 use super::flow_control::ReceiveWindow;
 use super::{Caller, ErrorCode, Failure, OpenedSnapshot, Service, SnapshotBody, SnapshotSink};
-use crate::chunk_writer::{finish, write_all};
+use crate::framing::chunk_writer::{finish, write_all};
 use crate::task::JoinHandle;
 use crate::{task, wire};
 

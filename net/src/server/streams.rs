@@ -17,7 +17,7 @@ use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
     forward, keys, snapshots, subscribe,
 };
-use crate::chunk_writer::{ChunkWriteError, finish};
+use crate::framing::chunk_writer::{ChunkWriteError, finish};
 use crate::wire;
 
 /// State shared by the streams of one connection.

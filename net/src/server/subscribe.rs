@@ -11,7 +11,7 @@ use graven_protocol::{MAX_MESSAGE_BYTES, Outcome};
 use super::flow_control::LongPathWindow;
 use super::large_meta::ClientVersion;
 use super::{Caller, Failure, Feed, FeedItem, Opened, Service, SubscribeRequest};
-use crate::chunk_writer::ChunkBuffer;
+use crate::framing::chunk_writer::ChunkBuffer;
 use crate::wire;
 
 /// Serves a subscription until it is complete or the client has disconnected.

@@ -1,4 +1,4 @@
-//! One client's TCP connection after its TLS handshake: the hello, then [frames](crate::tcp_frames)
+//! One client's TCP connection after its TLS handshake: the hello, then [frames](crate::framing::tcp_frames)
 //! of appends and requests.
 //!
 //! The frames may be read on the protocol thread ([`super::tcp_executor`]), which runs Raft and
@@ -24,9 +24,9 @@ use super::append::{self, AppendContext};
 use super::connection::{DRAIN, welcome_for};
 use super::context::{ServerContext, Violation};
 use super::{Caller, ErrorCode, Failure, LeaderView, Origin, Request, Response, Service, call, streams};
-use crate::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
+use crate::framing::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
+use crate::framing::tcp_frames::{Frame, FrameReader, FrameWriter, Kind, REQUESTS_MAX, read_greeting};
 use crate::task::boxed;
-use crate::tcp_frames::{Frame, FrameReader, FrameWriter, Kind, REQUESTS_MAX, read_greeting};
 use crate::wire;
 
 /// Reads the client's hello message and replies to it. If `refusal` is set, the reply is that

@@ -24,12 +24,13 @@ use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::tcp_connection::{self, Parties};
 use super::{Caller, ErrorCode, Failure, Origin, Service, tcp_executor};
-use crate::admission::{Admission, Decision, HandshakeSlot};
-use crate::socket::BoundSocket;
+use crate::endpoint::admission::{Admission, Decision, HandshakeSlot};
+use crate::endpoint::socket::BoundSocket;
+use crate::framing::append_io;
+use crate::framing::tcp_frames::HANDSHAKE_QUEUED;
 use crate::task::boxed;
-use crate::tcp_frames::HANDSHAKE_QUEUED;
 use crate::tls::{ALPN_APPEND, ALPN_TCP, Credentials, Trusted, UnixTime, Verified, lapsed};
-use crate::{append_io, transport};
+use crate::transport;
 
 /// Binds the same port for UDP and TCP. With port 0, tries several ports to find a port that is
 /// free for both protocols. A failure to bind TCP is not fatal, and is returned in the inner

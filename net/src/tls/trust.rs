@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use super::chain::{self, Chain};
 use super::credentials::anchor_of;
 use super::{Credentials, Identity, TlsIdentity, UnixTime};
+use crate::limits::rate_limit::LogLimiter;
 use crate::lock::lock;
-use crate::rate_limit::LogLimiter;
 
 /// The client name under which `graven certs authority` tries handshakes. It discards that
 /// certificate at once, so it never depends on an old CA.

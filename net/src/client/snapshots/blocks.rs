@@ -9,7 +9,7 @@ use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::link::Link;
+use crate::client::connection::link::Link;
 use crate::wire;
 
 /// The receiving half of a snapshot upload or download, which reads blocks and verifies their CRC.

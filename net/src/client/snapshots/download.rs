@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::link::Need;
+use crate::client::connection::link::Need;
 use crate::lock::lock;
 use crate::task;
 

@@ -13,9 +13,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
-use crate::chunk_writer::split;
 use crate::client::Inner;
-use crate::client::link::Link;
+use crate::client::connection::link::Link;
+use crate::framing::chunk_writer::split;
 
 /// A snapshot upload that the leader has accepted, before any data is sent.
 pub(super) struct Upload {

@@ -1,0 +1,691 @@
+//! Client side of an append session: the append groups (batches of records) in flight, and their
+//! results.
+//!
+//! Invariants:
+//! - the groups in flight have consecutive sequence numbers, starting with the oldest unanswered
+//!   one;
+//! - the groups before `next_unsent` were written to the current stream, and the others were not;
+//! - `maybe_stored` is set when a node may have stored a group without answering, and is never
+//!   cleared. It decides whether the outcome of a failure is *unknown* or *refused*;
+//! - if the cluster has expired an idle session, its groups move to a newly opened one. That is
+//!   safe only while no group is `maybe_stored`;
+//! - a permanent refusal is kept in `rejected` until all earlier groups are answered. A node with a
+//!   full disk refuses new groups at once, while earlier ones are still being written, and their
+//!   acknowledgements must not be lost.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use graven_frame::{Group, GroupHeaderSpec};
+use graven_protocol::append::{Ack, Rejection, encode_prefix};
+use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use super::batch::Batch;
+use crate::client::AppendOptions;
+use crate::client::streams::StreamMark;
+use crate::framing::chunk_writer::ChunkBuffer;
+use crate::lock::lock;
+
+/// Maximum number of appends that a session has in flight. It must not exceed 512, the number of
+/// answers that nodes remember per session to detect duplicates.
+pub(crate) const WINDOW_GROUPS: usize = 256;
+/// Maximum number of acknowledgements that are buffered until the user reads them.
+const UNREAD_ACKS: usize = 1024;
+/// Maximum number of times in a row that an expired session is replaced without getting an
+/// acknowledgement. After that, the session's appends fail.
+const RENEWALS_MAX: u32 = 3;
+
+/// An append session. Shared by the user's calls, which add batches and await results, and by the
+/// background task that sends the batches.
+#[derive(Debug)]
+pub(crate) struct Session {
+    window_bytes: usize,
+    state: Mutex<State>,
+    /// Notified when an answer has arrived or the session has failed. Only the task that reads
+    /// acknowledgements waits for it.
+    answered: Notify,
+    /// Notified when there may be room for another in-flight batch, or the session has failed. Only
+    /// the caller of `push` waits for it.
+    room: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    id: u64,
+    next_sequence: u64,
+    in_flight: VecDeque<InFlight>,
+    bytes: usize,
+    next_unsent: usize,
+    /// Whether the session is already in the sending task's queue, so that it is not queued twice.
+    queued: bool,
+    progress: Instant,
+    failure: Option<Failure>,
+    /// The first permanently refused append. Its failure is held back until all earlier appends are
+    /// answered. The refused append and later ones are not resent.
+    rejected: Option<Rejected>,
+    /// Whether `next_ack` has already returned the session's failure. It returns the failure only
+    /// once.
+    failure_returned: bool,
+    acks: VecDeque<Ack>,
+    last_ack: Option<Ack>,
+    unread: Unread,
+    /// The user will add no more batches.
+    finished: bool,
+    /// The cluster has expired the session, and a replacement is being opened. Nothing is sent
+    /// meanwhile.
+    renewing: bool,
+    /// How many times in a row the session has expired and been replaced, since the last
+    /// acknowledgement.
+    renewals: u32,
+}
+
+/// An append that a node has refused permanently.
+#[derive(Debug, Clone)]
+struct Rejected {
+    sequence: u64,
+    failure: Failure,
+}
+
+/// What happens when the buffer of unread acknowledgements is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unread {
+    /// Discard the oldest acknowledgement for each new one.
+    DropOldest,
+    /// Make `push` wait until another task has read an acknowledgement.
+    Block,
+}
+
+/// What an append carries besides its records: expected offset, fencing token, and named stream.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Conditions<'a> {
+    expect: Option<u64>,
+    fence: Option<u64>,
+    stream: Option<&'a StreamMark>,
+}
+
+impl<'a> Conditions<'a> {
+    pub(crate) fn of(options: AppendOptions, stream: Option<&'a StreamMark>) -> Conditions<'a> {
+        Conditions { expect: options.expect, fence: options.fence, stream }
+    }
+
+    /// The size of the stream header that [`Conditions::mark`] adds.
+    pub(crate) fn head_bytes(&self) -> usize {
+        self.stream.map_or(0, |stream| stream.head(None).len())
+    }
+
+    /// If the append goes to a named stream, sets the stream's id in `group` and prepends the
+    /// stream header to the first record's metadata. Other appends are returned unchanged.
+    fn mark(&self, group: Group) -> Group {
+        let Some(stream) = self.stream else { return group };
+        let mut head = stream.head(self.fence);
+        head.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
+        group.with_first_meta(&head, Some(stream.fence_field()))
+    }
+}
+
+/// Whether `code` means that a condition of the append failed, such as its expected offset. Such an
+/// append is certainly not stored. Had an earlier attempt stored it, the node would have
+/// acknowledged it as a duplicate before checking the conditions.
+pub(crate) fn is_log_condition(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+}
+
+pub(crate) type Waiter = oneshot::Sender<Result<Ack, Failure>>;
+
+#[derive(Debug)]
+struct InFlight {
+    group: Group,
+    sent: bool,
+    maybe_stored: bool,
+    ack: Option<Ack>,
+    waiter: Option<Waiter>,
+}
+
+impl InFlight {
+    /// Whether a node may have received this append, in the current attempt or in an earlier one.
+    fn may_have_arrived(&self) -> bool {
+        self.sent || self.maybe_stored
+    }
+}
+
+/// What the sending task must do with the append stream after a node has answered an append.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Keep using the stream.
+    Continue,
+    /// Abandon the append stream, and resend the unanswered appends to the leader.
+    NotLeader(LeaderView),
+    /// Abandon the stream, and resend all unanswered appends in order on a new one.
+    Resend,
+    /// Open a new session, because the cluster has expired this idle one.
+    Renew,
+}
+
+/// An append's deadline grows by one client timeout for each multiple of this size. With the
+/// default timeout, that allows for links as slow as 4 Mbit/s.
+const BYTES_PER_TIMEOUT: usize = 4 << 20;
+
+impl Session {
+    pub(crate) fn new(id: u64, window_bytes: usize) -> Session {
+        Session {
+            window_bytes,
+            state: Mutex::new(State {
+                id,
+                next_sequence: 1,
+                in_flight: VecDeque::new(),
+                bytes: 0,
+                next_unsent: 0,
+                queued: false,
+                progress: Instant::now(),
+                failure: None,
+                rejected: None,
+                failure_returned: false,
+                acks: VecDeque::new(),
+                last_ack: None,
+                unread: Unread::DropOldest,
+                finished: false,
+                renewing: false,
+                renewals: 0,
+            }),
+            answered: Notify::new(),
+            room: Notify::new(),
+        }
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        lock(&self.state).id
+    }
+
+    /// Switches to the newly opened session `id`, which replaces the expired one. The appends in
+    /// flight are renumbered from 1, and marked for resending.
+    pub(crate) fn renew(&self, id: u64) {
+        let mut state = lock(&self.state);
+        let state = &mut *state;
+        for (sequence, flight) in (1..).zip(&mut state.in_flight) {
+            let header = *flight.group.header();
+            let spec = GroupHeaderSpec {
+                session: Some(id),
+                sequence: Some(sequence),
+                expected_offset: header.expected_offset,
+                fence: header.fence,
+            };
+            flight.group = Batch::of_group(&flight.group).seal(spec);
+        }
+
+        state.id = id;
+        state.bytes = state.in_flight.iter().map(|flight| flight.group.body().len()).sum();
+        state.next_sequence = state.in_flight.len() as u64 + 1;
+        state.next_unsent = 0;
+        state.queued = true;
+        state.renewing = false;
+        state.renewals += 1;
+    }
+
+    /// Queues a batch for sending. Waits first if too many batches or bytes are in flight. Returns
+    /// whether the caller must add the session to the sending task's queue.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped while it waits, the batch was not added.
+    pub(crate) async fn push(
+        &self,
+        batch: &mut Batch,
+        conditions: Conditions<'_>,
+        waiter: &mut Option<Waiter>,
+    ) -> Result<bool, Failure> {
+        loop {
+            {
+                let mut state = lock(&self.state);
+                if let Some(failure) = state.closed_by() {
+                    return Err(refused_after(failure));
+                }
+
+                if state.has_room(batch.len_bytes(), self.window_bytes) {
+                    let spec = GroupHeaderSpec {
+                        session: Some(state.id),
+                        sequence: Some(state.next_sequence),
+                        expected_offset: conditions.expect,
+                        fence: conditions.fence.filter(|_| conditions.stream.is_none()),
+                    };
+                    let group = conditions.mark(batch.seal(spec));
+
+                    // Computes and caches the checksum in the caller's task, to keep that work off
+                    // the sending task, which all sessions share.
+                    let _ = group.crc();
+                    return Ok(state.enqueue(InFlight {
+                        group,
+                        sent: false,
+                        maybe_stored: false,
+                        ack: None,
+                        waiter: waiter.take(),
+                    }));
+                }
+            }
+
+            self.room.notified().await;
+        }
+    }
+
+    /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent
+    /// appends remain.
+    pub(crate) fn take_unsent(&self, budget: &mut usize, out: &mut ChunkBuffer) -> bool {
+        let mut state = lock(&self.state);
+        let end = state.sendable();
+        while *budget > 0
+            && let at = state.next_unsent
+            && at < end
+            && let Some(flight) = state.in_flight.get_mut(at)
+        {
+            flight.sent = true;
+            *budget = budget.saturating_sub(flight.group.body().len());
+            out.push_copy(&encode_prefix(flight.group.body().len(), flight.group.crc()));
+            flight.group.body().chunks().iter().for_each(|chunk| out.push(chunk));
+            state.next_unsent += 1;
+        }
+
+        let more = state.next_unsent < end;
+        state.queued = more;
+        more
+    }
+
+    /// Applies a node's answer to the append with this sequence number. Returns what the sending
+    /// task must do next.
+    pub(crate) fn on_answer(&self, sequence: u64, result: Result<Ack, Rejection>) -> Verdict {
+        let mut state = lock(&self.state);
+        let Some(at) = state.position(sequence).filter(|_| !state.renewing) else { return Verdict::Continue };
+        if state.rejected.as_ref().is_some_and(|rejected| sequence > rejected.sequence) {
+            // The answer is ignored: an earlier append was refused permanently, and the node
+            // refuses all later appends.
+            return Verdict::Continue;
+        }
+
+        let rejection = match result {
+            Ok(ack) => {
+                state.in_flight[at].ack = Some(ack);
+                state.renewals = 0;
+                state.progress = Instant::now();
+                state.deliver();
+                state.maybe_fail();
+                drop(state);
+                self.wake();
+                return Verdict::Continue;
+            }
+            Err(rejection) => rejection,
+        };
+
+        match rejection {
+            Rejection::NotLeader(view) => {
+                state.mark_not_stored(at);
+                Verdict::NotLeader(view)
+            }
+            Rejection::Again | Rejection::Gap { .. } => {
+                state.mark_not_stored(at);
+                Verdict::Resend
+            }
+            Rejection::Failed(failure) if failure.code == ErrorCode::SessionExpired && at == 0 && state.may_renew() => {
+                state.renewing = true;
+                state.in_flight.iter_mut().for_each(|flight| flight.sent = false);
+                Verdict::Renew
+            }
+            Rejection::Failed(mut failure) => {
+                // If an earlier attempt may have stored this append, a refusal of the retry does
+                // not prove that the append is not in the log. A failed condition does prove it,
+                // because nodes check conditions only after looking for a duplicate.
+                if !is_log_condition(failure.code) && state.in_flight[at].maybe_stored {
+                    failure.outcome = Outcome::Unknown;
+                }
+
+                state.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
+                state.reject(sequence, failure);
+                drop(state);
+                self.wake();
+                Verdict::Continue
+            }
+            // The append may or may not be stored: the node answered `Unsure`, or another rejection
+            // that leaves the outcome unknown.
+            _ => Verdict::Resend,
+        }
+    }
+
+    /// Marks all appends as unsent after the append stream was lost. Appends that were already
+    /// written to that stream are flagged `maybe_stored`. Returns whether there is anything to
+    /// send.
+    pub(crate) fn rewind(&self) -> bool {
+        let mut state = lock(&self.state);
+        for flight in &mut state.in_flight {
+            flight.maybe_stored |= flight.sent;
+            flight.sent = false;
+        }
+
+        state.next_unsent = 0;
+        state.queued = !state.in_flight.is_empty();
+        state.queued
+    }
+
+    /// Fails the session if appends are in flight and none was acknowledged within `timeout`.
+    pub(crate) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) {
+        let mut state = lock(&self.state);
+        let Some(oldest) = state.in_flight.front() else { return };
+
+        // Allow more time for a large append that was sent. It shows no progress until all of it
+        // has reached a majority.
+        let sent_bytes = if oldest.may_have_arrived() { oldest.group.body().len() } else { 0 };
+        let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
+        if now.duration_since(state.progress) < timeout {
+            return;
+        }
+
+        if let Some(Rejected { sequence, failure }) = state.rejected.take() {
+            // An append was refused, but earlier appends were never answered. Their outcome is
+            // therefore unknown.
+            let at = state.position(sequence).unwrap_or(0);
+            state.fail(at, Failure { outcome: Outcome::Unknown, ..failure });
+            drop(state);
+            return self.wake();
+        }
+
+        let waited = timeout.as_secs_f32();
+        let failure = if state.in_flight.iter().any(InFlight::may_have_arrived) {
+            let message = format!("append was not acknowledged within {waited} s; it may have happened");
+            Failure::unknown(ErrorCode::Timeout, message)
+        } else {
+            let message = format!("no leader was reached within {waited} s: {}", last_error());
+            Failure::refused(ErrorCode::Unavailable, message)
+        };
+        state.fail(0, failure);
+        drop(state);
+        self.wake();
+    }
+
+    /// Fails the session and all appends in flight. The outcome becomes unknown if any of those
+    /// appends was sent.
+    pub(crate) fn abort(&self, failure: Failure) {
+        let mut state = lock(&self.state);
+        let failure = if state.in_flight.iter().any(InFlight::may_have_arrived) {
+            Failure { outcome: Outcome::Unknown, ..failure }
+        } else {
+            failure
+        };
+        state.fail(0, failure);
+        drop(state);
+        self.wake();
+    }
+
+    /// Makes the session usable again after the append with the number `sequence` was refused. The
+    /// next append reuses that sequence number, which works only if no later append was added.
+    /// Returns whether the session is usable.
+    pub(crate) fn reopen(&self, sequence: u64) -> bool {
+        let mut state = lock(&self.state);
+        let was_refused = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
+        if was_refused && state.in_flight.is_empty() && state.next_sequence == sequence + 1 {
+            state.failure = None;
+            state.rejected = None;
+            state.next_sequence = sequence;
+        }
+        state.failure.is_none()
+    }
+
+    /// Waits for the next acknowledgement, in order. A failure is returned only once. Returns
+    /// `None` when nothing is in flight. If the appender was split, `None` is returned only after
+    /// the sending half has finished.
+    pub(crate) async fn next_ack(&self) -> Option<Result<Ack, Failure>> {
+        loop {
+            {
+                let mut state = lock(&self.state);
+                if let Some(ack) = state.acks.pop_front() {
+                    drop(state);
+                    self.room.notify_one();
+                    return Some(Ok(ack));
+                }
+                if let Some(failure) = state.failure.clone() {
+                    let returned = std::mem::replace(&mut state.failure_returned, true);
+                    return (!returned).then_some(Err(failure));
+                }
+                if state.in_flight.is_empty() && (state.finished || state.unread == Unread::DropOldest) {
+                    return None;
+                }
+            }
+            self.answered.notified().await;
+        }
+    }
+
+    /// Waits until nothing is in flight. Returns the last acknowledgement, or the failure.
+    pub(crate) async fn drained(&self) -> Result<Option<Ack>, Failure> {
+        loop {
+            {
+                let state = lock(&self.state);
+                if let Some(failure) = &state.failure {
+                    return Err(failure.clone());
+                }
+                if state.in_flight.is_empty() {
+                    return Ok(state.last_ack);
+                }
+            }
+            self.answered.notified().await;
+        }
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        lock(&self.state).in_flight.len()
+    }
+
+    /// Whether an append was written to the current stream and is not answered yet.
+    pub(crate) fn has_sent(&self) -> bool {
+        lock(&self.state).in_flight.iter().any(|flight| flight.sent && flight.ack.is_none())
+    }
+
+    pub(crate) fn next_sequence(&self) -> u64 {
+        lock(&self.state).next_sequence
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        lock(&self.state).closed_by().is_none()
+    }
+
+    pub(crate) fn set_unread(&self, unread: Unread) {
+        lock(&self.state).unread = unread;
+        self.room.notify_one();
+    }
+
+    /// Records that the user will add no more batches, and wakes the reader of acknowledgements.
+    pub(crate) fn finish(&self) {
+        lock(&self.state).finished = true;
+        self.answered.notify_one();
+    }
+
+    /// Whether the session can be removed: the user adds no more batches, and no batch is in
+    /// flight.
+    pub(crate) fn is_over(&self) -> bool {
+        let state = lock(&self.state);
+        state.finished && state.in_flight.is_empty()
+    }
+
+    fn wake(&self) {
+        self.answered.notify_one();
+        self.room.notify_one();
+    }
+}
+
+impl State {
+    fn has_room(&self, bytes: usize, window_bytes: usize) -> bool {
+        let has_room_for_ack = self.unread == Unread::DropOldest || self.acks.len() < UNREAD_ACKS;
+        // A batch larger than `window_bytes` is allowed when nothing else is in flight.
+        has_room_for_ack
+            && self.in_flight.len() < WINDOW_GROUPS
+            && (self.bytes == 0 || self.bytes + bytes <= window_bytes)
+    }
+
+    /// Adds an append. Returns whether the session must be added to the sending task's queue.
+    fn enqueue(&mut self, flight: InFlight) -> bool {
+        if self.in_flight.is_empty() {
+            self.progress = Instant::now();
+        }
+        self.next_sequence += 1;
+        self.bytes += flight.group.body().len();
+        self.in_flight.push_back(flight);
+        !std::mem::replace(&mut self.queued, true)
+    }
+
+    /// The failure that keeps the session from accepting more batches, if there is one.
+    fn closed_by(&self) -> Option<&Failure> {
+        self.failure.as_ref().or(self.rejected.as_ref().map(|rejected| &rejected.failure))
+    }
+
+    /// Whether the appends of an expired session may move to a new session. They may not if a node
+    /// may have stored one of them, because the new session would not detect the duplicate. The
+    /// number of replacements is limited, because under extreme load new sessions expire at once.
+    fn may_renew(&self) -> bool {
+        self.renewals < RENEWALS_MAX && self.in_flight.iter().all(|flight| !flight.maybe_stored)
+    }
+
+    /// The number of in-flight appends that may be sent, which excludes a permanently refused
+    /// append and all later ones. 0 while an expired session is being replaced.
+    fn sendable(&self) -> usize {
+        if self.renewing {
+            return 0;
+        }
+        let rejected = self.rejected.as_ref().and_then(|rejected| self.position(rejected.sequence));
+        rejected.unwrap_or(self.in_flight.len())
+    }
+
+    /// Records that the append `sequence` was refused permanently. Only the earliest refusal is
+    /// kept.
+    fn reject(&mut self, sequence: u64, failure: Failure) {
+        if self.rejected.as_ref().is_none_or(|rejected| sequence < rejected.sequence) {
+            self.rejected = Some(Rejected { sequence, failure });
+        }
+        self.maybe_fail();
+    }
+
+    /// Fails the session if an append was refused permanently and all earlier ones are answered.
+    fn maybe_fail(&mut self) {
+        if let Some(Rejected { sequence, failure }) = self.rejected.clone()
+            && self.position(sequence).is_none_or(|at| at == 0)
+        {
+            self.fail(0, failure);
+        }
+    }
+
+    fn position(&self, sequence: u64) -> Option<usize> {
+        let first = self.in_flight.front()?.group.header().sequence?;
+        let at = usize::try_from(sequence.checked_sub(first)?).ok()?;
+        (at < self.in_flight.len()).then_some(at)
+    }
+
+    /// Marks `in_flight[at]` and all later appends as not stored by the current attempt.
+    ///
+    /// If an earlier attempt may have stored `in_flight[at]`, the later appends may have been
+    /// stored after it. They are then not marked, and their outcome remains unknown.
+    fn mark_not_stored(&mut self, at: usize) {
+        let was_never_stored = !self.in_flight[at].maybe_stored;
+        self.in_flight[at].sent = false;
+        if was_never_stored {
+            self.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
+        }
+    }
+
+    /// Hands acknowledgements to the user in order, up to the oldest unanswered append.
+    fn deliver(&mut self) {
+        while let Some(ack) = self.in_flight.front().and_then(|flight| flight.ack) {
+            let Some(flight) = self.in_flight.pop_front() else { return };
+            self.bytes -= flight.group.body().len();
+            self.next_unsent = self.next_unsent.saturating_sub(1);
+            self.last_ack = Some(ack);
+
+            match flight.waiter {
+                // The send fails only if the `append` call was cancelled.
+                Some(waiter) => drop(waiter.send(Ok(ack))),
+                None => {
+                    if self.acks.len() >= UNREAD_ACKS && self.unread == Unread::DropOldest {
+                        self.acks.pop_front();
+                    }
+                    self.acks.push_back(ack);
+                }
+            }
+        }
+    }
+
+    /// Fails the session and every append in flight. If `failure` is a refusal, the appends from
+    /// index `at` on are reported as refused. The outcome is *unknown* for any other append that
+    /// was ever sent.
+    fn fail(&mut self, at: usize, failure: Failure) {
+        for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
+            let unknown = flight.may_have_arrived();
+            // A node stores a session's appends in order, so it stores no append that follows a
+            // refused append.
+            let outcome = match failure.outcome {
+                Outcome::Refused if position >= at => Outcome::Refused,
+                _ if unknown => Outcome::Unknown,
+                _ => Outcome::Refused,
+            };
+            if let Some(waiter) = flight.waiter {
+                let lost = || Failure { outcome, ..failure.clone() };
+                drop(waiter.send(flight.ack.ok_or_else(lost)));
+            }
+        }
+
+        self.bytes = 0;
+        self.next_unsent = 0;
+        self.failure.get_or_insert(failure);
+    }
+}
+
+/// The failure of a batch that was never sent, because the session had already failed.
+fn refused_after(failure: &Failure) -> Failure {
+    Failure { outcome: Outcome::Refused, ..failure.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn session_with(groups: usize) -> Session {
+        let session = Session::new(7, 1 << 20);
+        for number in 0..groups {
+            let mut batch = [number.to_string()].into_iter().collect::<Batch>();
+            session.push(&mut batch, Conditions::default(), &mut None).await.unwrap();
+        }
+        session.take_unsent(&mut (1 << 20), &mut ChunkBuffer::default());
+        session
+    }
+
+    fn ack(first: u64) -> Ack {
+        Ack { first, last: first, records: 1, term: 1, timestamp: 0 }
+    }
+
+    fn disk_full() -> Result<Ack, Rejection> {
+        Err(Rejection::Failed(Failure::refused(ErrorCode::DiskFull, "full")))
+    }
+
+    /// A node with a full disk refuses new appends at once, while it is still writing earlier
+    /// appends. The acknowledgements of the earlier appends must still reach the user.
+    #[tokio::test]
+    async fn refusal_that_overtakes_acknowledgements_waits_for_them() {
+        let session = session_with(4).await;
+        assert_eq!(session.on_answer(3, disk_full()), Verdict::Continue);
+        assert_eq!(session.on_answer(4, Err(Rejection::Gap { expected: 3 })), Verdict::Continue);
+        assert!(!session.is_open(), "no more groups are accepted");
+        assert_eq!(session.in_flight(), 4);
+        session.on_answer(1, Ok(ack(10)));
+        session.on_answer(2, Ok(ack(11)));
+        assert_eq!(session.next_ack().await, Some(Ok(ack(10))));
+        assert_eq!(session.next_ack().await, Some(Ok(ack(11))));
+        let failure = session.next_ack().await.unwrap().unwrap_err();
+        assert_eq!((failure.code, failure.outcome), (ErrorCode::DiskFull, Outcome::Refused));
+        assert_eq!(session.next_ack().await, None);
+    }
+
+    #[tokio::test]
+    async fn refusal_after_unanswered_groups_is_unknown() {
+        let session = session_with(2).await;
+        session.on_answer(2, disk_full());
+        assert!(session.rewind(), "the first is sent again");
+        let mut out = ChunkBuffer::default();
+        assert!(!session.take_unsent(&mut (1 << 20), &mut out), "the refused one is not");
+        session.expire(Instant::now() + Duration::from_secs(60), Duration::from_secs(10), String::new);
+        let failure = session.next_ack().await.unwrap().unwrap_err();
+        assert_eq!((failure.code, failure.outcome), (ErrorCode::DiskFull, Outcome::Unknown));
+    }
+}

@@ -1,0 +1,216 @@
+//! Appends to a topic: each record goes to the partition of its key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_frame::GroupHeaderSpec;
+use graven_protocol::append::Ack;
+use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition, partition_for_key};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::topics::partition_name;
+use graven_protocol::{ErrorCode, Failure, Outcome};
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
+
+use crate::client::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream};
+use crate::task;
+
+/// Appends to a topic. Made by [`Client::topic_writer`].
+///
+/// A record with a key goes to the partition that Kafka's Java client would pick. Within one call,
+/// all records without a key go to the same partition, which rotates from call to call. If the
+/// topic is dropped and created again, get a new writer.
+#[derive(Debug, Clone)]
+pub struct TopicWriter {
+    pub(crate) client: Client,
+    pub(crate) name: Arc<str>,
+    /// The handle that creates a missing topic.
+    creator: NamedStream,
+    cache: Arc<AsyncMutex<PartitionCache>>,
+}
+
+/// The topic's partitions, cached from the last request to the cluster.
+#[derive(Debug)]
+struct PartitionCache {
+    lookup: Option<Lookup>,
+    partitions: Vec<NamedStream>,
+    /// Round-robin counter that picks the partition for records without a key.
+    turn: u32,
+}
+
+/// The last successful request for a topic's partitions.
+#[derive(Debug, Clone, Copy)]
+struct Lookup {
+    /// The stream id of partition 0.
+    topic_id: u64,
+    expires: Instant,
+}
+
+/// How long the list of partitions is cached. New partitions are used after at most this delay, and
+/// a busy writer fetches the list at most ten times a second.
+const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
+/// Maximum time for which the list of partitions is cached after a slow lookup.
+const SLOW_LOOKUP_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// How long to cache the list of partitions, given how long its lookup took. A slow lookup is
+/// cached longer: with a distant leader, the list would otherwise expire before it arrives, and
+/// every append would wait for a lookup of its own.
+fn cache_time(took: Duration) -> Duration {
+    if took < LOOKUP_AGE_MAX / 2 { LOOKUP_AGE_MAX } else { (5 * took).min(SLOW_LOOKUP_AGE_MAX) }
+}
+
+impl Client {
+    /// A writer of the topic with this name. Sends no request: the first append creates the topic,
+    /// with one partition, if necessary.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::{Client, NewRecord};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let orders = client.topic_writer("orders");
+    /// for (partition, ack) in orders.append([NewRecord::new("apples").key("alice")]).await? {
+    ///     println!("partition {partition}, offset {}", ack.first);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn topic_writer(&self, name: &str) -> TopicWriter {
+        let cache = PartitionCache { lookup: None, partitions: Vec::new(), turn: rand::random() };
+        TopicWriter {
+            client: self.clone(),
+            name: name.into(),
+            creator: self.stream(name),
+            cache: Arc::new(AsyncMutex::new(cache)),
+        }
+    }
+}
+
+impl TopicWriter {
+    /// Appends `records` to the topic. The records that go to the same partition are appended
+    /// atomically. Returns each affected partition with its acknowledgement, in ascending order.
+    /// Concurrent calls may be stored in any order.
+    ///
+    /// # Errors
+    /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome
+    /// is *unknown*; [`TopicWriter::split`] gives a result for each.
+    ///
+    /// # Cancel safety
+    /// As [`Client::append`].
+    pub async fn append(&self, records: impl IntoBatch) -> Result<Vec<(u32, Ack)>, AppendError> {
+        self.append_batch(records.into_batch()).await
+    }
+
+    async fn append_batch(&self, batch: Batch) -> Result<Vec<(u32, Ack)>, AppendError> {
+        let parts = self.split(batch).await?;
+        let mut appends = Vec::with_capacity(parts.len());
+        for (number, stream, batch) in parts {
+            let append = task::spawn(async move { stream.append(batch).await.map_err(AppendError::into_failure) });
+            appends.push((number, append));
+        }
+
+        let mut acks = Vec::new();
+        let mut failures = Vec::new();
+        for (number, append) in appends {
+            match append.await.unwrap_or_else(|cause| Err(Failure::unknown(ErrorCode::Internal, cause.to_string()))) {
+                Ok(ack) => acks.push((number, ack)),
+                Err(failure) => failures.push(failure.with("partition", u64::from(number))),
+            }
+        }
+
+        let is_refused = acks.is_empty() && failures.iter().all(|failure| failure.outcome == Outcome::Refused);
+        match failures.into_iter().next() {
+            None => Ok(acks),
+            Some(failure) if is_refused => Err(failure.into()),
+            Some(failure) => Err(Failure { outcome: Outcome::Unknown, ..failure }.into()),
+        }
+    }
+
+    /// Divides `batch` among the partitions without appending it. For each partition that gets
+    /// records, returns the partition's number, stream and batch, in ascending order. Pass the
+    /// batches to [`AppendSender::send_to`](crate::client::AppendSender::send_to) to pipeline them.
+    ///
+    /// # Errors
+    /// As [`NamedStream::append`]. No record is stored, but with the outcome *unknown* the topic
+    /// may have been created.
+    pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
+        self.split_with(batch, AppendOptions::default()).await
+    }
+
+    /// Like [`TopicWriter::split`], for batches that will be sent with `options`. A missing topic
+    /// is not created if the conditions in `options` would make the append fail.
+    ///
+    /// # Errors
+    /// As [`TopicWriter::split`].
+    pub async fn split_with(
+        &self,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
+        let mut batch = batch.check(self.client.max_record_bytes())?;
+        let mut cache = self.cache.lock().await;
+        self.refresh(&mut cache, Some((&batch, options))).await?;
+        if let [only] = &cache.partitions[..] {
+            return Ok(vec![(0, only.clone(), batch)]);
+        }
+
+        cache.turn = cache.turn.wrapping_add(1);
+        let count = cache.partitions.len() as u32;
+        let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
+        for record in batch.seal(GroupHeaderSpec::default()).records() {
+            let meta = record.meta();
+            let number = RecordFields::of(&meta).key.map_or(cache.turn % count, |key| partition_for_key(&key, count));
+            parts[number as usize].push_deferring_error(&meta, record.payload());
+        }
+
+        let parts = (0..).zip(&cache.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
+        Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
+    }
+
+    /// The stream of one partition. A missing topic is created only if `number` is 0.
+    ///
+    /// # Errors
+    /// `not_found`; otherwise as [`TopicWriter::split`].
+    pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
+        let mut cache = self.cache.lock().await;
+        self.refresh(&mut cache, (number == 0).then_some((&Batch::new(), AppendOptions::default()))).await?;
+        let stream = cache.partitions.get(number as usize).cloned();
+        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
+    }
+
+    /// Like [`NamedStream::undo_creation`]. The writer must not be used afterwards.
+    #[doc(hidden)]
+    pub async fn undo_creation(self) {
+        self.creator.undo_creation().await;
+    }
+
+    /// Refreshes the cached list of partitions, unless it is still fresh. A missing topic is
+    /// created only if `first` is set, which holds the batch and options of the topic's first
+    /// append.
+    async fn refresh(&self, cache: &mut PartitionCache, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
+        if cache.lookup.is_some_and(|lookup| Instant::now() < lookup.expires) {
+            return Ok(());
+        }
+
+        let asked = Instant::now();
+        let skip = cache.partitions.len() as u32;
+        let find = FindPartitions { topic: self.name.to_string(), skip };
+        let mut found = self.client.inner.run(&find).await?;
+        if let Some((batch, options)) = first.filter(|_| found.is_none() && cache.lookup.is_none()) {
+            self.creator.open_for_batch(batch, options).await?;
+            found = self.client.inner.run(&find).await?;
+        }
+
+        let is_same = |found: &FoundPartitions| cache.lookup.is_none_or(|lookup| lookup.topic_id == found.id);
+        let Some(FoundPartitions { id, ids, .. }) = found.filter(is_same) else {
+            return Err(match cache.lookup {
+                Some(_) => Failure::refused(ErrorCode::NotFound, format!("the topic {:?} was dropped", self.name)),
+                None => missing_partition(&self.name, 0, 0),
+            });
+        };
+
+        let stream = |(number, id)| self.client.stream(&partition_name(&self.name, number)).with_id(id);
+        cache.partitions.extend((skip..).zip(ids).map(stream));
+        cache.lookup = Some(Lookup { topic_id: id, expires: asked + cache_time(asked.elapsed()) });
+        Ok(())
+    }
+}

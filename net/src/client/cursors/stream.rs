@@ -1,0 +1,108 @@
+//! Cursors of streams.
+
+use std::sync::Arc;
+
+use futures_core::future::BoxFuture;
+use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
+
+use crate::client::requests::call::if_supported;
+use crate::client::streams::stream_start;
+use crate::client::{Client, Inner, RequestError, Start};
+
+/// A named position in a stream, stored by the cluster. It is the offset of the first record that
+/// the cursor's consumer has not acknowledged. See
+/// [`NamedStream::cursor`](crate::client::NamedStream::cursor).
+///
+/// It works like a [`Cursor`](crate::client::Cursor) of the log, and is also the state of a
+/// [work queue](crate::client::Work). It is dropped with its stream.
+///
+/// # Errors
+/// All methods fail with `not_found` if there is no such stream, `usage` for an invalid name,
+/// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7.
+#[derive(Debug, Clone)]
+pub struct StreamCursor {
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) name: CursorName,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
+impl StreamCursor {
+    /// The cursor's offset; `None` if the cursor does not exist. Linearizable.
+    pub async fn get(&self) -> Result<Option<u64>, RequestError> {
+        Ok(self.info().await?.map(|info| info.offset))
+    }
+
+    /// The cursor's lag, and the records that workers have taken and not acknowledged. `None` if
+    /// the cursor does not exist. Linearizable.
+    pub async fn info(&self) -> Result<Option<CursorInfo>, RequestError> {
+        Ok(self.inner.run(&DescribeCursors::One(self.name.clone())).await?.0.pop())
+    }
+
+    /// Creates the cursor at `start`, unless the cursor already exists. Returns the cursor's
+    /// offset, and whether this call created the cursor.
+    pub async fn create(&self, start: Start) -> Result<(u64, bool), RequestError> {
+        Ok(self.inner.run(&MoveCursor::Create { cursor: self.name.clone(), start: stream_start(&start) }).await?)
+    }
+
+    /// Moves the cursor forward to `offset`, or creates it there. Returns the cursor's offset,
+    /// which may be higher than `offset`. Safe to repeat. Fails with `out_of_range` beyond the end
+    /// of the stream.
+    pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
+        Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
+    }
+
+    /// Moves the cursor from `expected` forward to `offset`. Safe to repeat. Fails with `conflict`
+    /// if another caller has moved the cursor.
+    pub async fn advance_from(&self, expected: u64, offset: u64) -> Result<(), RequestError> {
+        self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: Some(expected) }).await?;
+        Ok(())
+    }
+
+    /// Moves the cursor forward or back, or creates it. Running workers continue from the new
+    /// position. Returns the cursor's offset. Needs the role admin, as do `remove`, `skip` and
+    /// `retry`.
+    pub async fn set(&self, start: Start) -> Result<u64, RequestError> {
+        self.manage(Management::Set(stream_start(&start))).await
+    }
+
+    /// Deletes the cursor, which stops the workers that use it. Returns the offset that the cursor
+    /// had.
+    pub async fn remove(&self) -> Result<u64, RequestError> {
+        self.manage(Management::Drop).await
+    }
+
+    /// Moves up to 1,000 unacknowledged records to the dead-letter stream `STREAM/failed`, even if
+    /// a worker holds them. Returns the cursor's offset.
+    pub async fn skip(&self, offsets: &[u64]) -> Result<u64, RequestError> {
+        self.manage(Management::Skip(offsets.to_vec())).await
+    }
+
+    /// Redelivers the records at `offsets` at once, skipping their retry delay. An empty `offsets`
+    /// means all records that wait for a retry. Returns the cursor's offset.
+    pub async fn retry(&self, offsets: &[u64]) -> Result<u64, RequestError> {
+        self.manage(Management::Retry(offsets.to_vec())).await
+    }
+
+    fn manage(&self, management: Management) -> BoxFuture<'_, Result<u64, RequestError>> {
+        Box::pin(async move { Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?) })
+    }
+}
+
+impl Client {
+    /// The cursors of one stream, or of all streams, sorted by stream and name.
+    ///
+    /// # Errors
+    /// As for a [`StreamCursor`].
+    pub async fn stream_cursors(&self, stream: Option<&str>) -> Result<Vec<CursorInfo>, RequestError> {
+        let mut all: Vec<CursorInfo> = Vec::new();
+        loop {
+            let after = all.last().map(|last| CursorName { stream: last.stream.clone(), name: last.name.clone() });
+            let request = DescribeCursors::List { stream: stream.map(str::to_owned), after };
+            let (page, more) = if_supported(self.inner.run(&request).await)?.unwrap_or_default();
+            all.extend(page);
+            if !more {
+                return Ok(all);
+            }
+        }
+    }
+}

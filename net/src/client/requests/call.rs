@@ -1,0 +1,193 @@
+//! Sends two kinds of request, which use the same framing. An *operation* is a named request to a
+//! node. A *call* is a request to the application that embeds the nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_core::future::BoxFuture;
+use graven_protocol::call::{CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
+use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::receipts::{IssueReceipt, Receipt};
+use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
+use tokio::time::Instant;
+
+use super::send_once::{Reply, send_once};
+use crate::client::connection::link::{Link, Need};
+use crate::client::{Ack, Client, Inner, RequestError};
+use crate::framing::replies;
+use crate::framing::tcp_frames::Kind;
+
+impl Client {
+    /// Sends an [`Operation`] to the leader and returns its reply. Public only for the `graven`
+    /// command.
+    ///
+    /// # Errors
+    /// The operation's own failure; `unavailable` or `timeout` when there is no leader;
+    /// `forbidden`.
+    #[doc(hidden)]
+    pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Reply, RequestError> {
+        Ok(self.inner.run(operation).await?)
+    }
+
+    /// Sends a read-only operation to the named node, without retries. Public only for the `graven`
+    /// command.
+    ///
+    /// # Errors
+    /// The operation's own failure; `usage` for an unknown node; `unavailable`; `forbidden`.
+    #[doc(hidden)]
+    pub async fn run_at<O: Operation>(&self, node: &str, operation: &O) -> Result<O::Reply, RequestError> {
+        let link = self.inner.pool.link_to(node).await?;
+        let envelope = operation::seal(operation)?;
+
+        let lost = |cause: String| Failure::refused(ErrorCode::Unavailable, link.lost(&cause));
+        let answer =
+            tokio::time::timeout(self.inner.pool.timeout, exchange(link.clone(), StreamKind::Operation, envelope));
+        match answer.await.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(lost)? {
+            Reply::Done(reply) => Ok(operation::decode_reply::<O>(&reply)?),
+            Reply::Failed(failure) => Err(failure.into()),
+            Reply::NotLeader(_) => Err(Failure::leader_changed().into()),
+        }
+    }
+
+    /// Gets the signed receipt for an acknowledged append to the log, or to the named stream.
+    /// `graven verify` checks a receipt that was saved as JSON. Needs the role append.
+    ///
+    /// # Errors
+    /// `too_large` for more than 16,384 records; `trimmed`; `unavailable` or `timeout` when there
+    /// is no leader, or the cluster's feature level is below 8; `forbidden`. The append itself
+    /// stays committed in any case.
+    pub async fn receipt(&self, stream: Option<&str>, ack: &Ack) -> Result<Receipt, RequestError> {
+        self.run(&IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records }).await
+    }
+
+    /// Sends a request to the application that embeds the cluster's nodes, and returns the
+    /// application's answer. The request runs on the leader. The application receives the name in
+    /// the caller's certificate. Needs the role append. Request and answer have at most 1 MiB each.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let balance = client.call("deposit 5").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The program's own failure; `usage` when the nodes run no such program; `too_large`;
+    /// `unavailable` or `timeout` when there is no leader; `forbidden`. With the outcome *unknown*
+    /// the call may have taken effect; it is not retried.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the program's work at its next await point, but not a record
+    /// that it has already proposed.
+    pub async fn call(&self, request: impl Into<Bytes>) -> Result<Bytes, RequestError> {
+        let request = request.into();
+        if request.len() > CALL_BYTES_MAX {
+            let message = format!("the request has {} bytes, the limit is {CALL_BYTES_MAX}", request.len());
+            return Err(Failure::refused(ErrorCode::TooLarge, message).into());
+        }
+
+        let unknown = |cause: &str| {
+            Failure::unknown(ErrorCode::Unavailable, format!("the call may or may not have taken effect: {cause}"))
+        };
+        let deadline = Instant::now() + self.inner.pool.timeout;
+        let attempt = |link| exchange(link, StreamKind::Call, request.clone());
+        Ok(send_once(&self.inner.pool, Need::Quic, deadline, attempt, unknown).await?)
+    }
+}
+
+impl Client {
+    /// The number of idempotent requests that succeeded on a retry, after the answer to an earlier
+    /// attempt was lost. The retry's answer may reflect changes that the earlier attempt made.
+    /// Public only for the `graven` command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn repeated_requests(&self) -> u32 {
+        self.inner.pool.repeated.load(Ordering::Relaxed)
+    }
+}
+
+impl Inner {
+    /// Sends an operation to the leader, and retries if the operation's [`Semantics`] allow that.
+    pub(crate) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
+        operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.pool.timeout;
+            let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
+            let unknown = |cause: &str| {
+                Failure::unknown(
+                    ErrorCode::Unavailable,
+                    format!("the request may or may not have taken effect: {cause}"),
+                )
+            };
+
+            let mut outcome = Outcome::Refused;
+            loop {
+                let failure =
+                    match send_once(&self.pool, Need::of_operation(&envelope), deadline, attempt, unknown).await {
+                        Ok(reply) => {
+                            self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
+                            return Ok(reply);
+                        }
+                        Err(failure) => failure,
+                    };
+
+                if failure.outcome == Outcome::Unknown && semantics != Semantics::Read {
+                    outcome = Outcome::Unknown;
+                }
+                let is_lost = (failure.code, failure.outcome) == (ErrorCode::Unavailable, Outcome::Unknown);
+                if !is_lost || semantics == Semantics::AtMostOnce || Instant::now() >= deadline {
+                    return Err(Failure { outcome, ..failure });
+                }
+                self.pool.pause().await;
+            }
+        })
+    }
+}
+
+fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'static, Result<Reply<Bytes>, String>> {
+    Box::pin(async move {
+        // The node's feature level is checked before sending, because an older node closes the
+        // connection when it sees an unknown kind of stream.
+        let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
+        if link.feature_level < needed_level {
+            let message = format!("node {} does not support this request; upgrade it first", link.name);
+            // The node is too old for this request. For an operation (a request to the node
+            // itself), return `usage`, because `unavailable` would be retried until the timeout.
+            // The caller can then use its fallback for old nodes at once.
+            let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
+            return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
+        }
+
+        let reply = match link.tcp() {
+            Some(tcp) => replies::decode(tcp.ask(Kind::Operation, request).await?)?,
+            None => match link.open(kind).await {
+                Ok((send, recv)) => replies::exchange(send, recv, request).await?,
+                Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+            },
+        };
+        Ok(match reply {
+            (CallReply::Answered { .. }, answer) => Reply::Done(answer),
+            (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
+            (CallReply::Failed(failure), _) => Reply::Failed(failure),
+            (other, _) => Reply::Failed(Failure::unexpected(&other)),
+        })
+    })
+}
+
+/// Key of a failure detail that is set when a node is too old to support operations. The value is
+/// that node's feature level.
+const OLD_LEVEL: &str = "feature_level";
+
+/// Maps the error "the leader is too old for operations" to `None`, and passes other results
+/// through.
+pub(crate) fn if_supported<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match reply {
+        Err(failure) if failure.number(OLD_LEVEL).is_some() => Ok(None),
+        reply => reply.map(Some),
+    }
+}
