@@ -1,16 +1,16 @@
 //! Private parts of the node that the commands and the daemon use. Not a stable interface.
 
-pub use crate::dir_entries::names_in;
-pub use crate::disk_calls::{free_bytes, with_timeout};
-pub use crate::log_place::STDERR_FILE;
-pub use crate::open::check_may_start;
-pub use crate::replace_file::{replace_file, replace_users_file};
-pub use crate::service::status_fields::{
+pub use crate::disk::calls::{free_bytes, with_timeout};
+pub use crate::disk::dir_entries::names_in;
+pub use crate::disk::replace_file::{replace_file, replace_users_file};
+pub use crate::errors::log_place::STDERR_FILE;
+pub use crate::service::status::fields::{
     ADVERTISED, ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_LISTS, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL,
     CERTIFICATE_AUTHORITY, CERTIFICATE_WARNING, COMMIT_PROBLEM, FIELDS as STATUS_FIELDS, FIRST_CERTIFICATE_EXPIRES,
     MACHINE_PROBLEM, MACHINE_STATE, NEWEST_NODE_ID, OLD_AUTHORITY_CLIENTS, OLD_AUTHORITY_CONNECTIONS, RECENT_ELECTIONS,
     ROUND_TRIP_MS, SHARED_SETTINGS, StatusField, TRANSACTION_FIELDS, TRUSTED_AUTHORITIES,
 };
+pub use crate::start::open::check_may_start;
 
 /// Whether the node was compiled with optimisation, as it is with `--release`.
 pub const IS_OPTIMISED: bool = !cfg!(unoptimised);

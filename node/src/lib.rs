@@ -14,53 +14,34 @@
 #![cfg_attr(all(test, not(feature = "all-tests")), allow(dead_code, reason = "slow tests need the feature"))]
 #![cfg_attr(not(feature = "s3"), allow(dead_code, reason = "only the bucket's thread uses some of the shared state"))]
 
-mod append_unit;
-mod ask;
-mod background_io;
+mod addresses;
 pub mod backup;
 #[cfg(feature = "s3")]
 #[doc(hidden)]
 pub mod bucket;
-mod budget;
 #[doc(hidden)]
 pub mod certificate;
 pub mod config;
 mod context;
-pub mod daemon;
-mod damage;
-mod dir_entries;
-mod disk_calls;
+mod disk;
 pub mod embedded;
 mod errors;
 pub mod handle;
-#[doc(hidden)]
-pub mod health;
 pub mod init;
-mod input;
 #[doc(hidden)]
 pub mod internals;
-mod last_answer;
-mod log_place;
-mod machine_files;
 mod metrics;
-mod moved_members;
-mod open;
-mod peers_file;
-#[doc(hidden)]
-pub mod range;
 #[doc(hidden)]
 pub mod receipts;
-mod refused;
 #[doc(hidden)]
 pub mod render;
-mod replace_file;
-mod replica_requests;
-mod roll_calls;
-mod scrub_pace;
+mod requests;
 mod service;
 pub mod start;
 mod threads;
 mod transfer;
 
+#[doc(hidden)]
+pub use disk::health;
 pub use errors::{Fatal, StartError};
 pub use metrics::{Counter, Stat};

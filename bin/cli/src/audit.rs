@@ -4,7 +4,7 @@ use clap::Args;
 use graven_net::tls::UnixTime;
 use graven_net::wall_clock::now_ms;
 use graven_node::config::parse_duration;
-use graven_node::range::parse_time;
+use graven_node::render::range::parse_time;
 use graven_protocol::audit::{AuditEvent, ReadAudit};
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use graven_net::client::{Client, Consistency, CursorInfo, Item, Start, StreamCursor, Unfinished};
 use graven_net::tls::UnixTime;
 use graven_net::wall_clock::now_ms;
-use graven_node::range::{From, parse_from};
+use graven_node::render::range::{From, parse_from};
 use serde_json::{Value, json};
 
 use super::error::{CliResult, ErrorCode, Failure};

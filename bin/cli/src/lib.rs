@@ -13,7 +13,7 @@ use clap::error::ErrorKind as ClapKind;
 use clap::{Args, Parser, Subcommand};
 use error::{CliResult, Failure};
 use graven_node::config::NodeConfig;
-use graven_node::daemon::{DaemonError, Options};
+use graven_node::start::daemon::{DaemonError, Options};
 pub use version::Commit;
 use version::VERSION;
 

@@ -12,7 +12,7 @@ use graven_node::bucket::restore::Loss;
 use graven_node::init::NewCluster;
 use graven_node::init::join::SHARED_SECTIONS;
 use graven_node::init::restore::{Restoration, RestoreError};
-use graven_node::range::parse_time;
+use graven_node::render::range::parse_time;
 use graven_replica::features::replay::Undone;
 use serde_json::json;
 

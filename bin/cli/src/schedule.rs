@@ -1,7 +1,7 @@
 //! `graven append --at` and `--in`: schedules the batches of the input, one after the other.
 
 use graven_net::client::{Client, Due};
-use graven_node::range::parse_due_time;
+use graven_node::render::range::parse_due_time;
 use graven_protocol::scheduled::Placement;
 use serde_json::json;
 

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use graven_node::config::{LogFormat, LogSection, NodeConfig};
-use graven_node::daemon::{DaemonError, Options};
 use graven_node::init::recover::newest_place;
+use graven_node::start::daemon::{DaemonError, Options};
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
 use graven_wal::{OpenError, RealDisk, change_identity};

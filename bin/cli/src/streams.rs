@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
 use graven_node::config::parse_duration;
-use graven_node::range::parse_time;
+use graven_node::render::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
 use graven_protocol::Outcome;

@@ -19,8 +19,8 @@ use graven_net::client::{
 use graven_net::task;
 use graven_net::wall_clock::now_ms;
 use graven_node::config::parse_duration;
-use graven_node::range::{From, parse_from};
 use graven_node::render;
+use graven_node::render::range::{From, parse_from};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use graven_net::task;
 use graven_node::config::NodeConfig;
-pub use graven_node::daemon::{DaemonError, Options};
 use graven_node::internals::with_timeout;
 use graven_node::start::STOP_MAX;
+pub use graven_node::start::daemon::{DaemonError, Options};
 use tokio::io::AsyncReadExt;
 use tracing::{info, warn};
 

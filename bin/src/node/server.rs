@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use graven_net::task;
 use graven_node::config::NodeConfig;
-use graven_node::daemon::DaemonError;
+use graven_node::start::daemon::DaemonError;
 use graven_node::{Fatal, StartError};
 use tokio::task::AbortHandle;
 

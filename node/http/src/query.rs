@@ -144,7 +144,7 @@ fn not_utf8() -> HttpError {
 
 #[cfg(test)]
 mod tests {
-    use graven_node::range::{From, parse_from};
+    use graven_node::render::range::{From, parse_from};
 
     use super::*;
 

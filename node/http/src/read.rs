@@ -8,7 +8,7 @@ use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
 use graven_net::wall_clock::now_ms;
 use graven_node::handle::{Admitted, ClientFeed, NodeHandle, ReadPosition};
-use graven_node::range::{From, Until, parse_from, parse_until};
+use graven_node::render::range::{From, Until, parse_from, parse_until};
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{Preview, RecordId};
 use graven_protocol::positions::ReadSource;

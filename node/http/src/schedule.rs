@@ -4,7 +4,7 @@ use graven_frame::GroupHeaderSpec;
 use graven_net::server::Failure;
 use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
-use graven_node::range::parse_due_time;
+use graven_node::render::range::parse_due_time;
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
 use hyper::{Response, StatusCode};

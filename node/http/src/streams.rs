@@ -13,7 +13,7 @@ use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as NodeRespo
 use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
-use graven_node::range::parse_time;
+use graven_node::render::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
 use graven_protocol::first_append::FirstAppend;
 use graven_protocol::group_header::Fence;
@@ -35,7 +35,6 @@ use serde::Serialize;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::HttpPort;
 use super::append::{
     REQUEST_LIMIT, append, check_receipt_size, group, idempotency_key, receipt, set_idempotency_key, wants_receipt,
 };
@@ -44,8 +43,8 @@ use super::errors::HttpError;
 use super::positions::Position;
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{charset, is_utf8};
-use super::stream_reads;
 use super::topics::{TopicHeaders, listed};
+use super::{HttpPort, stream_reads};
 
 pub(crate) const PATH: &str = "/v1/stream/";
 

@@ -6,7 +6,7 @@ use graven_net::server::{ErrorCode, Failure};
 use graven_net::text_file::without_mark;
 use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
-use graven_node::range::{From, parse_from};
+use graven_node::render::range::{From, parse_from};
 use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_node::render::{json_listed_cursor, json_task};
 use graven_protocol::levels::STAMP_LEVEL;

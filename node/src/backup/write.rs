@@ -26,7 +26,7 @@ use super::{
     Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile, earlier,
     frames_name, later_checkpoint_name,
 };
-use crate::dir_entries::names_in;
+use crate::disk::dir_entries::names_in;
 
 /// Writes a backup into an empty directory, or updates a finished one.
 ///

@@ -13,7 +13,7 @@ use super::objects::ObjectReader;
 use super::restore::Downloads;
 use super::{Bucket, BucketError};
 use crate::config::{BucketSection, CredentialSource};
-use crate::disk_calls::with_permit;
+use crate::disk::calls::with_permit;
 
 const KEYS: &str =
     r#"{"AccessKeyId":"ROLE","SecretAccessKey":"s3cret","Token":"t0ken","Expiration":"2999-01-01T00:00:00Z"}"#;

@@ -19,7 +19,7 @@ use tracing::warn;
 use super::{Bucket, BucketError};
 use crate::StartError;
 use crate::config::NodeConfig;
-use crate::disk_calls::{Waiter, release_permit};
+use crate::disk::calls::{Waiter, release_permit};
 
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// The default size of the first range request for an object.

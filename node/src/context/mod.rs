@@ -64,9 +64,9 @@ use self::work_positions::WorkPositions;
 use self::zones::Zones;
 #[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
-use crate::budget::Budget;
 use crate::config::NodeConfig;
-use crate::last_answer::LastAnswer;
+use crate::handle::budget::Budget;
+use crate::handle::last_answer::LastAnswer;
 use crate::metrics::Metrics;
 use crate::service::DiskShares;
 

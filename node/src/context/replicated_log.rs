@@ -1,5 +1,5 @@
 //! The handle to the replicated log: the queue to the protocol thread, and the state of the cluster
-//! that this thread publishes. The functions of [`crate::ask`] make requests through the handle.
+//! that this thread publishes. The functions of [`crate::requests::ask`] make requests through the handle.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,8 +11,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::local_node::LocalNode;
 use super::peer_status::PeerStatus;
-use crate::input::Input;
-use crate::last_answer::LastAnswer;
+use crate::handle::last_answer::LastAnswer;
+use crate::requests::input::Input;
 
 /// The handle to the replicated log. A node has exactly one, in an `Arc`. It must not become
 /// `Clone`, because the protocol thread counts every further receiver of `view` as an active

@@ -8,10 +8,10 @@ use tokio::sync::watch;
 
 use super::space_state::SpaceState;
 use super::write_times::WriteTimes;
-use crate::background_io::LogActivity;
-use crate::damage::{DamageReports, LogHealth};
-use crate::disk_calls::DiskReads;
-use crate::scrub_pace::ScrubPace;
+use crate::disk::background_io::LogActivity;
+use crate::disk::calls::DiskReads;
+use crate::disk::damage::{DamageReports, LogHealth};
+use crate::disk::scrub_pace::ScrubPace;
 
 pub(crate) struct Storage {
     pub(crate) reader: LogReader,

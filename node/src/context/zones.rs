@@ -4,17 +4,16 @@
 //! data directory, which `graven member add --zone` writes.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
+use std::{fs, io};
 
 use graven_net::lock::lock;
 use graven_protocol::zones::check_zone;
 use tracing::warn;
 
 use crate::config::NodeConfig;
-use crate::replace_file::replace_file;
+use crate::disk::replace_file::replace_file;
 
 #[derive(Debug)]
 pub(crate) struct Zones {

@@ -27,10 +27,10 @@ use super::state_machine::{Command, Offset, Query, StateMachine};
 use super::waiting::Waiting;
 use super::{machine_snapshots, store};
 use crate::context::machine_health::Activity;
+use crate::disk::machine_files;
 use crate::errors::Fatal;
-use crate::input::Input;
-use crate::machine_files;
-use crate::service::subscriptions::NodeFeed;
+use crate::requests::input::Input;
+use crate::service::read::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
 const APPLY_BYTES: usize = 256 << 10;

@@ -8,10 +8,10 @@ use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_replica::LogOffset;
 
 use super::state_machine::NodeError;
-use crate::ask::through_elections;
 use crate::context::NodeContext;
-use crate::service::positions::lost_in_log;
-use crate::service::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
+use crate::requests::ask::through_elections;
+use crate::service::read::positions::lost_in_log;
+use crate::service::read::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
 
 /// A stream of committed records from a node in this process; see `Node::subscribe`.
 #[derive(Debug)]

@@ -19,11 +19,11 @@ use tracing::{info, warn};
 use super::machine_context::MachineContext;
 use super::program::panic_text;
 use super::state_machine::WriteSnapshot;
-use crate::background_io::{BackgroundPace, LogActivity};
+use crate::addresses::peers_file;
 use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
-use crate::machine_files::{KEPT, PREFIX, stored};
-use crate::peers_file;
+use crate::disk::background_io::{BackgroundPace, LogActivity};
+use crate::disk::machine_files::{KEPT, PREFIX, stored};
 use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 
 /// Maximum number of outdated snapshots kept because other nodes are downloading them. The limit

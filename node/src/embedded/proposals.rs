@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::batches::{Batches, Place, ProposalBatch, ProposalLimits, Reply};
 use super::state_machine::{NodeError, Offset};
 use super::waiting::Waiting;
-use crate::input::{Input, PendingAppend};
-use crate::refused::client_error;
+use crate::requests::input::{Input, PendingAppend};
+use crate::requests::refused::client_error;
 
 /// A proposed record. Awaiting this value returns the state machine's response.
 ///

@@ -20,8 +20,8 @@ use super::machine_snapshots::Saver;
 use super::state_machine::{Saved, StateMachine};
 use super::store::{Mark, check_synced, has_store};
 use crate::config::SnapshotSection;
-use crate::input::Input;
-use crate::machine_files::{self, LogSpan};
+use crate::disk::machine_files::{self, LogSpan};
+use crate::requests::input::Input;
 
 /// Maximum interval between two syncs of a state machine's store that has unsynced changes.
 const TICK: Duration = Duration::from_secs(1);

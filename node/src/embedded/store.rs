@@ -14,7 +14,7 @@ use tracing::warn;
 use super::machine_context::MachineContext;
 use super::state_machine::StateMachine;
 use crate::context::LocalNode;
-use crate::machine_files::{self, entry_before};
+use crate::disk::machine_files::{self, entry_before};
 
 const APPLIED_RULE: &str = "that must be the offset of the last applied record plus one, even if it had no effect";
 const MARK_VERSION: u8 = 1;

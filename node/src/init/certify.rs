@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use graven_net::tls::{self, Holder, Signer, Validity};
 
 use super::{InitError, write_file};
-use crate::replace_file::replace_file;
+use crate::disk::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that records when each node's newest
 /// certificate expires, as lines `NAME UNIX_SECONDS`. It also covers nodes whose directories were

@@ -17,8 +17,8 @@ use super::InitError;
 use super::recover::RecoverError;
 use super::survivor::{Tokens, state_of};
 use crate::config::NodeConfig;
+use crate::disk::replace_file::replace_file;
 use crate::errors::StartError;
-use crate::replace_file::replace_file;
 
 const FILE: &str = "cold-copy";
 const KEEP_TOKENS: &str = "keep-tokens";

@@ -13,8 +13,8 @@ use graven_wal::{Disk as _, Identity, RealDisk};
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
 use crate::config::NodeConfig;
-use crate::dir_entries::names_in;
-use crate::replace_file::replace_file;
+use crate::disk::dir_entries::names_in;
+use crate::disk::replace_file::replace_file;
 
 /// The file in the certificate authority's directory that holds the highest node id assigned so
 /// far, in decimal.

@@ -34,7 +34,7 @@ use self::certify::certify;
 pub use self::certify::node_validity;
 use crate::certificate::advertised;
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
-use crate::dir_entries::names_in;
+use crate::disk::dir_entries::names_in;
 
 /// The name and address of a node to create, as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -43,7 +43,7 @@ use super::restored::{End, RestoredLog};
 use super::{Created, InitError, NewCluster, OutsideRoot, STAGING};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
-use crate::dir_entries::names_in;
+use crate::disk::dir_entries::names_in;
 
 /// The subdirectory for the files that are fetched from a bucket.
 const FETCHED: &str = ".graven-fetched";

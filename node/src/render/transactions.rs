@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use super::input::{decode, encode, without_position};
 use super::transaction_input::{InputLine, TransactionInput};
 use crate::config::parse_duration;
-use crate::range::parse_due_time;
+use crate::render::range::parse_due_time;
 
 /// Maximum size of a transaction in JSON form. Base64 and escapes make the JSON larger than the
 /// binary transaction.

@@ -3,9 +3,9 @@
 use graven_net::server::Response;
 use graven_replica::Replica;
 
-use crate::ask::look_linearizable;
 use crate::context::ReplicatedLog;
-use crate::refused::Refused;
+use crate::requests::ask::look_linearizable;
+use crate::requests::refused::Refused;
 
 /// Maximum number of cursors in one response. Even with the longest names, that many cursors take
 /// only 38 KiB of the 64 KiB message limit.

@@ -13,11 +13,11 @@ use graven_replica::features::keys::table::KeyValue;
 use graven_replica::{Answer, Rejection, Replica};
 use tokio::time::timeout;
 
-use super::execute::Execute;
-use super::rights::ranges;
-use crate::ask::{check_up_to_date, look, look_linearizable, submit};
+use super::access::rights::ranges;
+use super::operations::execute::Execute;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::refused::Refused;
+use crate::requests::ask::{check_up_to_date, look, look_linearizable, submit};
+use crate::requests::refused::Refused;
 
 /// Maximum number of keys or key changes in one response.
 const PAGE: usize = 1024;

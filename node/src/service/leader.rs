@@ -12,8 +12,8 @@ use graven_protocol::reason::{Numbering, Reason};
 use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
-use crate::ask::until_led;
 use crate::context::ReplicatedLog;
+use crate::requests::ask::until_led;
 
 /// How long a request is retried while the cluster has no leader, before it fails.
 pub const LEADER_WAIT: Duration = Duration::from_secs(10);

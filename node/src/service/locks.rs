@@ -10,9 +10,9 @@ use graven_replica::features::reports::view::TableView;
 use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::ask::{check_level, look, look_linearizable, page_of, report_linearizable, submit};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::refused::Refused;
+use crate::requests::ask::{check_level, look, look_linearizable, page_of, report_linearizable, submit};
+use crate::requests::refused::Refused;
 
 /// How long a lock request waits for the lock. After this time the node answers "not yet", and the
 /// client asks again. The value is shorter than the timeout of requests between nodes.

@@ -12,58 +12,38 @@
 //!
 //! A new request is an operation: see [`operations`].
 
-mod admitted;
-mod append_rounds;
-mod appends;
-mod archive;
-pub(crate) mod audit;
-mod backup;
-#[cfg(feature = "s3")]
-mod backup_objects;
-mod bucket;
-pub(crate) mod client_feed;
-pub(crate) mod cluster_status;
+pub(crate) mod access;
+mod append;
+pub(crate) mod cluster;
 mod cursors;
-mod execute;
-mod feeds;
-mod forward;
-mod groups;
 pub(crate) mod keys;
-mod lag;
 mod leader;
-mod leader_appends;
 pub(crate) mod locks;
-mod members;
 mod operations;
-mod own_appends;
-pub(crate) mod positions;
+pub(crate) mod read;
 mod receipts;
 mod requests;
-mod rights;
 pub(crate) mod scheduled;
-mod snapshots;
-pub(crate) mod space;
 pub(crate) mod staged;
-mod status;
-pub(crate) mod status_fields;
+pub(crate) mod status;
+pub(crate) mod storage;
 pub(crate) mod streams;
-pub(crate) mod subscriptions;
-mod tables;
-pub(crate) mod token_cache;
-mod tokens;
-mod topic_info;
 mod topics;
 pub(crate) mod transactions;
 pub(crate) mod work;
-pub(crate) mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use admitted::Admitted;
-pub(crate) use append_rounds::AppendRounds;
+pub use access::admitted::Admitted;
+pub(crate) use access::rights::DiskShares;
+#[cfg(all(test, feature = "all-tests"))]
+pub(crate) use append::embedded::Confirmation;
+pub(crate) use append::embedded::{LeaderLink, OwnAppends};
+pub(crate) use append::forward::AppendForwarder;
+pub(crate) use append::rounds::AppendRounds;
 use bytes::Bytes;
-pub(crate) use forward::AppendForwarder;
+pub(crate) use cluster::members::{change_members, list_shortfalls};
 use graven_frame::Group;
 use graven_net::peer::ForwardedStream;
 use graven_net::server::{
@@ -73,23 +53,18 @@ use graven_net::server::{
 };
 use graven_raft::{NodeId, Role};
 pub use leader::{Again, LEADER_WAIT};
-pub(crate) use members::{change_members, list_shortfalls};
-#[cfg(all(test, feature = "all-tests"))]
-pub(crate) use own_appends::Confirmation;
-pub(crate) use own_appends::{LeaderLink, OwnAppends};
-pub(crate) use rights::DiskShares;
 pub use status::process_usage;
 pub(crate) use status::stalled_ms;
 use tokio::sync::{Semaphore, mpsc, watch};
 pub use topics::Partition;
 
-use self::client_feed::ClientFeed;
-use self::lag::{GuardedFeed, LagWatch};
-use self::snapshots::Uploads;
+use self::read::client_feed::ClientFeed;
+use self::read::lag::{GuardedFeed, LagWatch};
+use self::storage::snapshots::Uploads;
 use self::streams::types::StreamTypes;
 use crate::context::{NodeContext, listener_config};
 use crate::errors::StartError;
-use crate::input::{Input, PendingAppend, ReplyTo};
+use crate::requests::input::{Input, PendingAppend, ReplyTo};
 use crate::transfer::bulk::NodeBulk;
 
 /// How long a call waits for the program's handler, which is set only after the port has opened.
@@ -113,7 +88,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     let service = NodeService {
         context: Arc::clone(context),
         uploads: Arc::default(),
-        backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+        backups: Arc::new(Semaphore::new(storage::backup::BACKUPS_MAX)),
         lag: LagWatch::start(&context.log),
         stream_types: StreamTypes::default(),
     };
@@ -153,7 +128,7 @@ impl Service for NodeService {
     }
 
     fn may_append(&self, caller: &Caller) -> Result<(), Failure> {
-        rights::may_append(&self.context, caller)
+        access::rights::may_append(&self.context, caller)
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {
@@ -165,7 +140,7 @@ impl Service for NodeService {
     }
 
     async fn waives_quota(&self, caller: &Caller, group: &Group) -> bool {
-        space::waives_share(&self.context, caller, group).await
+        storage::space::waives_share(&self.context, caller, group).await
     }
 
     async fn ready(&self) {
@@ -190,8 +165,8 @@ impl Service for NodeService {
     }
 
     async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
-        let (source, position) = positions::of_start(&request.start)?;
-        let Opened { from, feed } = positions::open(&self.context, &caller, &source, position, &request).await?;
+        let (source, position) = read::positions::of_start(&request.start)?;
+        let Opened { from, feed } = read::positions::open(&self.context, &caller, &source, position, &request).await?;
         Ok(Opened { from, feed: self.lag.guard(feed, request.resume) })
     }
 
@@ -201,18 +176,18 @@ impl Service for NodeService {
 
     async fn put_snapshot(&self, caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
         caller.check_unrestricted("store snapshots").map_err(PutAnswer::Failed)?;
-        let put = snapshots::put(&self.context, &caller, &self.uploads, request).await;
+        let put = storage::snapshots::put(&self.context, &caller, &self.uploads, request).await;
         put.map_err(|refused| refused.redirect(&self.context.log).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
     }
 
     async fn get_snapshot(&self, caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
         caller.check_unrestricted("read snapshots")?;
-        snapshots::get(&self.context, &request).await
+        storage::snapshots::get(&self.context, &request).await
     }
 
     async fn backup(&self, caller: Caller, request: BackupRequest) -> Result<OpenedBackup, Failure> {
         caller.check_unrestricted("make a backup")?;
-        backup::open(&self.context, &self.backups, caller, request).await
+        storage::backup::open(&self.context, &self.backups, caller, request).await
     }
 
     async fn change_key(&self, caller: Caller, write: KeyWrite) -> KeyReply {

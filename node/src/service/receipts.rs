@@ -18,14 +18,14 @@ use graven_replica::workers::streams::reader::StreamCursor;
 use graven_replica::{LogOffset, LogPosition, Rejection, Replica};
 use graven_wal::ReadError;
 
-use super::execute::Execute;
+use super::operations::execute::Execute;
 use super::streams::feed::unread;
 use super::work::named;
-use crate::ask::{check_level, look, look_linearizable, read_index, submit};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::disk_calls::with_permit;
+use crate::disk::calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends, hex};
-use crate::refused::Refused;
+use crate::requests::ask::{check_level, look, look_linearizable, read_index, submit};
+use crate::requests::refused::Refused;
 
 fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
     stream

@@ -13,12 +13,16 @@ use graven_replica::features::streams::table::StreamCommand;
 use graven_replica::{Answer, LogOffset, Rejection};
 use tracing::info;
 
-use super::execute::Execute as _;
+use super::access::{audit, rights, tokens};
+use super::cluster::members;
+use super::operations::execute::Execute as _;
 use super::operations::unknown_request;
-use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
-use crate::ask::{ask, response, submit};
+use super::status::{self, fields};
+use super::storage::snapshots;
+use super::{cursors, locks, streams};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::refused::Refused;
+use crate::requests::ask::{ask, response, submit};
+use crate::requests::refused::Refused;
 
 /// Answers a request on this node. The caller's role is checked already.
 pub(super) fn answer<'a>(
@@ -35,7 +39,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::NodeStatus => status::report(context),
         Request::NodeStats => status::stats(&context.telemetry),
         Request::NodeHealth => status::health(context).await,
-        Request::NodeValues => status_fields::values(context),
+        Request::NodeValues => fields::values(context),
         Request::CanForward => Response::CanForward(true),
         Request::StageTimes => Response::StageTimes(context.telemetry.stages.read()),
         Request::Followers => Response::Followers(context.log.peer_status.read().followers),

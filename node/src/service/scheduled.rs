@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::streams::feed::unread;
-use crate::ask::ask;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
-use crate::disk_calls::{Waiter, with_permit};
+use crate::disk::calls::{Waiter, with_permit};
+use crate::requests::ask::ask;
 
 /// Pause between two checks for due records, while any record is due soon. A scheduled record may
 /// be delivered late by about this much.

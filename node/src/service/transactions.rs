@@ -25,15 +25,15 @@ use graven_replica::features::transactions::{Effects, Step, Transacted, Transact
 use graven_replica::{Rejection, StreamOffset};
 use ring::digest::{SHA256, digest};
 
-use super::execute::Execute;
-use super::rights::check_quota;
+use super::access::rights::check_quota;
+use super::operations::execute::Execute;
 use super::streams::types::{INLINE_BYTES, fits_json_stream, is_json_type};
 use super::work;
-use crate::ask::{ask, submitter};
 use crate::context::NodeContext;
 use crate::context::known_streams::KnownStream;
-use crate::disk_calls::{ended, with_permit};
-use crate::refused::Refused;
+use crate::disk::calls::{ended, with_permit};
+use crate::requests::ask::{ask, submitter};
+use crate::requests::refused::Refused;
 
 type Lines = Arc<[(u32, Line)]>;
 
@@ -84,7 +84,7 @@ impl Execute for Transact {
                     has_created = true;
                     // If the target stream was dropped meanwhile, the transaction's next attempt
                     // reports the error.
-                    match crate::ask::submit(&context.log, caller, create).await {
+                    match crate::requests::ask::submit(&context.log, caller, create).await {
                         Ok(_) | Err(Refused::Rejected(Rejection::StreamGone)) => {}
                         Err(refused) => return Err(refused),
                     }
@@ -190,7 +190,7 @@ async fn steps(
     };
 
     if let Err(failure) = share
-        && !super::space::waives_share_for_steps(context, caller, &steps).await
+        && !super::storage::space::waives_share_for_steps(context, caller, &steps).await
     {
         return Err(failure);
     }

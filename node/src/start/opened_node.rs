@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 #[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
-use crate::budget::Budget;
 use crate::config::NodeConfig;
 use crate::context::snapshot_readers::SnapshotReaders;
 use crate::context::uploads::Uploads;
@@ -21,14 +20,15 @@ use crate::context::{
     BucketState, ClientsState, KeysState, LocalNode, NodeContext, ReplicatedLog, SnapshotsState, Storage, StreamsState,
     Telemetry,
 };
-use crate::damage::{DamageReports, LogHealth};
+use crate::disk::damage::{DamageReports, LogHealth};
 use crate::errors::StartError;
+use crate::handle::budget::Budget;
+use crate::handle::last_answer::LastAnswer;
 use crate::init::cold_copy;
-use crate::input::Input;
-use crate::last_answer::LastAnswer;
 use crate::metrics::Counter;
-use crate::open::{check_certificate, check_divergence, load_tls, open_log, reset_key, restore};
+use crate::requests::input::Input;
 use crate::service::streams::set_feed::SET_STREAMS_MAX;
+use crate::start::open::{check_certificate, check_divergence, load_tls, open_log, reset_key, restore};
 #[cfg(feature = "s3")]
 use crate::threads::bucket;
 use crate::threads::protocol::Published;

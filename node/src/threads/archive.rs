@@ -25,21 +25,21 @@ use tracing::{debug, error, warn};
 
 use super::archive_surveys::{SURVEY_REST, Survey, SurveySchedule};
 use super::{restart_after_panics, spawn};
-use crate::ask::{ask, look};
-use crate::background_io::BackgroundPace;
+use crate::addresses::peers_file;
+use crate::addresses::peers_file::Peer;
 #[cfg(feature = "s3")]
 use crate::bucket::objects::ObjectReader;
 use crate::config::{ArchiveSection, NodeConfig};
 use crate::context::archive_state::{ArchiveState, ArchiveSummary};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+use crate::disk::background_io::BackgroundPace;
 #[cfg(feature = "s3")]
-use crate::disk_calls::{WAITER, Waiter};
+use crate::disk::calls::{WAITER, Waiter};
+use crate::disk::roll_calls::RollCalls;
+use crate::disk::scrub_pace::Pass;
 use crate::errors::StartError;
-use crate::input::Input;
-use crate::peers_file;
-use crate::peers_file::Peer;
-use crate::roll_calls::RollCalls;
-use crate::scrub_pace::Pass;
+use crate::requests::ask::{ask, look};
+use crate::requests::input::Input;
 use crate::transfer::fetch_entries::Fetcher;
 
 /// Pause between two rounds of archive maintenance while nothing changes.

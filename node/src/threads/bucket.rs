@@ -32,16 +32,16 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::{restart_after_panics, spawn};
-use crate::ask::look;
 use crate::bucket::Bucket;
 use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
 use crate::config::{BucketSection, NodeConfig};
 use crate::context::uploads::{Extent, Uploads, Verification};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::errors::StartError;
-use crate::input::Input;
-use crate::service::cluster_status::ask_other_member;
-use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
+use crate::requests::ask::look;
+use crate::requests::input::Input;
+use crate::service::status::cluster::ask_other_member;
+use crate::service::status::fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 
 /// Pause after a round that had nothing to do.
 const IDLE: Duration = Duration::from_millis(200);

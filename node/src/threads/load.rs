@@ -12,9 +12,9 @@ use tracing::error;
 
 use super::spawn;
 use crate::context::NodeContext;
-use crate::damage::{DamageReports, intact};
+use crate::disk::damage::{DamageReports, intact};
 use crate::errors::StartError;
-use crate::input::Input;
+use crate::requests::input::Input;
 
 /// Starts the load thread.
 pub(crate) fn start(context: &NodeContext, loads: Receiver<Load>) -> Result<JoinHandle<()>, StartError> {

@@ -23,9 +23,9 @@ use tokio::sync::mpsc::Sender;
 use tracing::warn;
 
 use super::spawn;
-use crate::background_io::LogActivity;
 use crate::context::write_times::WriteTimes;
 use crate::context::{NodeContext, Storage, Telemetry};
+use crate::disk::background_io::LogActivity;
 use crate::errors::StartError;
 use crate::metrics::{Counter, Histogram, Metric};
 

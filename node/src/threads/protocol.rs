@@ -48,13 +48,13 @@ use self::step_down::SteppingDown;
 use self::turn_timer::TurnTimer;
 use super::peer_watch::PeerWatch;
 use super::turn::{self, TURN_INPUTS};
-use crate::append_unit::Unit;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
 use crate::context::recent_elections::RecentElections;
 use crate::context::space_state::SpaceState;
 use crate::errors::Fatal;
-use crate::input::Input;
+use crate::requests::append_unit::Unit;
+use crate::requests::input::Input;
 use crate::threads::log::LogReport;
 use crate::transfer::divergence;
 

@@ -14,7 +14,7 @@
 //! While repairable damage is known, the node neither votes nor leads
 //! ([`graven_replica::Replica::note_damage`]).
 //!
-//! [`DamageReports`]: crate::damage::DamageReports
+//! [`DamageReports`]: crate::disk::damage::DamageReports
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,15 +35,15 @@ use tracing::{error, info, warn};
 
 use super::log::{Errand, LogInput};
 use super::spawn;
-use crate::ask::look;
+use crate::addresses::peers_file;
+use crate::addresses::peers_file::Peer;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::damage::LogHealth;
+use crate::disk::damage::LogHealth;
+use crate::disk::roll_calls::{ROLL_CALL_EVERY, RollCalls};
+use crate::disk::scrub_pace::{Pass, ScrubPace};
 use crate::errors::StartError;
-use crate::input::Input;
-use crate::peers_file;
-use crate::peers_file::Peer;
-use crate::roll_calls::{ROLL_CALL_EVERY, RollCalls};
-use crate::scrub_pace::{Pass, ScrubPace};
+use crate::requests::ask::look;
+use crate::requests::input::Input;
 use crate::transfer::checkpoints;
 use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
 

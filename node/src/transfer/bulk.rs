@@ -20,10 +20,10 @@ use tracing::warn;
 
 use super::checkpoints::open_checkpoint;
 use super::snapshot_source::SnapshotSource;
+use crate::addresses::peers_file::roster_of;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
-use crate::damage::intact;
-use crate::input::Input;
-use crate::peers_file::roster_of;
+use crate::disk::damage::intact;
+use crate::requests::input::Input;
 
 /// Serves this node's log entries, checkpoints and snapshots to other nodes that download them.
 pub(crate) struct NodeBulk {

@@ -20,8 +20,8 @@ use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::input::Input;
 use crate::metrics::Counter;
+use crate::requests::input::Input;
 
 /// An open checkpoint file. Its content stays readable after the file is renamed or removed.
 struct OpenCheckpoint {

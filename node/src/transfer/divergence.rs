@@ -23,11 +23,11 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::fetch_entries::Fetcher;
+use crate::addresses::peers_file;
+use crate::addresses::peers_file::Peer;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::disk_calls::with_timeout;
-use crate::input::Input;
-use crate::peers_file;
-use crate::peers_file::Peer;
+use crate::disk::calls::with_timeout;
+use crate::requests::input::Input;
 
 /// Timeout for writing the `diverged` marker file. The timeout is long enough for a busy disk, but
 /// still lets the node exit and report the divergence if the disk hangs.

@@ -12,8 +12,8 @@ use graven_net::tls::TlsIdentity;
 use graven_raft::Index;
 use graven_wal::repair::{Filled, RepairError};
 
+use crate::addresses::peers_file::Peer;
 use crate::context::LocalNode;
-use crate::peers_file::Peer;
 
 /// A range of missing or damaged log entries, to be refilled in index order with entries from
 /// peers.

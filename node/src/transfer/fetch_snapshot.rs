@@ -25,10 +25,10 @@ use graven_wal::RealDisk;
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use crate::background_io::{BackgroundPace, LogActivity};
+use crate::addresses::peers_file::Peer;
 use crate::context::{LocalNode, Storage};
+use crate::disk::background_io::{BackgroundPace, LogActivity};
 use crate::metrics::Counter;
-use crate::peers_file::Peer;
 
 /// Fetches snapshots into this node's data directory.
 #[derive(Debug, Clone)]

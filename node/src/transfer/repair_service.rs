@@ -18,10 +18,10 @@ use graven_wal::repair::{EntryUnavailable, ReadableEntries};
 use tokio::sync::watch;
 
 use super::checkpoints::open_checkpoint;
+use crate::addresses::peers_file::Peer;
 use crate::config::NodeConfig;
-use crate::damage::LogHealth;
-use crate::disk_calls::free_bytes;
-use crate::peers_file::Peer;
+use crate::disk::calls::free_bytes;
+use crate::disk::damage::LogHealth;
 
 /// The state of a log repair at startup, shared with the client listener that answers requests
 /// during the repair.

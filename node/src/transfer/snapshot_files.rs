@@ -16,11 +16,12 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::fetch_snapshot::SnapshotFetcher;
-use crate::ask::look;
+use crate::addresses::peers_file;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
-use crate::input::Input;
-use crate::scrub_pace::{Pass, ScrubPace};
-use crate::{machine_files, peers_file};
+use crate::disk::machine_files;
+use crate::disk::scrub_pace::{Pass, ScrubPace};
+use crate::requests::ask::look;
+use crate::requests::input::Input;
 
 /// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
 /// at a time, and dropping a snapshot name removes at most two files.

@@ -33,14 +33,14 @@ use tracing::{error, info, warn};
 use super::checkpoints;
 use super::fetch_entries::{Fetcher, Hole, Round};
 use super::repair_service::{Phase, RecoveringService};
+use crate::addresses::peers_file;
+use crate::addresses::peers_file::Peer;
 use crate::config::NodeConfig;
 use crate::context::bulk_identity;
-use crate::damage::LogHealth;
+use crate::disk::damage::LogHealth;
 use crate::errors::StartError;
 use crate::metrics::Counter;
-use crate::open::{VOTE_IN_DOUBT, check_certificate, load_tls, log_options, reset_key};
-use crate::peers_file;
-use crate::peers_file::Peer;
+use crate::start::open::{VOTE_IN_DOUBT, check_certificate, load_tls, log_options, reset_key};
 
 /// Initial backoff while a log repair waits for a peer that has the missing data.
 const PAUSE_MIN: Duration = Duration::from_millis(250);

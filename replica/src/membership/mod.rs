@@ -8,9 +8,9 @@
 //!
 //! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when),
 //!   `inventory.rs` (which files the voters need), `machine.rs` (whether they need a machine's
-//!   state). Elsewhere: `node/src/service/members.rs`.
+//!   state). Elsewhere: `node/src/service/cluster/members.rs`.
 //! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
-//! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/moved_members.rs` asks the
+//! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/addresses/moved_members.rs` asks the
 //!   leader to write its new addresses.
 
 pub mod change;

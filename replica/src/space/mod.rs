@@ -15,7 +15,7 @@
 //!
 //! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`; `workers/holds` (advice);
 //!   pressure in `workers/archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs` and
-//!   `wal/src/space/quota.rs`; `node/src/service/space.rs`.
+//!   `wal/src/space/quota.rs`; `node/src/service/storage/space.rs`.
 
 pub(crate) mod account;
 pub(crate) mod obligations;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use graven_net::client::Records;
-use graven_node::range::From;
+use graven_node::render::range::From;
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{self, Preview};
 

@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::embedded::batches::tests::limits;
-use crate::refused::client_error;
+use crate::requests::refused::client_error;
 use crate::service::Confirmation;
 
 /// A model of a cluster: a leader with the real session table, and this node's state machine. The

@@ -21,12 +21,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 use super::POLL_EVERY;
-use crate::ask::{ask, look};
 use crate::context::staged_state::StagedState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
-use crate::disk_calls::with_permit;
+use crate::disk::calls::with_permit;
+use crate::requests::ask::{ask, look};
 
-use crate::refused::client_error;
+use crate::requests::refused::client_error;
 use crate::service::Admitted;
 
 /// Pause of the background task that copies committed Kafka transactions, after a round in which it

@@ -24,14 +24,14 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 
 use super::Admitted;
-use crate::append_unit::{AppendResults, Appending, UnitReply};
-use crate::ask::{ask, look, report};
-use crate::budget::BudgetCharge;
+use crate::handle::budget::BudgetCharge;
+use crate::requests::append_unit::{AppendResults, Appending, UnitReply};
+use crate::requests::ask::{ask, look, report};
 
 use crate::handle::NodeHandle;
-use crate::input::Input;
-use crate::refused::client_error;
-use crate::replica_requests::ReplicaRequest;
+use crate::requests::input::Input;
+use crate::requests::refused::client_error;
+use crate::requests::sender::ReplicaRequest;
 
 /// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -88,7 +88,7 @@ impl Admitted {
         let claim = self.claim(id)?;
         if claim.is_restricted
             && let Err(failure) = context.clients.disk_shares.check(context, &self.caller).await
-            && !super::space::waives_share_for_batches(context, &self.caller, &groups).await
+            && !super::storage::space::waives_share_for_batches(context, &self.caller, &groups).await
         {
             return Err(failure);
         }

@@ -14,12 +14,12 @@ use graven_raft::Index;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::streams::table::Stream;
 
-use crate::ask::{look, read_index, report};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::refused::Refused;
+use crate::requests::ask::{look, read_index, report};
+use crate::requests::refused::Refused;
 use crate::service::Admitted;
-use crate::service::execute::Execute;
-use crate::service::rights::streams_of;
+use crate::service::access::rights::streams_of;
+use crate::service::operations::execute::Execute;
 
 impl Execute for DescribeCompacted {
     const CHECKS_SCOPE: bool = true;

@@ -15,13 +15,13 @@ use graven_replica::{LogOffset, StreamOffset, View};
 use tokio::sync::watch;
 
 use super::compacted::ArchiveWatch;
-use crate::ask::{look, read_index};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, Storage};
-use crate::disk_calls::{DiskReads, Waiter, with_permit};
-use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
-use crate::service::rights::check_stream_id;
-use crate::service::subscriptions::read_failure;
+use crate::disk::calls::{DiskReads, Waiter, with_permit};
+use crate::requests::ask::{look, read_index};
+use crate::service::access::rights::check_stream_id;
+use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
+use crate::service::read::subscriptions::read_failure;
 
 /// Delivers the committed records of one stream to a subscriber.
 #[derive(Debug)]

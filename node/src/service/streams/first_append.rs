@@ -12,12 +12,12 @@ use graven_replica::features::streams::first_append::Creation;
 use graven_replica::{Answer, Rejection};
 
 use super::{info, new_stream};
-use crate::ask::{ask, submit, submitter};
 use crate::context::NodeContext;
-use crate::refused::Refused;
+use crate::requests::ask::{ask, submit, submitter};
+use crate::requests::refused::Refused;
 use crate::service::Admitted;
-use crate::service::execute::Execute;
-use crate::service::rights::{check_quota, may_append};
+use crate::service::access::rights::{check_quota, may_append};
+use crate::service::operations::execute::Execute;
 
 impl Admitted {
     /// Drops the stream that [`Admitted::create_stream`] has created for an append, which was then

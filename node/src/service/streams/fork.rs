@@ -9,7 +9,7 @@ use graven_replica::{LogOffset, LogPosition, StreamOffset};
 
 use super::feed::{follow, gone, unread};
 use crate::context::NodeContext;
-use crate::disk_calls::with_permit;
+use crate::disk::calls::with_permit;
 
 /// Computes the position at which a new fork branches off stream `id`: `offset` plus `further`.
 ///

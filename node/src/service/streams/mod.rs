@@ -23,12 +23,12 @@ use graven_replica::features::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Replica, StreamOffset};
 
 use self::feed::first_offset_or_less;
-use super::audit::describe_retention;
-use super::execute::{Change, Execute, Target};
-use super::rights::{check_create, check_stream_id, streams_of};
-use crate::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
+use super::access::audit::describe_retention;
+use super::access::rights::{check_create, check_stream_id, streams_of};
+use super::operations::execute::{Change, Execute, Target};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::refused::Refused;
+use crate::requests::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
+use crate::requests::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
 /// limit.

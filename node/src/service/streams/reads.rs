@@ -11,9 +11,9 @@ use tokio::sync::watch;
 
 use super::feed::unread;
 use crate::context::NodeContext;
-use crate::disk_calls::{DiskReads, Waiter};
-pub use crate::service::feeds::Reading;
-use crate::service::feeds::check_not_diverged;
+use crate::disk::calls::{DiskReads, Waiter};
+pub use crate::service::read::feeds::Reading;
+use crate::service::read::feeds::check_not_diverged;
 
 /// Access to the records of streams. This type does not check the caller's rights, because a read
 /// needs the `Stream` object, which only authorized callers obtain.

@@ -24,13 +24,13 @@ use graven_replica::{LogOffset, StreamOffset, View};
 use tracing::debug;
 
 use super::feed::unread;
-use crate::ask::{ask, report};
 use crate::context::log_front::{Append, Front};
 use crate::context::pending_events::PendingEvents;
 use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
-use crate::disk_calls::{Waiter, with_permit};
-use crate::service::audit::record_retention;
-use crate::service::subscriptions::NodeFeed;
+use crate::disk::calls::{Waiter, with_permit};
+use crate::requests::ask::{ask, report};
+use crate::service::access::audit::record_retention;
+use crate::service::read::subscriptions::NodeFeed;
 
 /// Pause between two rounds of trimming. Every second round tries to trim the log itself. A round
 /// that does not trim the log trims streams instead.

@@ -19,14 +19,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::compacted::ArchiveWatch;
 use super::reads::StreamReads;
-use crate::ask::{look, read_index};
-use crate::budget::BudgetCharge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
-use crate::disk_calls::{Waiter, stopping};
-use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged};
-use crate::service::rights::streams_of;
-use crate::service::subscriptions::{Expired, check_not_beyond, start_offset};
+use crate::disk::calls::{Waiter, stopping};
+use crate::handle::budget::BudgetCharge;
+use crate::requests::ask::{look, read_index};
+use crate::service::access::rights::streams_of;
+use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged};
+use crate::service::read::subscriptions::{Expired, check_not_beyond, start_offset};
 
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;

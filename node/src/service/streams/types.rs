@@ -15,9 +15,9 @@ use graven_replica::features::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 
-use crate::ask::{look, read_index};
 use crate::context::NodeContext;
-use crate::disk_calls::with_permit;
+use crate::disk::calls::with_permit;
+use crate::requests::ask::{look, read_index};
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
 /// content types are immutable and stream ids are not reused.

@@ -30,12 +30,12 @@ use serde_json::{Value, json};
 
 use super::change;
 use super::reads::read;
-use crate::ask::{ask, look, report};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
-use crate::service::own_appends::send_here;
-use crate::service::rights::check_dead_letters;
+use crate::requests::ask::{ask, look, report};
+use crate::service::access::rights::check_dead_letters;
+use crate::service::append::embedded::send_here;
 
 const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is

@@ -15,11 +15,11 @@ use graven_replica::features::work::queue::{Delivery, State, WorkQueue};
 
 use super::reads::read;
 use super::{allows, named, stream_of};
-use crate::ask::{report, report_linearizable};
 use crate::context::NodeContext;
-use crate::refused::Refused;
-use crate::service::execute::Execute;
-use crate::service::rights::streams_of;
+use crate::requests::ask::{report, report_linearizable};
+use crate::requests::refused::Refused;
+use crate::service::access::rights::streams_of;
+use crate::service::operations::execute::Execute;
 
 /// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
 /// find the age of its oldest record.

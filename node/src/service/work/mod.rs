@@ -30,12 +30,12 @@ use graven_replica::{LogOffset, Replica, StreamOffset};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
-use super::execute::{Change, Execute, Target};
+use super::operations::execute::{Change, Execute, Target};
 use super::streams::feed::{follow, unread};
-use crate::ask::{look, look_linearizable, submit};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::disk_calls::with_permit;
-use crate::refused::Refused;
+use crate::disk::calls::with_permit;
+use crate::requests::ask::{look, look_linearizable, submit};
+use crate::requests::refused::Refused;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
 const TAKE_BYTES_MAX: usize = 1900 << 10;

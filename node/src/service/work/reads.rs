@@ -12,7 +12,7 @@ use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::work_positions::Position;
 use crate::context::{ReplicatedLog, Storage, WorkState};
-use crate::disk_calls::{Waiter, with_permit};
+use crate::disk::calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
 
 /// The result of [`read`]. Each requested offset is in one of this struct's lists.

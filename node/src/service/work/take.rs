@@ -19,10 +19,10 @@ use tokio::time::Instant;
 
 use super::topic::{TopicCursor, WorkTurn};
 use super::{current, deliver, stream_of, wait};
-use crate::ask::submit;
 use crate::context::NodeContext;
-use crate::refused::Refused;
-use crate::service::execute::Execute;
+use crate::requests::ask::submit;
+use crate::requests::refused::Refused;
+use crate::service::operations::execute::Execute;
 use crate::service::streams::feed::first_offset;
 
 /// How long a worker's request for records waits if the queue is empty.

@@ -21,12 +21,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::topic_start::{include_losses, resolve};
 use super::{CHECK_EVERY, check_not_future, named, stream_of};
-use crate::ask::{look, look_linearizable, read_index, submit};
 use crate::context::NodeContext;
 use crate::context::topic_waiters::Line;
-use crate::refused::Refused;
+use crate::requests::ask::{look, look_linearizable, read_index, submit};
+use crate::requests::refused::Refused;
 use crate::service::Admitted;
-use crate::service::execute::{Change, Execute, Target};
+use crate::service::operations::execute::{Change, Execute, Target};
 
 /// The number of partitions of `topic` in which `scope` permits the cursor `name`: all
 /// (`u32::MAX`), or only the first (1). The cursor must already be permitted in partition 0.

@@ -15,10 +15,10 @@ use graven_replica::features::work::topic::partitions_of;
 use super::info::{Found, describe, holders, unfinished, with_ages};
 use super::topic::{TopicCursor, partitions_max};
 use super::{allows, named};
-use crate::ask::{read_index, report};
 use crate::context::NodeContext;
-use crate::refused::Refused;
-use crate::service::execute::Execute;
+use crate::requests::ask::{read_index, report};
+use crate::requests::refused::Refused;
+use crate::service::operations::execute::Execute;
 use crate::service::streams::feed::first_offset;
 
 impl Execute for DescribeTopicCursor {

@@ -11,7 +11,7 @@ use graven_replica::workers::streams::set::{Joined, LastRecords, Misses, SetCurs
 use graven_replica::{LogOffset, StreamOffset};
 
 use crate::context::NodeContext;
-use crate::disk_calls::{Waiter, with_permit};
+use crate::disk::calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
 use crate::service::streams::reads::StreamReads;
 use crate::service::streams::set_feed::find_last;

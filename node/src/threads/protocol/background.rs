@@ -12,7 +12,7 @@ use tokio::sync::mpsc::Sender;
 
 use super::Protocol;
 use crate::errors::StartError;
-use crate::input::{Input, Report};
+use crate::requests::input::{Input, Report};
 use crate::threads::spawn;
 
 pub(super) enum Work {

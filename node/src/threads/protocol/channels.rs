@@ -7,9 +7,9 @@ use graven_replica::{Compare, Load, Replica};
 use tokio::sync::mpsc;
 
 use super::publish::{Published, Publisher};
+use crate::addresses::moved_members::{REACHED_MAX, Reached};
 use crate::errors::Fatal;
-use crate::input::{INPUTS_MAX, Input};
-use crate::moved_members::{REACHED_MAX, Reached};
+use crate::requests::input::{INPUTS_MAX, Input};
 use crate::threads::log::{LogInput, LogReport};
 use crate::transfer::checkpoints::Wanted;
 use crate::transfer::snapshot_files::{SnapshotFileTask, TASKS_MAX};

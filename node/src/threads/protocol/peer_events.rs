@@ -6,8 +6,8 @@ use graven_replica::Now;
 use tracing::{debug, error, warn};
 
 use super::Protocol;
+use crate::addresses::moved_members::Reached;
 use crate::errors::Fatal;
-use crate::moved_members::Reached;
 
 impl Protocol {
     pub(super) fn on_peer(&mut self, event: PeerEvent) {

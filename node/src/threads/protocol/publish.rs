@@ -11,11 +11,11 @@ use graven_replica::{LogOffset, Replica, View};
 use tokio::sync::watch;
 
 use super::Protocol;
+use crate::addresses::peers_file::roster_of;
 use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
 use crate::metrics::Counter;
-use crate::peers_file::roster_of;
 
 /// The senders through which the protocol thread publishes the replica's state to other threads.
 pub(super) struct Publisher {

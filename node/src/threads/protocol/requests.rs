@@ -10,9 +10,9 @@ use tracing::debug;
 
 use super::Protocol;
 use super::publish::leader_view;
-use crate::input::{PendingAppend, ReplyTo};
-use crate::refused::client_error;
-use crate::replica_requests::ReplicaRequest;
+use crate::requests::input::{PendingAppend, ReplyTo};
+use crate::requests::refused::client_error;
+use crate::requests::sender::ReplicaRequest;
 
 /// A request that the replica has not answered yet.
 pub(super) enum Pending {

@@ -13,9 +13,9 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use super::{Channels, Protocol, background};
+use crate::addresses::peers_file::{MovedPeers, roster_of};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
-use crate::peers_file::{MovedPeers, roster_of};
 use crate::threads::spawn;
 
 /// Starts the protocol thread, and waits until it listens for peers.

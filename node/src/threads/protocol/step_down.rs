@@ -6,7 +6,7 @@ use graven_replica::{Answer, Now, Rejection};
 use tokio::sync::oneshot;
 
 use super::Protocol;
-use crate::replica_requests::ReplicaRequest;
+use crate::requests::sender::ReplicaRequest;
 
 /// A leadership transfer in progress, started because the node is shutting down.
 pub(super) struct SteppingDown {

@@ -26,7 +26,7 @@
 //!
 //! - **The archive**: `table.rs` (the list of files), `holders.rs` (who has them), `timing.rs`
 //!   (the schedule), `requests.rs`. The files are written and read in `workers/archive`.
-//!   Elsewhere: `node/src/threads/archive.rs`, `node/src/service/archive.rs`.
+//!   Elsewhere: `node/src/threads/archive.rs`, `node/src/service/storage/archive.rs`.
 //! - **The bucket's replicated state**, which is part of the archive's table: `uploads.rs`,
 //!   `findings.rs`, `object_names.rs`.
 

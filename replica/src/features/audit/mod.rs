@@ -3,7 +3,7 @@
 //! # Where the code is
 //!
 //! - **Audit log**: `table.rs`; the lines in each node's log: `journal.rs`. Elsewhere:
-//!   `node/src/service/audit.rs`.
+//!   `node/src/service/access/audit.rs`.
 
 pub mod commands;
 pub mod table;

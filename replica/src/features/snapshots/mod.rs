@@ -2,7 +2,7 @@
 //!
 //! # Where the code is
 //!
-//! - **Named snapshots**: `table.rs`, `files.rs`. Elsewhere: `node/src/service/snapshots.rs`,
+//! - **Named snapshots**: `table.rs`, `files.rs`. Elsewhere: `node/src/service/storage/snapshots.rs`,
 //!   `node/src/transfer/snapshot_files.rs`.
 
 pub mod files;

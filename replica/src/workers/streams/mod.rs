@@ -5,7 +5,7 @@
 //! - **One stream**: `reader.rs` (lookup of records), `time_search.rs` (by their timestamps).
 //! - **Reading a topic or a prefix, Kafka's fetches**: `directory.rs` (the cache of verified
 //!   entries), `merge.rs` (cursors in the order of the log), `set.rs` (position and losses).
-//!   Elsewhere: `node/src/service/positions.rs`, `node/src/service/streams/set_feed.rs`,
+//!   Elsewhere: `node/src/service/read/positions.rs`, `node/src/service/streams/set_feed.rs`,
 //!   `node/src/context/stream_changes.rs`; `node/kafka/src/fetch.rs`, `fill.rs`.
 
 mod archived;

@@ -1,0 +1,12 @@
+//! The node's directory: blocking calls, the pace of background I/O, and the health of its files.
+
+pub(crate) mod background_io;
+pub(crate) mod calls;
+pub(crate) mod damage;
+pub(crate) mod dir_entries;
+#[doc(hidden)]
+pub mod health;
+pub(crate) mod machine_files;
+pub(crate) mod replace_file;
+pub(crate) mod roll_calls;
+pub(crate) mod scrub_pace;

@@ -1,0 +1,287 @@
+//! The node's service, for the protocols other than graven's native one, such as HTTP.
+//!
+//! Native clients are redirected to the leader. Other clients cannot be redirected, so the methods
+//! here forward to the leader themselves, and wait while there is none. Methods off the append path
+//! return boxed futures, so that they are compiled once and not in each port.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use graven_frame::Group;
+use graven_net::server::{
+    Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
+    operation_at, request_at,
+};
+use graven_net::tls::Access;
+use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::positions::ReadSource;
+use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::streams::{Producer, StreamInfo, StreamStart};
+use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
+use graven_protocol::work::CursorName;
+use graven_protocol::{Action, operation, role_needed};
+use graven_replica::{LogOffset, Replica};
+
+use crate::handle::NodeHandle;
+use crate::requests::ask::{check_level, look, read_index, until_led};
+use crate::service::leader::{Again, LEADER_WAIT, Leader, at_leader};
+use crate::service::read::client_feed::ClientFeed;
+use crate::service::read::positions::{self, ReadPosition};
+use crate::service::streams::feed::StreamFeed;
+use crate::service::streams::set_feed::SetFeed;
+use crate::service::{keys, operations, requests, streams, work};
+
+/// An authenticated caller's access to the node. The caller has the rights and the limits of a
+/// native client with the same name.
+#[derive(Debug, Clone)]
+pub struct Admitted {
+    /// The node that serves the caller.
+    pub node: NodeHandle,
+    /// The name and the rights under which requests are made.
+    pub caller: Caller,
+}
+
+impl Admitted {
+    /// Fails if the caller's role may not write. Lets a protocol refuse a request before reading
+    /// its body. Optional, because every writing method checks the role again.
+    pub fn may_write(&self) -> Result<(), Failure> {
+        self.caller.check_role(role_needed(Action::Append))
+    }
+
+    /// Appends a batch of records through the leader. `again` says which failures are retried.
+    pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
+        let Admitted { node: NodeHandle { context: node, forwarder, rounds, .. }, caller } = self;
+        let attempt = |leader| async move {
+            match leader {
+                Leader::Here => rounds.append(node, caller, group).await,
+                Leader::There(_, leader) => forwarder.append(node, leader, caller, group).await,
+            }
+        };
+        at_leader(&node.log, again, attempt).await
+    }
+
+    /// Sends an idempotent request to the leader.
+    pub fn request<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            let node = &self.node.context;
+            let caller = &self.caller;
+            let attempt = |leader| async move {
+                let response = match leader {
+                    Leader::Here => node.clients.listener.ask(caller, request).await,
+                    Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
+                };
+                match response {
+                    Response::Failed(failure) => Err(failure),
+                    Response::NotLeader(_) => Err(Failure::leader_changed()),
+                    response => Ok(response),
+                }
+            };
+            at_leader(&node.log, Again::Always, attempt).await
+        })
+    }
+
+    /// Puts or deletes a key through the leader. Returns the revision of the change.
+    pub fn change_key<'a>(&'a self, write: &'a KeyWrite) -> BoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(async move {
+            let node = &self.node.context;
+            let caller = &self.caller;
+            let attempt = |leader| async move {
+                match leader {
+                    Leader::Here => node.clients.listener.change_key(caller, write).await.into_revision(),
+                    Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
+                }
+            };
+            at_leader(&node.log, Again::IfRefused, attempt).await
+        })
+    }
+
+    /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
+    pub async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
+        operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    /// Commits a transaction through the leader. If the answer is lost, the transaction is retried
+    /// only if it has an idempotency key. A transaction in a session is not retried, because the
+    /// session's owner must learn of each lost answer.
+    pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
+        Box::pin(async move {
+            let semantics = match request.retry {
+                Retry::Key { .. } => Semantics::Idempotent,
+                Retry::Never | Retry::Session { .. } => Semantics::AtMostOnce,
+            };
+            match operation::decode_reply::<Transact>(&self.run_sealed(operation::seal(&request)?, semantics).await?)? {
+                TransactReply::Committed(committed) | TransactReply::Repeated(committed) => Ok(committed),
+                other @ TransactReply::Cancelled => Err(Failure::unexpected(&other)),
+            }
+        })
+    }
+
+    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        Box::pin(async move {
+            let node = &self.node.context;
+            let caller = &self.caller;
+            let envelope = &envelope;
+            let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
+            let again = match semantics {
+                Semantics::Read => return self.read_here(here).await,
+                Semantics::Idempotent => Again::Always,
+                Semantics::AtMostOnce => Again::IfRefused,
+            };
+
+            // Refuse early if the leader may be too old for this request. An old leader would close
+            // the QUIC stream without an answer, and the client would not know the outcome.
+            check_level(node.log.members.borrow().feature_level, OPERATIONS_LEVEL)?;
+            let attempt = |leader| async move {
+                let Leader::There(streams, leader) = leader else {
+                    let _turn = node.clients.limits.turn(caller).await;
+                    return here().await;
+                };
+                operation_at(streams, leader, caller, envelope.clone()).await
+            };
+            at_leader(&node.log, again, attempt).await
+        })
+    }
+
+    /// Answers a read-only request on this node, without forwarding it to the leader.
+    pub fn query<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            self.caller.check_role(role_needed(Action::Unary(request)))?;
+            self.read_here(|| async { Ok(requests::answer(&self.node.context, &self.caller, request.clone()).await?) })
+                .await
+        })
+    }
+
+    /// Looks up a stream with a linearizable read. Also finds a dropped stream that still has
+    /// forks.
+    pub async fn stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        match self.query(&Request::StreamInfo { name: name.to_owned() }).await? {
+            Response::StreamInfo(info) => Ok(info),
+            other => Err(Failure::unexpected(&other)),
+        }
+    }
+
+    /// Looks up a stream in this node's state, which may be outdated.
+    pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        self.caller.check_stream(name, Access::Read)?;
+        streams::seen(&self.node.context.log, name.to_owned()).await
+    }
+
+    /// The last stored append of `producer` to the stream with this `name` and `id`, by a
+    /// linearizable read.
+    pub fn last_append_of<'a>(
+        &'a self,
+        name: &'a str,
+        id: u64,
+        producer: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Producer>, Failure>> {
+        Box::pin(async move {
+            if self.stream(name).await?.is_none_or(|info| info.id != id) {
+                return Ok(None);
+            }
+
+            let producer = producer.to_owned();
+            let last = move |replica: &Replica| {
+                let (epoch, sequence) = replica.streams().get(id)?.producer(&producer)?;
+                Some(Producer { id: producer, epoch, sequence })
+            };
+            look(&self.node.context.log, last).await
+        })
+    }
+
+    /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
+    /// not count against the caller's concurrent requests. A read of changes is not retried if this
+    /// node lags.
+    pub fn keys<'a>(&'a self, range: &'a KeyRange) -> BoxFuture<'a, Result<KeyPage, Failure>> {
+        Box::pin(async move {
+            let page = || keys::page(&self.node.context, &self.caller, range.clone());
+            if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+        })
+    }
+
+    /// Whether the work queue `cursor` has reached its limit of unfinished records, and so delivers
+    /// no new records. The answer comes from this node's local state.
+    pub fn is_queue_full<'a>(&'a self, cursor: &'a CursorName) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let stream = work::stream_of(&self.node.context.log, &self.caller, cursor).await?;
+            work::is_full(&self.node.context.log, (stream.info.id, cursor.name.clone())).await
+        })
+    }
+
+    /// Waits until the work queue `cursor` has records to give out, as far as this node knows.
+    /// Returns `false` at the deadline `until`. Does not count against the caller's concurrent
+    /// requests.
+    pub fn wait_for_work<'a>(
+        &'a self,
+        cursor: &'a CursorName,
+        until: tokio::time::Instant,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let stream = work::stream_of(&self.node.context.log, &self.caller, cursor).await?;
+            work::wait(&self.node.context, &stream, &cursor.name, until).await
+        })
+    }
+
+    /// Checks that the caller may read the whole log, and returns the log's linearizable end
+    /// offset.
+    pub fn read_log(&self) -> BoxFuture<'_, Result<LogOffset, Failure>> {
+        Box::pin(async move {
+            self.caller.check_unrestricted("read the whole log")?;
+            self.read_here(|| read_index(&self.node.context.log)).await
+        })
+    }
+
+    /// Opens a subscription to `source` at `position`, or fails if a read cannot resume there.
+    /// Ignores the start in `request`.
+    pub fn read<'a>(
+        &'a self,
+        source: &'a ReadSource,
+        position: ReadPosition,
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<ClientFeed>, Failure>> {
+        positions::open(&self.node.context, &self.caller, source, position, request)
+    }
+
+    /// Opens a subscription to one stream. `from.0` is the stream's id, and `from.1` is the start
+    /// position.
+    pub fn read_stream<'a>(
+        &'a self,
+        from: (u64, StreamStart),
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
+        let (id, start) = from;
+        Box::pin(async move {
+            match self.read(&ReadSource::Stream(id), ReadPosition::At(start), request).await? {
+                Opened { from, feed: ClientFeed::Stream(feed) } => Ok(Opened { from, feed: *feed }),
+                _ => unreachable!("a stream has the feed of a stream"),
+            }
+        })
+    }
+
+    /// Opens a subscription to a set of streams (a topic or a name prefix), starting at a position
+    /// in the log.
+    pub fn read_set<'a>(
+        &'a self,
+        from: (StreamSet, StreamStart),
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
+        let (set, start) = from;
+        Box::pin(async move {
+            match self.read(&ReadSource::Set(set), ReadPosition::At(start), request).await? {
+                Opened { from, feed: ClientFeed::Set(feed) } => Ok(Opened { from, feed: *feed }),
+                _ => unreachable!("a set has the feed of a set"),
+            }
+        })
+    }
+
+    /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.
+    /// Retries while there is no leader to confirm the read.
+    pub(crate) async fn read_here<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let in_turn = || async {
+            let _turn = self.node.context.clients.limits.turn(&self.caller).await;
+            read().await
+        };
+        until_led(self.node.context.log.leader.clone(), LEADER_WAIT, in_turn).await
+    }
+}

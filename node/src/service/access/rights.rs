@@ -1,0 +1,218 @@
+//! Authorization of callers that are restricted to certain streams, keys and locks.
+//!
+//! Requests are refused unless they are listed here. An append contains its stream's name, so
+//! [`Caller::check_append`] checks it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use graven_net::lock::lock;
+use graven_net::server::{Caller, ErrorCode, Failure, Request};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::locks::{LockKind, LockName};
+use graven_replica::features::reports::view::TableView;
+use graven_replica::features::streams::table::{Stream, Streams};
+use graven_replica::shares::{Capacity, Submitter};
+use graven_replica::workers::streams::usage::{Tally, dead_letters_beside};
+use graven_replica::{LogOffset, Replica};
+
+use crate::context::archive_state::ArchiveState;
+use crate::context::{NodeContext, ReplicatedLog, Storage};
+use crate::disk::calls::{Waiter, with_permit};
+use crate::requests::ask::{look, look_linearizable, report};
+use crate::service::append::embedded::PROGRAM;
+use crate::service::streams::feed::gone;
+
+/// Checks whether a restricted caller may make `request`. List requests always pass, because their
+/// results are filtered later.
+pub(crate) async fn check_request(log: &ReplicatedLog, caller: &Caller, request: &Request) -> Result<(), Failure> {
+    if caller.scope.is_none() {
+        return Ok(());
+    }
+    match request {
+        Request::OpenSession | Request::CanForward | Request::Locks { .. } | Request::Streams { .. } => Ok(()),
+        // Cluster status is open to all callers: it reveals no names of streams, keys or locks.
+        Request::NodeStatus | Request::NodeValues | Request::Followers | Request::Stopped | Request::Members => Ok(()),
+        Request::Bounds { .. } => Ok(()),
+        // These requests pass here, because the leader checks that a lease belongs to the caller.
+        Request::OpenLease { .. } | Request::RenewLeases { .. } | Request::EndLease { .. } => Ok(()),
+        Request::ReleaseLock { .. } => Ok(()),
+        Request::ClaimLock(claim) => check_lock(caller, &claim.lock, Access::Write),
+        Request::LockHolder { lock, .. } => check_lock(caller, lock, Access::Read),
+        Request::StreamInfo { name } => caller.check_stream(name, Access::Read),
+        // The `CreateStream` operation, to which this request is translated, checks the rights.
+        Request::CreateStream { .. } => Ok(()),
+        Request::CloseStream { id, .. } | Request::DropStream { id } => {
+            check_stream_id(log, caller, *id, Access::Write).await
+        }
+        // A touch only restarts the stream's time to live. A read also restarts the time to live,
+        // so read access suffices.
+        Request::TouchStream { id } => check_stream_id(log, caller, *id, Access::Read).await,
+        _ => caller.check_unrestricted("make requests about the whole log or cluster"),
+    }
+}
+
+fn check_lock(caller: &Caller, lock: &LockName, access: Access) -> Result<(), Failure> {
+    caller.check_name(if lock.kind == LockKind::Lock { "lock" } else { "election" }, &lock.name, access)
+}
+
+/// Checks the caller's right to create a stream. If the new stream is a fork, also checks the right
+/// to read the parent stream, whose id is `source`.
+pub(crate) async fn check_create(
+    log: &ReplicatedLog,
+    caller: &Caller,
+    name: &str,
+    source: Option<u64>,
+) -> Result<(), Failure> {
+    caller.check_stream(name, Access::Write)?;
+    let Some(source) = source else { return Ok(()) };
+    check_stream_id(log, caller, source, Access::Read).await
+}
+
+/// Checks the caller's access to the stream with this id. Fails for an unknown id too, because that
+/// id may be assigned to another caller's stream next.
+pub(crate) async fn check_stream_id(
+    log: &ReplicatedLog,
+    caller: &Caller,
+    id: u64,
+    access: Access,
+) -> Result<(), Failure> {
+    if caller.scope.is_none() {
+        return Ok(());
+    }
+    let find = move |replica: &Replica| replica.streams().get(id).cloned();
+    let stream = match look(log, find).await? {
+        Some(stream) => stream,
+        None => look_linearizable(log, find).await?.ok_or_else(gone)?,
+    };
+    // Put only the stream's id in the error message, so that the stream's name is not revealed.
+    caller
+        .check_scope(|scope| scope.allows_stream(&stream.info.name, access), || format!("use stream {id} in this way"))
+}
+
+/// Restricts a listing of names with `prefix` to the names that `scope` may read. Returns the
+/// sorted prefixes to search.
+pub(crate) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a str> {
+    scope.map_or_else(|| vec![prefix], |scope| scope.ranges(prefix))
+}
+
+/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits the
+/// streams for which `scope` does not grant `access`.
+pub(crate) fn streams_of<'a>(
+    streams: &'a Streams,
+    scope: Option<&'a Scope>,
+    access: Access,
+    prefix: &'a str,
+    after: &'a str,
+) -> impl Iterator<Item = &'a Arc<Stream>> {
+    let found = ranges(scope, prefix).into_iter().flat_map(move |range| streams.list(range, after));
+    found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
+}
+
+/// Fails if appends are reserved for the program that embeds the nodes, and `caller` is not that
+/// program.
+pub(crate) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    if context.local.config.limits.direct_appends || *caller.name == *PROGRAM {
+        return Ok(());
+    }
+    let message = "only the program in the nodes may append (limits.direct_appends is false); call it instead";
+    Err(Failure::refused(ErrorCode::Forbidden, message))
+}
+
+/// Checks the caller's disk quota. Only restricted callers have one.
+pub(crate) async fn check_quota(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    if caller.scope.is_some() { context.clients.disk_shares.check(context, caller).await } else { Ok(()) }
+}
+
+/// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
+/// charged for the disk space of all streams that the caller may write to.
+#[derive(Debug, Default)]
+pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
+
+#[derive(Debug)]
+struct Checked {
+    at: Instant,
+    result: Result<(), Failure>,
+}
+
+/// How long the result of a caller's disk quota check is cached.
+const CHECK_AGAIN: Duration = Duration::from_secs(1);
+
+impl DiskShares {
+    /// Fails if the disk is nearly full and the caller has exceeded its quota.
+    pub(crate) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+        let is_fresh = |known: &Checked| known.at.elapsed() < CHECK_AGAIN;
+        let results = || lock(&self.0);
+        if let Some(known) = results().get_mut(&caller.name) {
+            if is_fresh(known) {
+                return known.result.clone();
+            }
+            // Mark the old result as fresh, so that concurrent requests reuse it. Otherwise each of
+            // them would sample the log to estimate the caller's disk usage.
+            known.at = Instant::now();
+        }
+
+        let result = check_disk(context, caller).await;
+        if result.is_ok() {
+            context.storage.space.forget_tombstones(&caller.name);
+        }
+        let mut results = results();
+        results.retain(|_, known| is_fresh(known));
+        results.insert(Arc::clone(&caller.name), Checked { at: Instant::now(), result: result.clone() });
+        result
+    }
+}
+
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The disk's capacity and its used bytes. Returns `None` unless the disk is so full that callers'
+/// disk quotas are enforced.
+fn scarce_disk(storage: &Storage, archive: &ArchiveState) -> Option<(Capacity, usize)> {
+    let used = size(storage.reader.stats().bytes + archive.summary().bytes);
+    let room = size(storage.space.balance()?.room_bytes);
+    let disk = Capacity { limit: used.saturating_add(room), of: "bytes of disk" };
+    disk.is_scarce(used).then_some((disk, used))
+}
+
+/// Checks the disk quota for dead letters, which applies to the caller that created the stream
+/// `source`. The leader appends dead letters itself, so they bypass the quota check of that
+/// caller's appends and need their own.
+pub(crate) async fn check_dead_letters(
+    log: &ReplicatedLog,
+    storage: &Storage,
+    archive: &ArchiveState,
+    source: &Arc<Stream>,
+) -> Result<(), Failure> {
+    let Some((disk, used)) = scarce_disk(storage, archive) else { return Ok(()) };
+    let name = format!("the creator of stream {}", source.info.name);
+    let source = Arc::clone(source);
+    disk.check(&name, used, size(report(log, move |tables| dead_letters_beside(tables.streams(), &source)).await?))
+}
+
+async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    let Some((disk, used)) = scarce_disk(&context.storage, &context.archive) else { return Ok(()) };
+    let scope = caller.scope.clone();
+    let record_bytes_max = context.local.config.limits.max_record_bytes as u64;
+    let by = Submitter::new(Arc::clone(&caller.name), false);
+    let held = move |tables: &TableView| {
+        let streams = streams_of(tables.streams(), scope.as_deref(), Access::Write, "", "");
+        // The staged batches of Kafka transactions count twice, because a commit copies them into
+        // their streams.
+        let staged = 2 * tables.transactional_ids().staged_by(&by);
+        (Tally::of(tables.streams(), streams, record_bytes_max, LogOffset(tables.view().first_offset)), staged)
+    };
+
+    // Reading the tables fails only while the node shuts down. The append is then refused anyway.
+    let Ok((tally, staged)) = report(&context.log, held).await else { return Ok(()) };
+    if disk.check(&caller.name, used, size(tally.bytes_max() + staged)).is_ok() {
+        return Ok(());
+    }
+
+    let reader = context.storage.records.clone();
+    let sampled =
+        with_permit(&context.storage.disk_reads.old, move || Waiter::Hurried.run(|| tally.sample(&reader))).await?;
+    disk.check(&caller.name, used, size(sampled + staged))
+}

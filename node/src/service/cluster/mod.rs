@@ -1,0 +1,4 @@
+//! Membership, leadership and zones.
+
+pub(crate) mod members;
+pub(crate) mod zones;

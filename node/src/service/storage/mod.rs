@@ -1,0 +1,9 @@
+//! Requests about the archive, backups, snapshots and disk space.
+
+pub(crate) mod archive;
+pub(crate) mod backup;
+#[cfg(feature = "s3")]
+pub(crate) mod backup_objects;
+pub(crate) mod bucket;
+pub(crate) mod snapshots;
+pub(crate) mod space;
