@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::errors::HttpError;
-use super::unread_bodies;
+use crate::limits::unread_bodies;
 
 /// A response body. An error while sending the body aborts the connection, so that the caller
 /// notices the truncation.

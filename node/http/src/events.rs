@@ -21,8 +21,8 @@ use hyper::{Method, Response, StatusCode};
 use super::body::{Body, BodyError};
 use super::errors::HttpError;
 use super::keys;
-use super::positions::Position;
-use super::query::Query;
+use crate::read::positions::Position;
+use crate::request::query::Query;
 
 pub(crate) const EVENTS: &str = "text/event-stream";
 

@@ -31,9 +31,9 @@ use super::HttpPort;
 use super::body::{Body, BodyError, BodyLimit, ChunkSource, LINES, full, json_response, streamed, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
-use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
-use super::query::{Query, Selection, path_name};
-use super::request_headers::{Preconditions, check_storable, entity_tag};
+use crate::read::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
+use crate::request::headers::{Preconditions, check_storable, entity_tag};
+use crate::request::query::{Query, Selection, path_name};
 
 pub(crate) const PATH: &str = "/v1/keys/";
 /// Response header with the revision of the returned key or key listing.

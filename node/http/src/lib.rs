@@ -28,39 +28,22 @@
 
 mod access;
 mod append;
-mod append_sessions;
-mod append_target;
 mod body;
-mod caller_limits;
 mod connections;
 mod errors;
 mod events;
-mod health;
 mod keys;
-mod live;
+mod limits;
 mod locks;
-mod metrics;
+mod monitoring;
 mod openapi;
-mod positions;
-mod query;
 mod read;
-mod read_source;
-mod replay;
-mod request_headers;
-mod response_memory;
+mod request;
 mod routes;
-mod schedule;
-mod stall_guard;
-mod status;
-mod stream_events;
-mod stream_reads;
 mod streams;
-mod tokens;
 mod topics;
 mod transactions;
-mod unread_bodies;
 mod work;
-mod work_target;
 
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -73,14 +56,14 @@ use graven_node::config::{HttpSection, NodeConfig};
 use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, PortThreads, StartError, load_tls};
 use tokio::sync::{SetOnce, watch};
 
+use self::access::tokens::TokenCache;
 use self::body::BodyBudget;
-use self::caller_limits::CallerLimits;
 use self::errors::HttpError;
-use self::live::LiveEvents;
-use self::response_memory::ResponseMemory;
+use self::limits::callers::CallerLimits;
+use self::limits::response_memory::ResponseMemory;
+use self::limits::unread_bodies::UnreadBodies;
+use self::read::live::LiveEvents;
 use self::routes::RequestCounts;
-use self::tokens::TokenCache;
-use self::unread_bodies::UnreadBodies;
 
 /// A running HTTP port. Dropping this value starts the port's shutdown, without waiting for the
 /// shutdown to finish.

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::HttpPort;
 use super::body::{Body, LINES, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::{Query, Selection, path_name};
+use crate::request::query::{Query, Selection, path_name};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 

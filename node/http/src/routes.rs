@@ -18,12 +18,13 @@ use super::body::{Body, drain, empty, keeping};
 use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
-use super::response_memory::Recipient;
-use super::tokens::{Resource, digest_of};
-use super::{
-    HttpPort, append, append_sessions, events, health, keys, metrics, openapi, read, request_headers, status, streams,
-    topics, transactions, unread_bodies, work,
-};
+use super::{HttpPort, append, events, keys, openapi, read, streams, topics, transactions, work};
+use crate::access::tokens::{Resource, digest_of};
+use crate::append::sessions;
+use crate::limits::response_memory::Recipient;
+use crate::limits::unread_bodies;
+use crate::monitoring::{health, metrics, status};
+use crate::request::headers;
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.
@@ -140,7 +141,7 @@ async fn route(
     }
 
     let caller = access::caller(port, peer, parts, resource).await?;
-    request_headers::check(parts)?;
+    headers::check(parts)?;
     if path == "/metrics" {
         // Restricted callers may not read the metrics, whose labels contain the names of cursors.
         caller.check_unrestricted("read the metrics")?;
@@ -175,7 +176,7 @@ async fn dispatch(
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
         "/v1/transactions" if parts.method == Method::POST => transactions::answer(port, &by()?, parts, body).await,
-        "/v1/append-sessions" if parts.method == Method::POST => append_sessions::open(&by()?, parts).await,
+        "/v1/append-sessions" if parts.method == Method::POST => sessions::open(&by()?, parts).await,
         "/v1/transactions" | "/v1/append-sessions" => Err(HttpError::method("POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
         "/v1/topics" if reads => topics::list(&by()?, parts).await,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::body::{Body, LINES, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::{Query, Selection, path_name};
+use crate::request::query::{Query, Selection, path_name};
 
 /// `GET /v1/topics`: lists topics, one line of JSON each.
 pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {

@@ -16,12 +16,12 @@ use hyper::http::request::Parts;
 
 use super::HttpPort;
 use super::append::{digest, idempotency_key, not_stored};
-use super::append_sessions::Sequenced;
 use super::body::{Body, BodyLimit, json_response};
 use super::errors::HttpError;
-use super::query::Query;
-use super::request_headers::check_storable;
 use super::topics::{cached_partition_count, with_warning};
+use crate::append::sessions::Sequenced;
+use crate::request::headers::check_storable;
+use crate::request::query::Query;
 
 const LIMIT: BodyLimit = BodyLimit { bytes: LINES_BYTES_MAX, of: "the lines of a transaction may have" };
 

@@ -15,42 +15,18 @@
 //!
 //! The port has its own threads, and passes requests to its [`NodeHandle`].
 
-mod absent;
 mod apis;
 mod batch;
-mod brokers;
-mod by_time;
-mod commits;
-mod configs;
+mod cluster;
 mod connection;
-mod coordinator;
-mod deflate;
-mod end_order;
 mod errors;
-mod evictions;
 mod fetch;
-mod fill;
-mod first_commits;
-#[cfg(any(test, feature = "fuzzing"))]
-mod fuzzing;
-mod group_admin;
 mod groups;
-mod inflate;
-mod inspect;
-mod membership;
-mod metadata;
 mod offsets;
 mod produce;
-mod sasl;
-mod session;
-mod setting_kinds;
-mod settings;
-mod teams;
-mod topic_ids;
 mod topics;
 mod transactions;
 mod wire;
-mod writers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,10 +38,10 @@ use tokio::sync::oneshot;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+use self::connection::session::KafkaPort;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
-pub use self::fuzzing::fuzz as fuzz_request;
-use self::session::KafkaPort;
+pub use self::wire::fuzzing::fuzz as fuzz_request;
 
 /// A running Kafka port. Dropping it closes the port and its connections.
 #[derive(Debug)]
@@ -88,10 +64,12 @@ impl KafkaServer {
         let (running, stopped) = oneshot::channel();
         let port = Arc::new(KafkaPort::new(node));
         let serve = async move {
-            task::spawn(brokers::keep_current(Arc::clone(&port)));
-            task::spawn(evictions::watch(port.node.clone()));
+            task::spawn(cluster::brokers::keep_current(Arc::clone(&port)));
+            task::spawn(produce::evictions::watch(port.node.clone()));
             task::spawn(connection::accept(listener, Arc::clone(&port)));
-            task::spawn(async move { port.coordinator.serially(Box::pin(coordinator::run(Arc::clone(&port)))).await });
+            task::spawn(async move {
+                port.coordinator.serially(Box::pin(groups::coordinator::run(Arc::clone(&port)))).await
+            });
             let _ = stopping.await;
         };
 

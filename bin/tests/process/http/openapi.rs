@@ -46,7 +46,7 @@ fn compare_with_the_source(document: &Value) {
         let is_route = |path: &&String| **path == route || path.starts_with(&format!("{route}{{"));
         assert!(paths.iter().any(is_route), "openapi.json lacks the route {route}");
     }
-    let work = source(&root.join("node/http/src/work.rs"));
+    let work = source(&root.join("node/http/src/work/mod.rs"));
     let actions: Vec<_> = work.split("\" => Report::").filter_map(|before| before.rsplit('"').next()).collect();
     assert!(actions.contains(&"ack"), "the test no longer finds the reports on work");
     for action in &actions[..actions.len() - 1] {

@@ -19,7 +19,7 @@
 //! # Where the code is
 //!
 //! - **Kafka's transactions**: `table.rs`, `validate.rs` (requests), `copy.rs` (commits),
-//!   `deadlines.rs`. Elsewhere: `node/src/service/staged/`; `node/kafka/src/transactions.rs`,
+//!   `deadlines.rs`. Elsewhere: `node/src/service/staged/`; `node/kafka/src/transactions/mod.rs`,
 //!   `end_order.rs`.
 
 pub mod copy;

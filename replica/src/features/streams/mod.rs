@@ -6,7 +6,7 @@
 //!   `entry.rs` (bytes of commands), `partitions.rs`, `schedule.rs`. Requests are checked in
 //!   `features/topics`, and records are read in `workers/streams`. Elsewhere:
 //!   `node/src/service/streams/feed.rs`, `node/src/context/stream_followers.rs`; over HTTP
-//!   `node/http/src/streams.rs`, `stream_reads.rs`.
+//!   `node/http/src/streams/mod.rs`, `stream_reads.rs`.
 //! - **Retention of streams, and their space**: `front.rs` (when a trim is due), `trim.rs` and
 //!   `workers/streams/plan_trims.rs` (how far), `reserve.rs` (on a full disk), `work/slowest.rs`
 //!   (the slowest consumer). Elsewhere: `node/src/service/streams/retention.rs`, which also trims

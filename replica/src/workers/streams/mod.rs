@@ -6,7 +6,7 @@
 //! - **Reading a topic or a prefix, Kafka's fetches**: `directory.rs` (the cache of verified
 //!   entries), `merge.rs` (cursors in the order of the log), `set.rs` (position and losses).
 //!   Elsewhere: `node/src/service/read/positions.rs`, `node/src/service/streams/set_feed.rs`,
-//!   `node/src/context/stream_changes.rs`; `node/kafka/src/fetch.rs`, `fill.rs`.
+//!   `node/src/context/stream_changes.rs`; `node/kafka/src/fetch/mod.rs`, `fill.rs`.
 
 mod archived;
 pub mod directory;

@@ -1,0 +1,75 @@
+//! `POST /v1/log` with `at` or `in`: schedules the records of one body, as one transaction.
+
+use graven_frame::GroupHeaderSpec;
+use graven_net::server::Failure;
+use graven_node::config::parse_duration;
+use graven_node::handle::Admitted;
+use graven_node::render::range::parse_due_time;
+use graven_protocol::scheduled::{Due, Placement};
+use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
+use hyper::{Response, StatusCode};
+
+use super::sessions::Sequenced;
+use super::{LogAppend, digest, not_stored};
+use crate::body::{Body, json_response};
+use crate::errors::HttpError;
+use crate::request::query::Query;
+
+/// The time at which an append is due.
+pub(crate) struct When {
+    pub(crate) due: Due,
+    /// The original text of the `at` or `in` parameter. Retries are recognised by this text instead
+    /// of by the due time, because a relative time such as `at=@-1m` resolves differently each
+    /// time.
+    text: String,
+}
+
+/// The stream or topic for which records are scheduled.
+pub(crate) struct Destination {
+    pub(crate) name: String,
+    pub(crate) stream_id: u64,
+    pub(crate) placement: Placement,
+}
+
+impl When {
+    /// Parses and removes the query parameters `at` and `in`; `None` for an ordinary append.
+    pub(crate) fn of(query: &mut Query) -> Result<Option<When>, HttpError> {
+        let at = |text: &str| Ok(When { due: Due::AtMs(parse_due_time(text)?), text: format!("at={text}") });
+        let delay = |text: &str| Ok(When { due: parse_duration(text)?.into(), text: format!("in={text}") });
+        match (query.parsed("at", at)?, query.parsed("in", delay)?) {
+            (Some(_), Some(_)) => Err(HttpError::usage("an append takes either `at` or `in`")),
+            (at, delay) => Ok(at.or(delay)),
+        }
+    }
+
+    /// Schedules the records of `body` for `destination`.
+    pub(crate) async fn schedule(
+        &self,
+        by: &Admitted,
+        destination: Destination,
+        request: &LogAppend<'_>,
+        body: &[u8],
+        is_json: bool,
+    ) -> Result<Response<Body>, HttpError> {
+        let Destination { name, stream_id, placement } = destination;
+        let group = request.undivided_records(body, is_json)?.finish(GroupHeaderSpec::default());
+
+        let spec = request.spec(by, Some(stream_id), body);
+        let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
+            let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
+            // Start the idempotency key with a zero byte, which cannot occur in an HTTP header. The
+            // key then never collides with the idempotency key of a transaction.
+            Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
+        });
+        let retry = request.sequenced.map_or(retry, Sequenced::retry);
+
+        let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
+        let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
+        let transaction = Transact { retry, lines };
+        by.transact(transaction).await.map_err(Failure::without_line).map_err(not_stored)?;
+
+        let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
+        *response.status_mut() = StatusCode::ACCEPTED;
+        Ok(response)
+    }
+}
