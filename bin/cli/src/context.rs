@@ -89,7 +89,7 @@ pub(crate) fn with_client<T>(global: &Global, work: impl AsyncFnOnce(Client) -> 
     block_on(global, async {
         let client = connect(global).await?;
         match work(client.clone()).await {
-            Err(failure) => Err(crate::space::name_hold(&client, failure).await),
+            Err(failure) => Err(crate::cluster::space::name_hold(&client, failure).await),
             done => done,
         }
     })
@@ -118,7 +118,7 @@ pub(crate) fn block_on_load<T>(
     connections: u32,
     work: impl Future<Output = CliResult<T>>,
 ) -> CliResult<T> {
-    super::input::raise_open_files_limit();
+    crate::records::append::input::raise_open_files_limit();
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     match load_threads(cores, connections) {
         1 => run(global, &mut Builder::new_current_thread(), Box::pin(work)),

@@ -14,8 +14,8 @@ use clap::{Args, Parser, Subcommand};
 use error::{CliResult, Failure};
 use graven_node::config::NodeConfig;
 use graven_node::start::daemon::{DaemonError, Options};
-pub use version::Commit;
-use version::VERSION;
+pub use usage::version::Commit;
+use usage::version::VERSION;
 
 /// Declares an enum of subcommands with a method `run`, which calls `run` on the arguments of the
 /// selected subcommand.
@@ -37,95 +37,58 @@ macro_rules! subcommands {
     };
 }
 
-mod acknowledged;
-mod append;
-mod archive;
-mod arguments;
-mod audit;
-mod authority;
-mod backup;
 mod bench;
-mod bucket;
-mod certs;
-mod certs_check;
 mod client_file;
-mod completions;
+mod cluster;
 mod context;
-mod cursors;
-mod damage;
-mod delivered;
-mod dev;
-mod doctor;
+mod coordination;
 mod error;
-mod fence;
 mod guard;
-mod help;
-mod init;
-mod input;
-mod keys;
-mod locks;
-mod man;
-mod member;
-mod node_log;
+mod nodes;
 mod out;
 mod progress;
-mod read;
-mod recover;
-mod requests;
-mod restore;
-mod schedule;
+mod records;
+mod recovery;
+mod retention;
 mod scratch;
-mod snapshots;
-mod space;
-mod start;
-mod status;
-mod streams;
-mod topic_cursors;
-mod topic_info;
-mod transact;
-mod transfer;
-mod trial;
-mod trim;
-mod verify;
-mod version;
-mod wal;
-mod work;
+mod security;
+mod usage;
 
 subcommands! {
     /// All commands, in the order of the manual page.
     Command {
-        Dev(dev::Dev),
-        Init(init::Init),
-        Start(start::Start),
-        Append(append::Append),
-        Read(read::Read),
-        Stream(streams::Stream),
-        Status(status::Status),
-        Doctor(doctor::Doctor),
-        Space(space::Space),
-        Transfer(transfer::Transfer),
-        Trim(trim::Trim),
-        Archive(archive::Archive),
-        Bucket(bucket::Bucket),
-        Snapshot(snapshots::Snapshot),
-        Cursor(cursors::Cursor),
-        Work(work::Work),
-        Key(keys::Key),
-        Transact(transact::Transact),
-        Lock(locks::Lock),
-        Elect(locks::Elect),
-        Fence(fence::Fence),
-        Member(member::Member),
-        Backup(backup::Backup),
-        Restore(restore::Restore),
-        Recover(recover::Recover),
-        Certs(certs::Certs),
-        Audit(audit::Audit),
-        Verify(verify::Verify),
-        Wal(wal::Wal),
+        Dev(nodes::dev::Dev),
+        Init(nodes::init::Init),
+        Start(nodes::start::Start),
+        Append(records::append::Append),
+        Read(records::read::Read),
+        Stream(records::streams::Stream),
+        Status(cluster::status::Status),
+        Doctor(cluster::doctor::Doctor),
+        Space(cluster::space::Space),
+        Transfer(cluster::transfer::Transfer),
+        Trim(retention::trim::Trim),
+        Archive(retention::archive::Archive),
+        Bucket(recovery::bucket::Bucket),
+        Snapshot(retention::snapshots::Snapshot),
+        Cursor(records::cursors::Cursor),
+        Work(records::work::Work),
+        Key(coordination::keys::Key),
+        Transact(records::transact::Transact),
+        Lock(coordination::locks::Lock),
+        Elect(coordination::locks::Elect),
+        Fence(coordination::fence::Fence),
+        Member(cluster::member::Member),
+        Backup(recovery::backup::Backup),
+        Restore(recovery::restore::Restore),
+        Recover(recovery::recover::Recover),
+        Certs(security::certs::Certs),
+        Audit(security::audit::Audit),
+        Verify(security::verify::Verify),
+        Wal(recovery::wal::Wal),
         Bench(bench::Bench),
-        Completions(completions::Completions),
-        Man(man::Man),
+        Completions(usage::completions::Completions),
+        Man(usage::man::Man),
         Guard(guard::Guard),
         WorkGuard(guard::WorkGuard),
     }
@@ -188,7 +151,7 @@ pub fn main(commit: &Commit, daemon: Daemon) -> ExitCode {
     let wants_json = options().any(|option| option == "--json");
     let has_timeout = options().any(|option| option.as_encoded_bytes().starts_with(b"--timeout"));
 
-    let result = match arguments::parse(&arguments) {
+    let result = match usage::arguments::parse(&arguments) {
         Ok(cli) => cli.command.run(&Global { daemon: Some(daemon), has_timeout, ..cli.global }),
         Err(error) => parse_failed(&error, commit),
     };
@@ -205,11 +168,11 @@ pub fn main(commit: &Commit, daemon: Daemon) -> ExitCode {
 fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
     let text = error.render().to_string();
     match error.kind() {
-        ClapKind::DisplayHelp => out::print(&help::with_headings(&text)).map(Termination::report),
+        ClapKind::DisplayHelp => out::print(&usage::help::with_headings(&text)).map(Termination::report),
         ClapKind::DisplayVersion => out::print(&commit.add_to(&text)).map(Termination::report),
         ClapKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             use std::io::Write;
-            let _ = std::io::stderr().write_all(help::with_headings(&text).as_bytes());
+            let _ = std::io::stderr().write_all(usage::help::with_headings(&text).as_bytes());
             Ok(ExitCode::from(2))
         }
         _ => {

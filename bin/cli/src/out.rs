@@ -24,8 +24,8 @@ use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::Global;
-use super::delivered::Delivered;
 use super::error::{CliResult, Failure, Outcome, stdout_failed};
+use crate::records::read::delivered::Delivered;
 
 pub(crate) struct Out {
     buffer: Vec<u8>,
@@ -232,7 +232,7 @@ pub(crate) fn note(global: &Global, text: impl Display) {
 
 /// Prints a warning if this build is not optimised.
 pub(crate) fn note_slow_build(global: &Global) {
-    if let Some(warning) = crate::version::SLOW_BUILD {
+    if let Some(warning) = crate::usage::version::SLOW_BUILD {
         note(global, warning);
     }
 }

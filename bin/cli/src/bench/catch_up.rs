@@ -10,8 +10,8 @@ use super::cluster::on_temporary_cluster;
 use super::load::{RECORD_BYTES, under_load};
 use super::number;
 use crate::context::Signals;
-use crate::dev::Cluster;
 use crate::error::{CliResult, Failure};
+use crate::nodes::dev::Cluster;
 use crate::out::human_size;
 use crate::{Global, context, out};
 

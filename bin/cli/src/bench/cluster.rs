@@ -8,8 +8,8 @@ use graven_net::client::{Client, ClientConfig};
 use graven_protocol::NodeStats;
 use serde_json::{Value, json};
 
-use crate::dev::{Cluster, Home, Request, free_base_port};
 use crate::error::CliResult;
+use crate::nodes::dev::{Cluster, Home, Request, free_base_port};
 use crate::scratch::Scratch;
 use crate::{Global, context};
 

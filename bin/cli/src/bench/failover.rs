@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use super::cluster::on_temporary_cluster;
 use super::load::RECORD_BYTES;
 use crate::context::Signals;
-use crate::dev::Cluster;
 use crate::error::{CliResult, Failure};
+use crate::nodes::dev::Cluster;
 use crate::{Global, context, out};
 
 /// Measure how long no append is acknowledged after a leader is killed

@@ -18,7 +18,7 @@ use super::pace::pace;
 use super::{WARM_UP, join_all, number, parse_record_size};
 use crate::context::Signals;
 use crate::error::{CliResult, Failure};
-use crate::read::subscribe;
+use crate::records::read::subscribe;
 use crate::{Global, context, out};
 
 /// Measure subscribers that read the log, or follow it while it grows

@@ -4,7 +4,7 @@
 //!
 //! - **Locks**: `table.rs` (queues and fences), `commands.rs` (requests), `leases.rs` (expiry).
 //!   Elsewhere: `node/src/service/locks.rs`; the client renews in `net/src/client/locks/lease.rs`;
-//!   `bin/cli/src/guard.rs` kills a command whose lock is lost.
+//!   `bin/cli/src/guard/mod.rs` kills a command whose lock is lost.
 
 pub mod commands;
 pub(crate) mod leases;

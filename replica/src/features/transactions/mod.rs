@@ -10,7 +10,7 @@
 //! - **Transactions**: `validate.rs` (conditions, the entry), `entry.rs`, `outline.rs` (retries),
 //!   `work/transaction.rs` (cursors). Elsewhere: `node/src/service/transactions.rs` (rights, names,
 //!   limits); JSON in `node/src/render/transactions.rs`; sessions in
-//!   `net/src/client/transactions.rs`; `bin/cli/src/work/output.rs` for `--to`.
+//!   `net/src/client/transactions.rs`; `bin/cli/src/records/work/output.rs` for `--to`.
 
 pub mod entry;
 mod outline;

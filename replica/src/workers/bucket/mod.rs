@@ -24,7 +24,7 @@
 //! - **Restore from the bucket**: `restore.rs` (which objects are needed), and `histories.rs` at
 //!   the crate's root (which positions of readers outlast a restore). Elsewhere:
 //!   `node/src/bucket/restore.rs` fetches the objects into a temporary backup;
-//!   `bin/cli/src/restore/bucket.rs`.
+//!   `bin/cli/src/recovery/restore/bucket.rs`.
 
 mod backoff;
 pub mod files;

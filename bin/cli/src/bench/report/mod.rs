@@ -101,7 +101,7 @@ impl Report {
         }
         // Repeat the warning about an unoptimised build on the report's page, because a reader of
         // the page does not see the terminal output.
-        warnings.extend(crate::version::SLOW_BUILD.map(str::to_owned));
+        warnings.extend(crate::usage::version::SLOW_BUILD.map(str::to_owned));
 
         let found = context::block_on(global, measure(self, &wanted, &mut warnings, global))?;
         let figures: Vec<Figure> = wanted.iter().map(|row| Figure::of(self, row, &found)).collect();

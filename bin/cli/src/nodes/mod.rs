@@ -1,0 +1,6 @@
+//! The commands that create and run nodes.
+
+pub(crate) mod dev;
+pub(crate) mod init;
+pub(crate) mod node_log;
+pub(crate) mod start;

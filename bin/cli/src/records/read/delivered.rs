@@ -1,0 +1,174 @@
+//! Tracks which records printed by `graven read --cursor` have reached the program that reads
+//! stdout.
+//!
+//! A record that is still in the pipe is lost if that program dies. So a record counts as delivered
+//! only when all its bytes are written, and the kernel reports that they have left the pipe.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::os::unix::fs::FileTypeExt as _;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use graven_net::client::Cursor;
+use graven_net::lock::lock;
+use tokio::sync::oneshot;
+
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::records::read::pinned_cursor::PinnedCursor;
+use crate::records::read::topic_cursors::TopicCursors;
+
+const COMMIT_EVERY: Duration = Duration::from_millis(250);
+/// The largest write to a pipe that POSIX guarantees to be atomic.
+const PIPE_BUF: usize = 4096;
+
+/// Tracks which printed records the reader of stdout has consumed. Shared by the thread that prints
+/// and the task that advances the cursor.
+#[derive(Debug)]
+pub(crate) struct Delivered {
+    /// A duplicate of stdout, to query how many bytes are unread. `None` if stdout is not a pipe.
+    pipe: Option<File>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// Bytes written to stdout so far.
+    written: u64,
+    /// The records that stdout's reader has not consumed yet.
+    ends: VecDeque<RecordEnd>,
+    /// The offset after the last record that stdout's reader has consumed.
+    offset: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RecordEnd {
+    /// The byte position in the output at which the record ends.
+    position: u64,
+    /// The record's offset plus one.
+    next_offset: u64,
+}
+
+impl Delivered {
+    /// Starts tracking `stdout`. `offset` is the offset of the first record to be printed.
+    pub(crate) fn new(stdout: &File, offset: u64) -> Delivered {
+        let is_pipe = stdout.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo());
+        let pipe = is_pipe.then(|| stdout.try_clone().ok()).flatten();
+        Delivered { pipe, progress: Mutex::new(Progress { offset, ..Progress::default() }) }
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    /// Maximum size of one write to stdout. Writes to a pipe must be atomic. Otherwise the pipe
+    /// could hold bytes that were not yet reported to `wrote`, and the progress of stdout's reader
+    /// would be underestimated.
+    pub(crate) fn write_bytes_max(&self) -> usize {
+        if self.pipe.is_some() { PIPE_BUF } else { usize::MAX }
+    }
+
+    /// Registers the records in a buffer that is about to be written. Each item is a record's end
+    /// position in that buffer, and its record offset plus one.
+    pub(crate) fn expect(&self, ends: impl Iterator<Item = (usize, u64)>) {
+        // Call `offset` for its side effect: it removes delivered records from `ends`, which keeps
+        // that queue small.
+        self.offset();
+        let progress = &mut *self.progress();
+        for (end, next_offset) in ends {
+            progress.ends.push_back(RecordEnd { position: progress.written + end as u64, next_offset });
+        }
+    }
+
+    pub(crate) fn wrote(&self, bytes: usize) {
+        self.progress().written += bytes as u64;
+    }
+
+    /// The offset after the last record that stdout's reader has consumed. The cursor may advance
+    /// to this offset.
+    pub(crate) fn offset(&self) -> u64 {
+        let mut progress = self.progress();
+        // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
+        // only make this estimate too low, which is safe.
+        let unread = self.pipe.as_ref().map_or(0, |pipe| rustix::io::ioctl_fionread(pipe).unwrap_or(u64::MAX));
+        let consumed = progress.written.saturating_sub(unread);
+
+        while let Some(&end) = progress.ends.front()
+            && end.position <= consumed
+        {
+            progress.ends.pop_front();
+            progress.offset = progress.offset.max(end.next_offset);
+        }
+        progress.offset
+    }
+
+    /// Whether the program that reads stdout has consumed all printed records.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.offset();
+        self.progress().ends.is_empty()
+    }
+}
+
+/// The cursor of `read --cursor`.
+pub(crate) enum ReadCursor {
+    Log(Cursor),
+    Stream(PinnedCursor),
+    Topic(Arc<TopicCursors>),
+}
+
+impl ReadCursor {
+    /// Moves the cursor from `expected` to `offset`. Fails if another client has moved the cursor.
+    async fn commit(&self, expected: u64, offset: u64) -> CliResult {
+        let cursor = match self {
+            ReadCursor::Log(cursor) => cursor,
+            ReadCursor::Stream(cursor) => return cursor.advance(0, expected, offset).await,
+            ReadCursor::Topic(cursors) => return cursors.commit().await,
+        };
+
+        // Cursors of the whole log have no compare-and-set, so read first and then advance. A
+        // concurrent change between the two requests can go unnoticed.
+        let is_in_place = cursor.get().await?.is_some_and(|found| found == expected || found == offset);
+        if is_in_place && cursor.advance(offset).await? == offset {
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::Conflict, format!("something else has moved the cursor {:?}", cursor.name())))
+    }
+}
+
+/// Advances `cursor` past the records that stdout's reader has consumed: four times a second, and
+/// once more when `end` resolves. `committed` is the cursor's offset at the start.
+pub(crate) async fn keep_committed(
+    cursor: ReadCursor,
+    mut committed: u64,
+    delivered: Arc<Delivered>,
+    mut end: oneshot::Receiver<()>,
+) -> CliResult {
+    // The target offset of a cursor update that may or may not have been applied. The same update
+    // must be retried before any other, because the cursor's position is unknown until then.
+    let mut unsure = None;
+    let mut is_last = false;
+    loop {
+        is_last = is_last || tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
+        let offset = unsure.unwrap_or_else(|| delivered.offset());
+        // Update a topic's cursors one last time even if no further record was delivered, because
+        // the cursors may have to move past trimmed records.
+        let is_due = offset > committed || is_last && matches!(cursor, ReadCursor::Topic(_));
+        let result = if is_due { cursor.commit(committed, offset).await } else { Ok(()) };
+        match result {
+            Ok(()) => {
+                committed = offset;
+                unsure = None;
+            }
+            Err(Failure::Error(error))
+                if !is_last && matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) =>
+            {
+                unsure = Some(offset)
+            }
+            Err(failure) => return Err(failure),
+        }
+
+        if is_last && committed >= delivered.offset() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! `graven stream`: named parts of the log. Their records are appended and read with `--stream`.
+
+pub(crate) mod topic_info;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
+use graven_node::config::parse_duration;
+use graven_node::render::range::parse_time;
+use graven_node::render::topics::JsonWhole;
+use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
+use graven_protocol::Outcome;
+use graven_protocol::archive::IsCompacted;
+use graven_protocol::stream_retention::CreateStream;
+use graven_protocol::topic_work::CountPartitions;
+use graven_protocol::topics::{CreateOnce, CreateTopic, PARTITIONS_MAX, split_partition};
+use serde::Serialize;
+use serde_json::json;
+
+use self::topic_info::{TopicDetails, if_known, print_topics, topics};
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::{Global, context, out};
+
+/// List, create, change and drop streams: parts of the log with offsets of their own
+#[derive(Debug, Args)]
+#[command(
+    after_help = "An application that appends with `--stream NAME` and reads with `--stream NAME` sees no record of another one. A reader of the whole log sees the records of all streams, in one order.\n\nExample:\n  graven append --stream orders FILE\n  graven read --stream orders --follow"
+)]
+pub(crate) struct Stream {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the streams with a prefix
+    List {
+        /// The prefix; without it all streams are listed
+        #[arg(default_value = "")]
+        prefix: String,
+        /// Show each topic as one row, with the sums of its partitions
+        #[arg(long)]
+        topics: bool,
+    },
+    /// Create a stream with a type, retention or time to live; a first append also creates a stream
+    #[command(
+        after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4. If an answer is lost, a new stream with the same settings counts as created."
+    )]
+    Create {
+        /// The stream's name; slashes separate its parts
+        name: String,
+        /// The media type of its records, for readers over HTTP
+        #[arg(long = "type", value_name = "TYPE", default_value = "")]
+        content_type: String,
+        /// Drop the stream after it has been unused for this long
+        #[arg(long, value_name = "TIME", value_parser = parse_ttl, conflicts_with = "expires")]
+        ttl: Option<u32>,
+        /// Drop the stream at this time, as in 2027-01-31T12:00:00Z
+        #[arg(long, value_name = "TIME", value_parser = parse_time)]
+        expires: Option<u64>,
+        /// Also create NAME/1 to NAME/N-1, which Kafka's clients see as partitions of one topic
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
+        partitions: u32,
+        /// Remove old records whose keys have later ones; makes `--keep forever` the default
+        #[arg(long)]
+        compact: bool,
+        #[command(flatten)]
+        retention: Retention,
+    },
+    /// Change the retention, compaction, time to live or partitions of a stream
+    #[command(
+        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl", "compact", "no_compact", "partitions"]).multiple(true).required(true),
+        after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
+    )]
+    Set {
+        /// The name
+        name: String,
+        #[command(flatten)]
+        retention: Retention,
+        /// Drop the stream after it has been unused for this long, or `never`
+        #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
+        ttl: Option<Ttl>,
+        /// Remove old records whose keys have later ones
+        #[arg(long)]
+        compact: bool,
+        /// Turn compaction off
+        #[arg(long, conflicts_with = "compact")]
+        no_compact: bool,
+        /// Add partitions until the topic has N; most keys then go to other partitions
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
+        partitions: Option<u32>,
+    },
+    /// Delete the oldest records of a stream, on all nodes
+    #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
+    Trim {
+        /// The name
+        name: String,
+        /// The stream's new first offset
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
+    },
+    /// Show a stream, with the partitions and the groups of its topic
+    Info {
+        /// The name
+        name: String,
+    },
+    /// Close a stream: it accepts no more records, and its readers stop at its end
+    Close {
+        /// The name
+        name: String,
+    },
+    /// Drop a stream; the name can be used anew, and the space of its records is freed later
+    Drop {
+        /// The name
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Retention {
+    /// How long to keep records: a duration, `forever`, `until-read` (by all cursors), or `log` (as
+    /// long as the log)
+    #[arg(long, value_name = "AGE", value_parser = parse_keep)]
+    keep: Option<Keep>,
+    /// Keep the newest records up to this size, or `all`
+    #[arg(long, value_name = "SIZE", value_parser = parse_keep_bytes)]
+    keep_bytes: Option<KeepBytes>,
+    /// Keep records for this time after all cursors have passed them; implies `--keep until-read`
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    keep_read: Option<Duration>,
+}
+
+impl Retention {
+    fn keep(&self) -> CliResult<Option<Keep>> {
+        match (self.keep, self.keep_read) {
+            (keep, None) => Ok(keep),
+            (None | Some(Keep::UntilRead), Some(Duration::ZERO)) => Ok(Some(Keep::UntilRead)),
+            (None | Some(Keep::UntilRead), Some(age)) => Ok(Some(Keep::AfterRead(age))),
+            (Some(_), Some(_)) => Err(Failure::usage("--keep-read goes only with --keep until-read")),
+        }
+    }
+}
+
+/// Parses a stream's time to live: how long the stream may stay unused before it is dropped.
+/// Returns seconds.
+fn parse_ttl(text: &str) -> Result<u32, String> {
+    let seconds = parse_duration(text)?.as_secs();
+    u32::try_from(seconds).ok().filter(|seconds| *seconds > 0).ok_or_else(|| format!("{text} is not from 1s to 49710d"))
+}
+
+/// A time to live in seconds; `None` for `never`.
+#[derive(Debug, Clone, Copy)]
+struct Ttl(Option<u32>);
+
+#[derive(Serialize)]
+struct JsonDetails<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    first_offset: u64,
+    #[serde(flatten)]
+    retention: JsonRetention,
+    compact: bool,
+    cursors: &'a [CursorInfo],
+    /// The partitions and consumer groups of the stream's topic; `None` if the node's version is
+    /// too old to describe topics.
+    #[serde(flatten)]
+    topic: Option<JsonWhole<'a>>,
+}
+
+impl JsonDetails<'_> {
+    fn of<'a>(
+        details: &'a StreamDetails,
+        cursors: &'a [CursorInfo],
+        topic: Option<&'a TopicDetails>,
+    ) -> JsonDetails<'a> {
+        JsonDetails {
+            stream: JsonStream::of(&details.info),
+            first_offset: details.first_offset,
+            retention: JsonRetention::of(details.retention),
+            compact: false,
+            cursors,
+            topic: topic.map(TopicDetails::json),
+        }
+    }
+
+    fn table(&self) -> String {
+        let JsonRetention { keep, keep_read_ms, keep_bytes, .. } = &self.retention;
+        let size = keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
+        let keep = keep_read_ms.map_or_else(|| keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
+        let keep = if self.compact { keep + ", compacted" } else { keep };
+        let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
+        let mut text = out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row]);
+
+        if !self.cursors.is_empty() {
+            text += &format!("\n{}", crate::records::cursors::table(self.cursors));
+        }
+        text
+    }
+}
+
+const HEADINGS: [&str; 5] = ["name", "next_offset", "bytes", "closed", "expires"];
+
+fn row(stream: &JsonStream<'_>) -> [String; 5] {
+    let unused = stream.ttl.map(|ttl| format!("{:?} after its last use", Duration::from_secs(ttl.into())));
+    let expires = stream.expires.clone().or(unused).unwrap_or_else(|| "never".to_owned());
+    let closed = if stream.closed { "yes" } else { "no" };
+    [out::column(stream.name), stream.next_offset.to_string(), stream.bytes.to_string(), closed.to_owned(), expires]
+}
+
+impl Stream {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        context::with_client(global, async |client| self.action.run(&client, global).await)
+    }
+}
+
+impl Action {
+    async fn run(&self, client: &Client, global: &Global) -> CliResult {
+        match self {
+            Action::List { prefix, topics: true } => print_topics(client, prefix, global).await,
+            Action::List { prefix, topics: false } => print_streams(client, prefix, global).await,
+            Action::Create { name, content_type, ttl, expires, partitions, compact, retention } => {
+                let attributes =
+                    StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
+                let usual = if *compact { Keep::Forever } else { Keep::AsLog };
+                let keep = retention.keep()?.unwrap_or(usual);
+                let keep_bytes = retention.keep_bytes.and_then(|KeepBytes(bytes)| bytes);
+                let retention = StreamRetention { keep, keep_bytes };
+
+                let settings = Settings { attributes, retention, partitions: *partitions, is_compacted: *compact };
+                create(client, name, settings, global).await?;
+                out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
+            }
+            Action::Set { name, retention, ttl, compact, no_compact, partitions } => {
+                let keep_bytes = retention.keep_bytes.map(|KeepBytes(bytes)| bytes);
+                let ttl_seconds = ttl.map(|Ttl(seconds)| seconds);
+                let changes = StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds };
+                if let Some(partitions) = partitions {
+                    client.stream(name).set_partitions(*partitions).await?;
+                }
+                if *compact || *no_compact {
+                    client.stream(name).set_compacted(*compact).await?;
+                }
+                if changes != StreamChanges::default() {
+                    client.stream(name).set(changes).await?;
+                }
+                out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
+            }
+            Action::Trim { name, before } => {
+                let first = client.stream(name).trim(*before).await?;
+                if let Ok(count @ 2..) = client.run(&CountPartitions(name.clone())).await {
+                    out::note(global, format_args!("this has trimmed only partition 0 of {count}"));
+                }
+
+                let done = format!("the first offset of {name:?} is {first}");
+                out::print_done(global, &json!({"name": name, "first_offset": first}), done)
+            }
+            Action::Info { name } => {
+                let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
+                let cursors = client.stream_cursors(Some(name)).await?;
+                let topic = TopicDetails::of(client, name).await?;
+                let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
+                if compact && !global.json {
+                    out::note(
+                        global,
+                        "`records` is a difference of offsets, and includes those that compaction has removed",
+                    );
+                }
+
+                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, topic.as_ref()) };
+                out::print_result(global, &details, || {
+                    details.table() + &topic.as_ref().map(TopicDetails::tables).unwrap_or_default()
+                })
+            }
+            Action::Close { name } => {
+                client.stream(name).close().await?;
+                out::print_done(global, &json!({"name": name, "closed": true}), format_args!("{name:?} is closed"))
+            }
+            Action::Drop { name } => {
+                client.stream(name).remove().await?;
+                out::print_done(global, &json!({"name": name, "dropped": true}), format_args!("{name:?} is dropped"))
+            }
+        }
+    }
+}
+
+/// The settings that `graven stream create` gives a stream.
+#[derive(Clone, PartialEq, Eq)]
+struct Settings {
+    attributes: StreamAttributes,
+    retention: StreamRetention,
+    partitions: u32,
+    is_compacted: bool,
+}
+
+impl Settings {
+    async fn of(client: &Client, name: &str) -> Result<Settings, Failure> {
+        let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
+        Ok(Settings {
+            attributes: details.info.attributes,
+            retention: details.retention,
+            partitions: if_known(client.run(&CountPartitions(name.to_owned())).await)?.unwrap_or(1),
+            is_compacted: if_known(client.run(&IsCompacted(name.to_owned())).await)?.flatten().unwrap_or(false),
+        })
+    }
+}
+
+/// Creates a stream, and fails if it exists.
+async fn create(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult {
+    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
+    let stream = CreateStream { name: name.to_owned(), attributes, is_closed: false, source: None, retention };
+    let topic = CreateTopic { stream, partitions, settings: BTreeMap::new() };
+
+    let is_own = match if_known(client.run(&CreateOnce { topic, is_compacted, nonce: rand::random() }).await)? {
+        Some(is_own) => is_own,
+        None => create_without_nonce(client, name, settings, global).await?,
+    };
+    if is_own { Ok(()) } else { Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already"))) }
+}
+
+/// Creates a stream below feature level 15. Returns whether the stream seems to be this command's.
+async fn create_without_nonce(client: &Client, name: &str, settings: Settings, global: &Global) -> CliResult<bool> {
+    let stream = client.stream(name);
+    let was_missing = match stream.info().await {
+        // Ignore a forbidden lookup. If the creation is forbidden too, its error names the
+        // permission that the user really needs.
+        Err(error) if error.code() == ErrorCode::Forbidden => false,
+        found => found?.is_none(),
+    };
+
+    let repeated_before = client.repeated_requests();
+    let Settings { attributes, retention, partitions, is_compacted } = settings.clone();
+    let is_new = match partitions {
+        _ if is_compacted => stream.create_compacted(attributes, retention, partitions).await?,
+        1 => stream.create_with(attributes, retention).await?,
+        _ => stream.create_partitioned(attributes, retention, partitions).await?,
+    };
+    if is_new {
+        return Ok(true);
+    }
+
+    // After a lost answer, the retry finds the stream of its own first attempt, or that of another
+    // client. Only the stream's settings can tell.
+    if was_missing && client.repeated_requests() != repeated_before {
+        let found = Settings::of(client, name).await.map_err(|failure| failure.with_outcome(Outcome::Unknown))?;
+        if found == settings {
+            out::note(global, format_args!("an answer was lost, so another client may have created the same stream"));
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The JSON form of one stream in the output of `graven stream list`.
+#[derive(Serialize)]
+struct JsonListed<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    #[serde(flatten)]
+    place: Option<Place<'a>>,
+}
+
+/// A stream's topic and partition number, if the topic has several partitions.
+#[derive(Serialize)]
+struct Place<'a> {
+    topic: &'a str,
+    partition: u32,
+    partitions: u32,
+}
+
+async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliResult {
+    let streams = client.streams(prefix).await?;
+    let has_numbers = streams.iter().any(|stream| split_partition(&stream.name).1 > 0);
+    let topics = if has_numbers { if_known(topics(client, prefix).await)?.unwrap_or_default() } else { Vec::new() };
+
+    let place = |name: &str| {
+        let count = |name: &str| {
+            let at = topics.binary_search_by(|topic| topic.first.name.as_str().cmp(name)).ok()?;
+            Some((topics[at].first.name.as_str(), topics[at].partitions))
+        };
+        let (topic, partition) = if count(name).is_some() { (name, 0) } else { split_partition(name) };
+        let (topic, partitions) = count(topic).filter(|(_, partitions)| *partitions > 1)?;
+        Some(Place { topic, partition, partitions })
+    };
+
+    let listed: Vec<_> =
+        streams.iter().map(|info| JsonListed { stream: JsonStream::of(info), place: place(&info.name) }).collect();
+    out::print_result(global, &json!({"streams": listed}), || {
+        if listed.iter().all(|entry| entry.place.is_none()) {
+            return out::table(&HEADINGS, 1..3, listed.iter().map(|entry| row(&entry.stream)));
+        }
+        let row = |JsonListed { stream, place }: &JsonListed<'_>| {
+            let place = place
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), |place| format!("{} of {}", place.partition, place.partitions));
+            [&row(stream)[..], &[place]].concat()
+        };
+        out::table(&[&HEADINGS[..], &["partition"]].concat(), 1..3, listed.iter().map(row))
+    })
+}
+
+pub(crate) fn unknown(name: &str) -> Failure {
+    Failure::new(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream list` shows all"))
+}

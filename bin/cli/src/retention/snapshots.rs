@@ -1,0 +1,298 @@
+//! `graven snapshot`: application snapshots, stored beside the log.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, SnapshotEntry, SnapshotInfo, SnapshotReader, SnapshotState};
+use graven_net::tls::UnixTime;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+
+use crate::Global;
+use crate::context::{self, Signals};
+use crate::error::{CliResult, ErrorCode, Failure, Outcome};
+use crate::out::{self, Out, note, print_done};
+use crate::progress::{BYTES, Progress};
+
+/// Store, fetch and delete application snapshots, so that older records can be trimmed
+#[derive(Debug, Args)]
+pub(crate) struct Snapshot {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Store an application's state as of an offset
+    #[command(
+        after_help = "Example: graven snapshot put orders --offset 70000 orders.db\n\nReturns when a majority of the nodes has stored the snapshot. Records from that offset on cannot be trimmed until a newer snapshot is stored under the name, or the name is dropped."
+    )]
+    Put {
+        /// The application's name for its snapshots
+        name: String,
+        /// The state is the result of all records below this offset
+        #[arg(long, value_name = "OFFSET")]
+        offset: u64,
+        /// The file with the state; stdin if omitted or `-`
+        #[arg(value_name = "FILE")]
+        file: Option<PathBuf>,
+    },
+    /// Write the newest snapshot with this name to stdout or to a file
+    #[command(
+        after_help = "Example: graven snapshot get orders --output orders.db\n\nContinue after the snapshot with `graven read --from OFFSET`. The offset is printed on stderr, and with --json and --output on stdout."
+    )]
+    Get {
+        /// The name
+        name: String,
+        /// The file to write; it appears when it is complete
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// List the snapshots and the nodes that have stored each
+    List,
+    /// Delete the snapshot with this name from all nodes
+    #[command(after_help = "Example: graven snapshot drop orders\n\nThe name then no longer limits `graven trim`.")]
+    Drop {
+        /// The name
+        name: String,
+    },
+}
+
+/// Maximum number of attempts to upload a snapshot file. An upload fails if the leader is lost
+/// meanwhile.
+const PUT_TRIES: usize = 3;
+const WRITE_BYTES: usize = 256 << 10;
+
+impl Snapshot {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        match &self.action {
+            Action::Put { name, offset, file } => {
+                let file = file.as_deref().filter(|file| *file != Path::new("-"));
+                // Checks the file before connecting, so that a mistyped file name is reported at
+                // once.
+                let size = file.map(regular_file_size).transpose()?.flatten();
+                context::block_on(global, put(name, *offset, file, size, global))
+            }
+            Action::Get { name, output } => context::block_on(global, get(name, output.as_deref(), global)),
+            Action::List => {
+                let entries = context::with_client(global, async |client| Ok(client.snapshots().await?))?;
+                list(&entries, global)
+            }
+            Action::Drop { name } => {
+                context::with_client(global, async |client| Ok(client.drop_snapshot(name).await?))?;
+                print_done(global, &json!({"name": name}), format_args!("the snapshot {name} is deleted"))
+            }
+        }
+    }
+}
+
+/// The size of `file` if it is a regular file, which can be read again after a failed upload.
+/// `None` for a pipe or a device.
+fn regular_file_size(file: &Path) -> CliResult<Option<u64>> {
+    let found = std::fs::metadata(file).map_err(|cause| unreadable(file, &cause))?;
+    if found.is_dir() {
+        return Err(Failure::usage(format!("{} is a directory; name a file", file.display())));
+    }
+    Ok(found.is_file().then_some(found.len()))
+}
+
+fn unreadable(file: &Path, cause: &io::Error) -> Failure {
+    Failure::usage(format!("cannot read {}: {cause}; nothing was sent", file.display()))
+}
+
+async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, global: &Global) -> CliResult {
+    let mut signals = Signals::install()?;
+    let client = context::connect(global).await?;
+
+    let mut tries = 0;
+    let info = loop {
+        tries += 1;
+        let put = tokio::select! {
+            put = put_once(&client, name, offset, file, size, global) => put,
+            () = signals.recv() => return Err(Failure::interrupted().with_outcome(Outcome::Unknown)),
+        };
+        match put {
+            Ok(info) => break info,
+            // Retry the upload only for a regular file, because a pipe cannot be read a second
+            // time.
+            Err(Failure::Error(error))
+                if error.code == ErrorCode::Unavailable
+                    && error.outcome == Outcome::Refused
+                    && size.is_some()
+                    && tries < PUT_TRIES =>
+            {
+                note(global, format_args!("{}; sending the file again", error.message));
+            }
+            Err(failure) => return Err(failure),
+        }
+    };
+
+    let SnapshotInfo { name, offset, bytes, .. } = &info;
+    let text = format!("stored {name}, {bytes} bytes: the state below offset {offset}").to_string();
+    print_done(global, &to_json(&info), text)
+}
+
+async fn put_once(
+    client: &Client,
+    name: &str,
+    offset: u64,
+    file: Option<&Path>,
+    size: Option<u64>,
+    global: &Global,
+) -> CliResult<SnapshotInfo> {
+    let bar = Progress::new(global, size, BYTES);
+    let info = match file {
+        Some(path) => {
+            let file = tokio::fs::File::open(path).await.map_err(|cause| unreadable(path, &cause))?;
+            client.put_snapshot_sized(name, offset, size, Counted { inner: file, bar }).await?
+        }
+        None => client.put_snapshot(name, offset, Counted { inner: tokio::io::stdin(), bar }).await?,
+    };
+    Ok(info)
+}
+
+async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
+    let mut signals = Signals::install()?;
+    let client = context::connect(global).await?;
+    let (info, reader) = client.get_snapshot(name).await?;
+    let mut body = Counted { inner: reader, bar: Progress::new(global, info.bytes, BYTES) };
+
+    match output {
+        None => {
+            let mut out = Out::stdout()?;
+            let copy = copy(&mut body, |bytes| {
+                out.buffer().extend_from_slice(bytes);
+                out.maybe_flush()
+            });
+            signals.interrupt(copy).await?;
+            out.flush()?;
+        }
+        Some(path) => {
+            let mut part = PartialFile::create(path)?;
+            signals.interrupt(copy(&mut body, |bytes| part.write(bytes))).await?;
+            part.publish()?;
+            if global.json {
+                return out::print_json(&to_json(&info));
+            }
+        }
+    }
+
+    drop(body);
+    let offset = info.offset;
+    note(global, format_args!("the state below offset {offset}; continue with `graven read --from {offset}`"));
+    Ok(())
+}
+
+async fn copy(body: &mut Counted<SnapshotReader>, mut write: impl FnMut(&[u8]) -> CliResult) -> CliResult {
+    let mut bytes = vec![0; WRITE_BYTES];
+    loop {
+        match body.read(&mut bytes).await.map_err(read_failed)? {
+            0 => return Ok(()),
+            read => write(&bytes[..read])?,
+        }
+    }
+}
+
+/// Converts an error from reading a snapshot. Unwraps the cluster's own error if `cause` carries
+/// one.
+pub(crate) fn read_failed(cause: io::Error) -> Failure {
+    let failure = cause.get_ref().and_then(|inner| inner.downcast_ref::<graven_protocol::Failure>()).cloned();
+    failure.map_or_else(|| Failure::internal(format!("cannot read the snapshot: {cause}")), Failure::from)
+}
+
+/// An output file that is written under a temporary name and renamed when complete. Dropping this
+/// value before the rename removes the temporary file.
+struct PartialFile<'a> {
+    path: &'a Path,
+    temporary: PathBuf,
+    file: std::fs::File,
+}
+
+impl<'a> PartialFile<'a> {
+    fn create(path: &'a Path) -> CliResult<PartialFile<'a>> {
+        let Some(name) = path.file_name() else {
+            return Err(Failure::usage(format!("{} does not name a file", path.display())));
+        };
+        let temporary = path.with_file_name(format!(".{}.{}.part", name.display(), std::process::id()));
+        let made = std::fs::OpenOptions::new().write(true).create_new(true).open(&temporary);
+        let file = made.map_err(|cause| Failure::usage(format!("cannot write {}: {cause}", temporary.display())))?;
+        Ok(PartialFile { path, temporary, file })
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> CliResult {
+        self.file.write_all(bytes).map_err(|cause| self.write_failed(&cause))
+    }
+
+    fn publish(self) -> CliResult {
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let published = self
+            .file
+            .sync_all()
+            .and_then(|()| std::fs::rename(&self.temporary, self.path))
+            .and_then(|()| std::fs::File::open(dir)?.sync_all());
+        published.map_err(|cause| self.write_failed(&cause))
+    }
+
+    fn write_failed(&self, cause: &io::Error) -> Failure {
+        Failure::io(format_args!("write {}", self.path.display()), cause)
+    }
+}
+
+impl Drop for PartialFile<'_> {
+    fn drop(&mut self) {
+        // After `publish`, the temporary name no longer exists, so the removal does nothing.
+        let _ = std::fs::remove_file(&self.temporary);
+    }
+}
+
+fn to_json(info: &SnapshotInfo) -> Value {
+    json!({
+        "name": info.name,
+        "id": format!("{:016x}", info.id),
+        "offset": info.offset,
+        "bytes": info.bytes,
+        "digest": format!("{:016x}", info.digest),
+        "timestamp": info.timestamp,
+    })
+}
+
+fn list(entries: &[SnapshotEntry], global: &Global) -> CliResult {
+    if entries.is_empty() && !global.json {
+        note(global, "there are no snapshots; `graven snapshot put NAME --offset O FILE` stores one");
+        return Ok(());
+    }
+
+    let to_json = |entry: &SnapshotEntry| {
+        let mut value = to_json(&entry.info);
+        value["state"] = json!(entry.state);
+        value["held_by"] = json!(entry.held_by);
+        value
+    };
+    out::print_result(global, &json!({"snapshots": entries.iter().map(to_json).collect::<Vec<_>>()}), || {
+        let rows = entries.iter().map(|SnapshotEntry { info, state, held_by }| {
+            let put = UnixTime(i64::try_from(info.timestamp / 1000).unwrap_or(0)).to_string();
+            let state = if *state == SnapshotState::Committed { "committed" } else { "spreading" };
+            let held_by = held_by.as_ref().map_or_else(|| "-".to_owned(), |nodes| nodes.join(" "));
+            [info.name.clone(), info.offset.to_string(), info.bytes.to_string(), put, state.to_owned(), held_by]
+        });
+        out::table(&["NAME", "OFFSET", "BYTES", "PUT", "STATE", "HELD BY"], 6.., rows)
+    })
+}
+
+/// A reader that updates a progress bar.
+struct Counted<R> {
+    inner: R,
+    bar: Progress,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Counted<R> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
+        self.bar.add((buf.filled().len() - before) as u64);
+        polled
+    }
+}
