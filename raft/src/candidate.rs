@@ -121,13 +121,13 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        let granted = self.votes() && !self.hears_leader() && campaign > self.hard.term && self.is_up_to_date(last);
+        let granted = self.votes() && !self.has_live_leader() && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }
 
     /// Gives or refuses a vote (Raft paper 5.2, 5.4.1).
     pub(crate) fn on_vote(&mut self, from: NodeId, term: Term, last: LogId, transfer: bool) {
-        if term < self.hard.term || (self.hears_leader() && !transfer) {
+        if term < self.hard.term || (self.has_live_leader() && !transfer) {
             return self.send(from, Message::VoteReply { term: self.hard.term, granted: false });
         }
 
@@ -157,7 +157,7 @@ impl Core {
 
     /// Whether this node has a live leader (thesis 4.2.3, 6.2). A follower must have heard from the
     /// leader within [`Core::leader_lease_us`]; a leader must have heard from a quorum.
-    fn hears_leader(&self) -> bool {
+    fn has_live_leader(&self) -> bool {
         match self.role {
             Role::Leader => !self.quorum_lost(),
             _ => self.heard_leader.is_some_and(|heard| self.now.since(heard) < self.leader_lease_us()),

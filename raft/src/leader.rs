@@ -6,12 +6,11 @@
 
 use crate::core::Core;
 use crate::errors::ProposeError;
-use crate::membership;
 use crate::message::Message;
 use crate::output::{Alarm, Output};
 use crate::progress::Progress;
-use crate::quorum;
 use crate::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Role, Tick};
+use crate::{membership, quorum};
 
 impl Core {
     /// Appends an entry to this leader's log. Queues an [`Output::Persist`] for the entry, and the
@@ -119,7 +118,7 @@ impl Core {
             // 6). To save an election timeout, it first asks the most up-to-date follower to stand
             // for election (thesis 4.2.2). That request must be sent before the new commit index,
             // because a follower ignores this node once it knows that the removal is committed.
-            self.hand_over_at_once();
+            self.transfer_on_step_down();
             // Send the new commit index to all followers immediately, because this leader is
             // stepping down and will send nothing later.
             for follower in &mut self.progress {

@@ -58,12 +58,12 @@ struct Round {
 
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
-    asker: Asker,
+    asker: ReadOrigin,
     deadline: Tick,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+enum ReadOrigin {
     Local { id: u64 },
     Remote { node: NodeId, token: u64 },
 }
@@ -129,7 +129,7 @@ impl Core {
 
         let deadline = self.now.after(self.read_timeout_us());
         if self.role == Role::Leader {
-            self.reads.waiting.push_back(Waiting { asker: Asker::Local { id }, deadline });
+            self.reads.waiting.push_back(Waiting { asker: ReadOrigin::Local { id }, deadline });
             self.maybe_start_round();
             return Ok(());
         }
@@ -173,7 +173,7 @@ impl Core {
         }
 
         let deadline = self.now.after(self.read_timeout_us());
-        let asker = Asker::Remote { node: from, token };
+        let asker = ReadOrigin::Remote { node: from, token };
         self.reads.waiting.push_back(Waiting { asker, deadline });
         self.maybe_start_round();
     }
@@ -229,9 +229,9 @@ impl Core {
 
     fn answer(&mut self, read: Waiting, index: Option<Index>) {
         match (read.asker, index) {
-            (Asker::Local { id }, Some(index)) => self.outputs.push_back(Output::ReadReady { id, index }),
-            (Asker::Local { id }, None) => self.outputs.push_back(Output::ReadFailed { id }),
-            (Asker::Remote { node, token }, index) => {
+            (ReadOrigin::Local { id }, Some(index)) => self.outputs.push_back(Output::ReadReady { id, index }),
+            (ReadOrigin::Local { id }, None) => self.outputs.push_back(Output::ReadFailed { id }),
+            (ReadOrigin::Remote { node, token }, index) => {
                 self.send(node, Message::ReadIndexReply { term: self.hard.term, token, index });
             }
         }

@@ -110,7 +110,7 @@ impl Core {
 
     /// Asks a voter to stand for election immediately, because this leader is stepping down. The
     /// voter must hold the whole log durably.
-    pub(crate) fn hand_over_at_once(&mut self) {
+    pub(crate) fn transfer_on_step_down(&mut self) {
         let term = self.hard.term;
         let last = self.log.last_id();
         let complete = |successor: &NodeId| {

@@ -1,7 +1,7 @@
 //! The cluster time: the highest time that the clocks of a majority of the voters have reached.
 //!
 //! A clock that is years off must not make anything expire. So an entry's timestamp is the leader's
-//! time, clamped to between the cluster time and [`CLOCKS_APART_MS`] above it.
+//! time, clamped to between the cluster time and [`CLOCK_SKEW_MAX_MS`] above it.
 //!
 //! A new leader writes no records until it has received the clocks of a majority, one round trip
 //! after its election. Otherwise a clock that is an hour ahead would make everything that depends
@@ -16,7 +16,7 @@ use crate::replicate::follower_report::FollowerReports;
 
 /// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
 /// differ by milliseconds; an unsynchronized clock soon exceeds the limit.
-const CLOCKS_APART_MS: u64 = 5_000;
+const CLOCK_SKEW_MAX_MS: u64 = 5_000;
 
 /// Trims by age ignore a follower's clock if the follower has not reported its time for this long
 /// (ten report intervals).
@@ -72,13 +72,13 @@ fn majority_time(membership: &Membership, clock: impl Fn(NodeId) -> Option<u64>)
 }
 
 fn time_to_trim_by(membership: &Membership, own_ms: u64, clock: impl Fn(NodeId) -> Option<u64>) -> Option<u64> {
-    let agrees = |node| clock(node).is_some_and(|clock| clock.abs_diff(own_ms) <= CLOCKS_APART_MS);
+    let agrees = |node| clock(node).is_some_and(|clock| clock.abs_diff(own_ms) <= CLOCK_SKEW_MAX_MS);
     let time = majority_time(membership, &clock).filter(|_| quorum::agreed(membership, agrees))?;
     Some(time.min(own_ms))
 }
 
 fn own_within(own_ms: u64, majority_ms: u64) -> u64 {
-    own_ms.clamp(majority_ms, majority_ms.saturating_add(CLOCKS_APART_MS))
+    own_ms.clamp(majority_ms, majority_ms.saturating_add(CLOCK_SKEW_MAX_MS))
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
                 let time = time_to_trim_by(&voters(count), NOW_MS + 2, clock).expect("a majority agrees");
                 assert!(time.abs_diff(NOW_MS) < 10 && time <= NOW_MS + 2, "{time}");
                 let stamp = own_within(wrong, majority_time(&voters(count), clock).expect("all are heard"));
-                assert!((NOW_MS..NOW_MS + 10 + CLOCKS_APART_MS).contains(&stamp), "{stamp} by a leader at {wrong}");
+                assert!((NOW_MS..NOW_MS + 10 + CLOCK_SKEW_MAX_MS).contains(&stamp), "{stamp} by a leader at {wrong}");
             }
         }
     }
@@ -142,6 +142,6 @@ mod tests {
         node.replica.receive(node.now, NodeId(2), message);
         node.settle();
         let [stamp] = records(&node)[..] else { panic!("the append waits only for that") };
-        assert!((NOW_MS..=NOW_MS + CLOCKS_APART_MS).contains(&stamp), "{stamp}");
+        assert!((NOW_MS..=NOW_MS + CLOCK_SKEW_MAX_MS).contains(&stamp), "{stamp}");
     }
 }

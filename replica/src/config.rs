@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::disk::found::LostEnd;
+use crate::disk::restored::LostEnd;
 
 /// Settings of a replica, fixed when it is created.
 #[derive(Debug, Clone)]

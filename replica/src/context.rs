@@ -11,8 +11,8 @@ use graven_raft::{ClusterSpace, Core, Index, Membership, NodeId, ProposeError, R
 use crate::append::pending_replies::{PendingReplies, Ready};
 use crate::background::Background;
 use crate::config::ReplicaConfig;
-use crate::disk::queue::{After, DiskQueue};
-use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
+use crate::disk::queue::{DiskQueue, OnCompletion};
+use crate::effect::{Alarm, Answer, DiskJob, Effect, FileOp, Now, Rejection, RequestId};
 use crate::histories::ColdCopy;
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
@@ -179,7 +179,7 @@ impl Context {
     ///
     /// The commit alone is not enough: delayed acknowledgements can complete the commit even after
     /// another leader was elected.
-    pub(crate) fn hold(&mut self, now: Now, index: Index, unlogged: Vec<Ready>) {
+    pub(crate) fn defer_answers(&mut self, now: Now, index: Index, unlogged: Vec<Ready>) {
         if unlogged.is_empty() {
             return;
         }
@@ -190,20 +190,20 @@ impl Context {
             return self.replies.refuse(unlogged.into_iter().map(|(request, _)| request), &rejection);
         }
         for ready in unlogged {
-            self.replies.hold_for_round(round, index, ready);
+            self.replies.defer_for_round(round, index, ready);
         }
     }
 
     /// Delays one answer until the whole current log is committed and leadership is confirmed.
-    pub(crate) fn hold_one(&mut self, now: Now, request: RequestId, answer: Result<Answer, Rejection>) {
-        self.hold(now, self.log.last().index, vec![(request, answer)]);
+    pub(crate) fn defer_answer(&mut self, now: Now, request: RequestId, answer: Result<Answer, Rejection>) {
+        self.defer_answers(now, self.log.last().index, vec![(request, answer)]);
     }
 
     /// Queues a file operation for the log thread.
-    pub(crate) fn chore(&mut self, chore: Chore, after: After) {
+    pub(crate) fn file_op(&mut self, file_op: FileOp, after: OnCompletion) {
         let sequence = self.disk.push(after);
         let commit = self.committed.min(self.log.last().index);
-        let job = DiskJob { sequence, commit, hard_state: None, frames: Vec::new(), chore: Some(chore) };
+        let job = DiskJob { sequence, commit, hard_state: None, frames: Vec::new(), file_op: Some(file_op) };
         self.effects.push_back(Effect::Disk(job));
     }
 }

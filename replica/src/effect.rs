@@ -91,12 +91,12 @@ pub struct DiskJob {
     /// is truncated at that index before the append.
     pub frames: Vec<Frame>,
     /// A file operation to run once the rest of the job is durable.
-    pub chore: Option<Chore>,
+    pub file_op: Option<FileOp>,
 }
 
 /// A file operation that does not append entries.
 #[derive(Debug, Clone)]
-pub enum Chore {
+pub enum FileOp {
     /// Save a checkpoint of this node's state. On a full disk the save is skipped, and the disk job
     /// still completes.
     Save(Arc<Checkpoint>),

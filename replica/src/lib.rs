@@ -35,10 +35,10 @@ pub(crate) mod entry;
 pub mod features;
 pub mod histories;
 pub mod id_map;
-pub(crate) mod journal;
 pub mod log_view;
 pub mod membership;
 pub(crate) mod offsets;
+pub(crate) mod operator_log;
 pub(crate) mod propose;
 pub(crate) mod replica;
 pub mod replicate;
@@ -60,9 +60,9 @@ pub use disk::checkpoint::StateError;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use disk::checkpoint::state_again;
-pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
+pub use disk::restored::{DurableCheckpoint, LostEnd, Restored, StatesKept};
 pub use effect::{
-    Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
+    Alarm, Answer, Compare, DiskJob, Effect, Fetch, FileOp, Load, Now, Rejection, RequestId, Standing, View,
 };
 pub use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use offsets::{LogOffset, LogPosition, StreamOffset};

@@ -36,13 +36,13 @@ impl Replica {
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }
 
-        if self.proposals.gathers() || !self.proposals.may_propose(&self.ctx, 0) {
+        if self.proposals.is_lingering() || !self.proposals.may_propose(&self.ctx, 0) {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
 
         // Commands come before appends, which could otherwise keep the window full.
-        let mut proposed = self.propose_first(now, time_ms);
+        let mut proposed = self.propose_outage_entries(now, time_ms);
         if self.takes_commands() {
             proposed += self.propose_commands(now, time_ms, |_| true);
         }
@@ -70,7 +70,7 @@ impl Replica {
                 // is committed and this node is confirmed as the leader.
                 let refused =
                     self.proposals.drain_without_room().map(|request| (request, Err(Rejection::DiskFull))).collect();
-                self.ctx.hold(now, self.ctx.log.last().index, refused);
+                self.ctx.defer_answers(now, self.ctx.log.last().index, refused);
             }
             Some(rejection) => self.ctx.replies.refuse(self.proposals.drain_requests(), &rejection),
         }
@@ -85,7 +85,7 @@ impl Replica {
 
         let last = self.ctx.log.last();
         if draft.replies.is_empty() {
-            self.ctx.hold(now, last.index, draft.unlogged);
+            self.ctx.defer_answers(now, last.index, draft.unlogged);
             return 0;
         }
 
@@ -105,7 +105,7 @@ impl Replica {
         for (request, answer) in draft.replies {
             self.ctx.replies.on_commit(index, request, answer);
         }
-        self.ctx.hold(now, index, draft.unlogged);
+        self.ctx.defer_answers(now, index, draft.unlogged);
         bytes
     }
 
@@ -162,7 +162,7 @@ impl Replica {
         for (request, answer) in replies {
             self.ctx.replies.on_commit(last_index, request, answer);
         }
-        self.ctx.hold(now, last_index, unlogged);
+        self.ctx.defer_answers(now, last_index, unlogged);
         body_index
     }
 

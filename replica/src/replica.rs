@@ -21,19 +21,19 @@ use crate::clock::timestamp;
 use crate::context::{Context, ControlEntry};
 use crate::disk::checkpoint::{Checkpoints, State};
 use crate::disk::jobs::{DiskReport, Saved};
-use crate::disk::queue::After;
+use crate::disk::queue::OnCompletion;
 use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
 use crate::features::list::{FeatureState, Tables};
-use crate::journal::Journal;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
 use crate::membership::inventory::Inventory;
 use crate::membership::leader_transfer::LeaderTransfers;
-use crate::replicate::divergence::{DivergenceCheck, Said};
+use crate::operator_log::OperatorLog;
+use crate::replicate::divergence::{DivergenceCheck, EntryReply};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
 use crate::replicate::full_followers::{self, FullFollowers};
@@ -57,7 +57,7 @@ pub struct Replica {
     pub(crate) tables: Tables,
     pub(crate) features: FeatureState,
     pub(crate) proposals: ProposalQueue,
-    pub(crate) journal: Journal,
+    pub(crate) operator_log: OperatorLog,
     pub(crate) stage_timer: StageTimer,
     /// Frames just received or proposed. The Raft core sees only their metadata, so the frames wait
     /// in this queue until the core asks to persist them.
@@ -83,11 +83,11 @@ impl Replica {
         self.ctx.core.tick(now.tick);
         self.ctx.log.maybe_release(self.ctx.disk.durable, now.tick);
         self.make_offers(now);
-        if self.installs.maybe_hand_over(&mut self.ctx, now.tick) {
-            self.journal.note_lost_checkpoint(now.tick);
+        if self.installs.maybe_transfer_leadership(&mut self.ctx, now.tick) {
+            self.operator_log.note_lost_checkpoint(now.tick);
         }
-        self.lags.look(&self.ctx, now.tick);
-        self.full_followers.look(&mut self.ctx, &mut self.checkpoints, now);
+        self.lags.on_tick(&self.ctx, now.tick);
+        self.full_followers.on_tick(&mut self.ctx, &mut self.checkpoints, now);
         self.on_tick(now.tick);
         self.watch_space(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
@@ -178,11 +178,11 @@ impl Replica {
                 self.ctx.core.durable(now.tick, term, last);
             }
             match job.after {
-                After::Nothing => {}
-                After::Saved(kept, grown) => {
+                OnCompletion::Nothing => {}
+                OnCompletion::Saved(kept, grown) => {
                     self.checkpoints.on_saved(now.tick, kept, grown, report.saved.has(kept.index));
                 }
-                After::Installed => self.on_installed(now, report.saved),
+                OnCompletion::Installed => self.on_installed(now, report.saved),
             }
         }
 
@@ -215,7 +215,7 @@ impl Replica {
     fn maybe_leave_slow_disk(&mut self, now: Now, write_began: Tick) {
         let Some(successor) = self.slow_leader.on_write(&self.ctx.core, write_began, now.tick) else { return };
         if !self.lacks_room(successor, now.tick) && self.ctx.core.transfer(now.tick, successor).is_ok() {
-            self.journal.note_slow_disk(now.tick);
+            self.operator_log.note_slow_disk(now.tick);
         }
     }
 
@@ -266,7 +266,7 @@ impl Replica {
 
     /// Handles the replies to [`Effect::Compare`]. `said` must leave out members that did not reply
     /// or do not have the entry.
-    pub fn compared(&mut self, now: Now, said: &[Said]) {
+    pub fn compared(&mut self, now: Now, said: &[EntryReply]) {
         self.divergence.compared(&mut self.ctx, now, said);
         self.update_abstention(now);
         self.settle(now);
@@ -293,8 +293,8 @@ impl Replica {
 
     /// Log lines about irreversible changes that were applied since the last call.
     #[must_use]
-    pub fn take_journal(&mut self) -> Vec<String> {
-        self.journal.take()
+    pub fn take_log_lines(&mut self) -> Vec<String> {
+        self.operator_log.take()
     }
 
     /// The next effect, in order; `None` when there are no more.
@@ -362,7 +362,7 @@ impl Replica {
 
             Output::Commit { up_to } => {
                 ctx.committed = up_to;
-                self.journal.note_members(&ctx.members, up_to, now.tick);
+                self.operator_log.note_members(&ctx.members, up_to, now.tick);
                 ctx.members.commit(up_to);
                 ctx.replies.committed(up_to);
                 self.stage_timer.committed(up_to, now.tick);
@@ -490,7 +490,7 @@ impl Replica {
             commit: ctx.committed.min(ctx.log.last().index),
             hard_state: write.hard_state,
             frames,
-            chore: None,
+            file_op: None,
         }));
     }
 
@@ -603,13 +603,13 @@ impl Replica {
         // to roll the session table back to that entry.
         self.sessions.commit(at.index);
 
-        self.journal.note_trims(&self.tables, at.index);
+        self.operator_log.note_trims(&self.tables, at.index);
         self.before_visible(now.tick, at.index);
         self.tables.pass(at.index);
         self.ctx.cold_copy.take_if(|copy| copy.is_over(&self.tables));
         self.checkpoints.first_staged = self.tables.first_staged();
         self.after_visible(now.tick);
-        self.journal.look(now.tick);
+        self.operator_log.on_tick(now.tick);
 
         if self.ctx.config.state_machine {
             self.reports.set_log_front((!self.installs.is_busy()).then(|| self.checkpoints.log_front()));
@@ -640,7 +640,7 @@ impl Replica {
         self.installs.note_room(&mut self.ctx, base.index, saved, now.tick);
 
         if saved {
-            self.start_anew(now, &checkpoint, state, base);
+            self.reset_to_checkpoint(now, &checkpoint, state, base);
         } else {
             self.ctx.background.free(state);
             self.trim_for_install(base);
@@ -669,7 +669,7 @@ impl Replica {
         self.checkpoints.finished_up_to = self.ctx.log.readable().index;
     }
 
-    fn start_anew(&mut self, now: Now, checkpoint: &Checkpoint, state: State, base: LogId) {
+    fn reset_to_checkpoint(&mut self, now: Now, checkpoint: &Checkpoint, state: State, base: LogId) {
         let mark: Mark = checkpoint.base.into();
         let first_offset = self.tables.trims.visible().first_offset;
         let old_tables = self.tables.replace(state.tables);

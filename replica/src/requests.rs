@@ -16,7 +16,7 @@ use crate::append::proposals::Proposal;
 use crate::append::sessions::{Verdict, encode_fence};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
-use crate::disk::log_hold::LogHold;
+use crate::disk::upload_pin::UploadPin;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::features::list::Tables;
 use crate::membership::Members;
@@ -128,7 +128,7 @@ impl Replica {
     /// Tells the leader that readers are waiting for new records on this node. The leader then
     /// sends each new commit index at once. Call this method at least every half second while
     /// readers wait.
-    pub fn tell_of_readers(&mut self, now: Now) {
+    pub fn report_readers(&mut self, now: Now) {
         self.ctx.core.report_readers(now.tick);
         self.settle(now);
     }
@@ -195,7 +195,7 @@ impl Replica {
             },
             Ok(None) => {
                 let answer = Answer::UpgradeFinished { feature_level: self.ctx.feature_level() };
-                self.ctx.hold_one(now, request, Ok(answer));
+                self.ctx.defer_answer(now, request, Ok(answer));
             }
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
         }
@@ -206,7 +206,7 @@ impl Replica {
     pub fn fence(&mut self, now: Now, request: RequestId) {
         match self.ctx.not_serving() {
             Some(rejection) => self.ctx.answer(request, Err(rejection)),
-            None => self.ctx.hold_one(now, request, Ok(Answer::Fence { fence: self.sessions.fence() })),
+            None => self.ctx.defer_answer(now, request, Ok(Answer::Fence { fence: self.sessions.fence() })),
         }
         self.settle(now);
     }
@@ -258,22 +258,22 @@ impl Replica {
         }
 
         self.ctx.space.admit(command.demand())?;
-        self.ctx.space.ration(&by, command.demand(), now.tick)?;
+        self.ctx.space.throttle(&by, command.demand(), now.tick)?;
         command.enqueue(self.proposals.commands.of::<C>(), request, by)
     }
 
     /// Keeps the entries after the index `after` until they are uploaded to the bucket. They are
     /// deleted anyway if the disk stays out of room, or if the entries that are kept only for the
     /// upload span more than `checkpoints_max` checkpoints.
-    pub fn hold_log(&mut self, now: Now, after: Index, checkpoints_max: usize) {
-        self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
+    pub fn pin_for_upload(&mut self, now: Now, after: Index, checkpoints_max: usize) {
+        self.checkpoints.hold = Some(UploadPin { after, checkpoints_max });
         self.settle(now);
     }
 
-    /// Like [`Replica::hold_log`], but called before the replica gets its first input. It keeps a
+    /// Like [`Replica::pin_for_upload`], but called before the replica gets its first input. It keeps a
     /// starting node from deleting entries that are not uploaded to the bucket yet.
-    pub fn hold_log_from_start(&mut self, after: Index, checkpoints_max: usize) {
-        self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
+    pub fn pin_for_upload_at_startup(&mut self, after: Index, checkpoints_max: usize) {
+        self.checkpoints.hold = Some(UploadPin { after, checkpoints_max });
     }
 
     /// Proposes an entry for one request, which is answered when the entry is committed.

@@ -23,7 +23,7 @@ pub(crate) struct SharedMap<K, V> {
 struct Chunk<K, V> {
     /// A key that is above all keys of earlier chunks, and not above any key of this chunk. It is
     /// not used in the first chunk.
-    floor: K,
+    lower_bound: K,
     entries: Arc<Vec<(K, V)>>,
 }
 
@@ -183,7 +183,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         K: Borrow<Q>,
     {
         let Some((_, later)) = self.chunks.split_first() else { return (0, Err(0)) };
-        let chunk = later.partition_point(|chunk| chunk.floor.borrow() <= key);
+        let chunk = later.partition_point(|chunk| chunk.lower_bound.borrow() <= key);
         (chunk, self.chunks[chunk].entries.binary_search_by(|(found, _)| found.borrow().cmp(key)))
     }
 
@@ -194,7 +194,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
 impl<K: Clone, V> Chunk<K, V> {
     fn new(entries: Vec<(K, V)>) -> Chunk<K, V> {
-        Chunk { floor: entries[0].0.clone(), entries: Arc::new(entries) }
+        Chunk { lower_bound: entries[0].0.clone(), entries: Arc::new(entries) }
     }
 }
 

@@ -134,7 +134,7 @@ impl Replica {
     /// Detects that the cluster uses features that this software lacks, in which case the node must
     /// stop. Returns the cluster's feature level and the highest level that this node supports.
     #[must_use]
-    pub fn outgrown(&self) -> Option<(u32, u32)> {
+    pub fn unsupported_feature_level(&self) -> Option<(u32, u32)> {
         let in_force = self.feature_level();
         let known = self.feature_levels.known;
         (in_force > known).then_some((in_force, known))

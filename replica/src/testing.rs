@@ -193,7 +193,7 @@ impl TestNode {
         let ran = jobs::run(&mut self.wal, &mut self.jobs).expect("no fault");
         let mut released = ran.released;
         while released.is_some() {
-            jobs::let_go_step(&mut self.wal, &mut released).expect("no fault");
+            jobs::release_step(&mut self.wal, &mut released).expect("no fault");
         }
         while self.wal.prepare(SEGMENT_BYTES).expect("no fault") == PrepareState::More {}
         let room = self.wal.free_space();

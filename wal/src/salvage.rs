@@ -339,7 +339,7 @@ impl Work {
         disk.create_dir(quarantine).map_err(io_at("make a directory for", id, 0))?;
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
         if self.file_exists {
-            keep_aside(disk, quarantine, id).map_err(io_at("keep a copy of", id, 0))?;
+            quarantine_segment(disk, quarantine, id).map_err(io_at("keep a copy of", id, 0))?;
         }
 
         self.replace(disk, &name, plan.hard_state).map_err(io_at("replace", id, self.kept))?;
@@ -403,11 +403,11 @@ impl Work {
 
 /// Copies a segment's file to the quarantine directory, durably. If `disk` is a [`TolerantDisk`],
 /// unreadable blocks are copied as filler bytes.
-pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
-    keep_file_aside(disk, quarantine, &segment_name(id))
+pub(crate) fn quarantine_segment<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
+    quarantine_file(disk, quarantine, &segment_name(id))
 }
 
-pub(crate) fn keep_file_aside<D: Disk>(disk: &D, quarantine: &str, name: &str) -> io::Result<()> {
+pub(crate) fn quarantine_file<D: Disk>(disk: &D, quarantine: &str, name: &str) -> io::Result<()> {
     let source = disk.open(name, None)?;
     let kept_as = format!("{quarantine}/{name}");
     remove_if_there(disk, &kept_as)?;

@@ -168,24 +168,24 @@ impl<M: StateMachine> Node<M> {
         self.machine()?.propose(&meta, &payload)
     }
 
-    /// Runs the closure `look` on the state machine. With [`Consistency::Linearizable`], the state
+    /// Runs the closure `read` on the state machine. With [`Consistency::Linearizable`], the state
     /// machine first applies everything that was acknowledged before the call.
     ///
     /// If there is no leader, a linearizable query waits for a leader for up to 2 seconds or four
     /// times `raft.election_ms`, whichever is longer.
     ///
     /// # Errors
-    /// No leader confirmed the read, or the node stopped. A panic of `look` fails only this call,
+    /// No leader confirmed the read, or the node stopped. A panic of `read` fails only this call,
     /// with the code `internal`.
     ///
     /// # Cancel safety
-    /// After the future is dropped, `look` may still run.
-    pub async fn query<T, F>(&self, consistency: Consistency, look: F) -> Result<T, NodeError>
+    /// After the future is dropped, `read` may still run.
+    pub async fn query<T, F>(&self, consistency: Consistency, read: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
         F: FnOnce(&M) -> T + Send + 'static,
     {
-        self.machine()?.query(consistency, look).await
+        self.machine()?.query(consistency, read).await
     }
 
     /// Waits until this node's machine has applied everything that was acknowledged before the

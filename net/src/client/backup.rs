@@ -17,7 +17,7 @@ use graven_protocol::feed::ItemHead;
 use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use tokio::time::Instant;
 
-use super::connection::link::Need;
+use super::connection::link::TransportChoice;
 use super::error::RequestError;
 use super::subscription::ACCEPT_TIMEOUT;
 use super::subscription::reader::{End, Reader};
@@ -207,7 +207,7 @@ impl BackupStream {
 
             let link = reader.link.clone();
             let reading = frame(reader, self.next, self.prev);
-            let received = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), reading).await;
+            let received = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), reading).await;
             match received.unwrap_or_else(|cause| Err(End::Lost(cause))) {
                 Ok(frame) => {
                     self.progress = Instant::now();
@@ -271,7 +271,7 @@ impl BackupStream {
         let pool = self.inner.pool.clone();
         let link = match &self.node {
             Some(node) => pool.link_to(node).await,
-            None => pool.any_link_for(Need::Quic, |name| self.avoid.contains(name)).await,
+            None => pool.any_link_for(TransportChoice::Quic, |name| self.avoid.contains(name)).await,
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
@@ -292,7 +292,7 @@ impl BackupStream {
             let head = reply(&mut reader).await?;
             Ok((reader, head))
         };
-        let opened = async { pool.unless_left_behind(&link, self.node.as_deref(), opened).await.map_err(End::Lost)? };
+        let opened = async { pool.unless_node_is_stale(&link, self.node.as_deref(), opened).await.map_err(End::Lost)? };
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT.max(pool.timeout), opened).await;
         let (mut reader, head) =
             opened.unwrap_or_else(|_| Err(End::Lost("the request was not answered".to_owned())))?;

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::link::{Link, Need};
+use super::connection::link::{Link, TransportChoice};
 use super::connection::pool::ConnectionPool;
 use super::requests::send_once::{Reply, send_once};
 use super::subscription::reader::SILENCE_TIMEOUT;
@@ -192,7 +192,14 @@ impl Inner {
 
             let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
             let deadline = Instant::now() + self.pool.timeout;
-            send_once(&self.pool, Need::Quic, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
+            send_once(
+                &self.pool,
+                TransportChoice::Quic,
+                deadline,
+                |link| change(link, head.clone(), value.clone()),
+                unknown,
+            )
+            .await
         })
     }
 
@@ -301,7 +308,7 @@ async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result
 /// Reads the node's next reply. Returns an error for a [`KeyReply::Failed`], for a lost stream, and
 /// if the node stays silent.
 async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvStream) -> Result<Received, Failure> {
-    let reply = async { pool.unless_left_behind(link, None, read_reply(recv)).await? };
+    let reply = async { pool.unless_node_is_stale(link, None, read_reply(recv)).await? };
     match timeout(SILENCE_TIMEOUT, reply).await {
         Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
         Ok(Ok(received)) => Ok(received),

@@ -78,7 +78,7 @@ use self::append::stream::Sessions;
 pub use self::append::topic_writer::TopicWriter;
 pub use self::backup::{BackupHead, BackupStream};
 pub use self::config::{ClientConfig, ConfigError};
-use self::connection::link::Need;
+use self::connection::link::TransportChoice;
 use self::connection::pool::ConnectionPool;
 pub use self::cursors::Cursor;
 pub use self::cursors::stream::StreamCursor;
@@ -190,7 +190,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn connect_over_quic(config: ClientConfig) -> Result<Client, ConnectError> {
         let pool = ConnectionPool::new(&config, None)?;
-        pool.expect(Need::Quic);
+        pool.expect(TransportChoice::Quic);
         Client::start(&config, pool).connected().await
     }
 
@@ -205,7 +205,7 @@ impl Client {
         let pool = &self.inner.pool;
         let deadline = Instant::now() + pool.timeout;
         loop {
-            let attempt = tokio::time::timeout_at(deadline, pool.any_link_for(Need::Any, |_| false)).await;
+            let attempt = tokio::time::timeout_at(deadline, pool.any_link_for(TransportChoice::Any, |_| false)).await;
             if let Ok(Ok(_)) = attempt {
                 return Ok(self);
             }
@@ -473,7 +473,7 @@ impl Inner {
                     // node is dead. The timeout is short if another node can be asked instead.
                     let timeout = if node.is_some() { pool.timeout } else { answer_timeout + 2 * link.slack() };
                     let answer = tokio::select! {
-                        answer = pool.unless_left_behind(&link, node, link.unary(request)) => {
+                        answer = pool.unless_node_is_stale(&link, node, link.unary(request)) => {
                             answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
                         }
                         () = tokio::time::sleep(timeout) => {

@@ -309,22 +309,22 @@ mod tests {
     #[tokio::test]
     async fn waiting_handshakes_keep_their_order() {
         let (admission, now) = (admission(4, 1000, 1000), Instant::now());
-        let crowd: Vec<HandshakeSlot> = (0..4)
+        let handshakes: Vec<HandshakeSlot> = (0..4)
             .map(|_| match admission.decide(at(1), true, now) {
                 Decision::Accept(slot) => slot,
                 other => panic!("{other:?}"),
             })
             .collect();
         assert!(matches!(admission.decide(at(1), true, now), Decision::Ignore), "a waiting handshake was evicted");
-        crowd[0].wait_in_queue().await;
+        handshakes[0].wait_in_queue().await;
         let queue = admission.queue.lock().await;
-        let left = tokio::time::timeout(Duration::ZERO, crowd[1].wait_in_queue()).await;
+        let left = tokio::time::timeout(Duration::ZERO, handshakes[1].wait_in_queue()).await;
         assert!(left.is_err());
         drop(queue);
-        // The cancelled wait of `crowd[1]` does not block the handshakes queued after it.
-        crowd[2].wait_in_queue().await;
-        crowd[3].wait_in_queue().await;
+        // The cancelled wait of `handshakes[1]` does not block the handshakes queued after it.
+        handshakes[2].wait_in_queue().await;
+        handshakes[3].wait_in_queue().await;
         let _newcomer = begin(&admission, 1, true, Instant::now() + HANDSHAKE_TIME);
-        assert!(is_evicted(&crowd[0]), "the oldest handshake that has begun is not evicted");
+        assert!(is_evicted(&handshakes[0]), "the oldest handshake that has begun is not evicted");
     }
 }

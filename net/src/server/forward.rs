@@ -344,7 +344,7 @@ pub async fn request_at(
         let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
         wire::decode::<MAX_MESSAGE_BYTES, Response>(&answer).map_err(|cause| cause.to_string())
     };
-    once_at(streams, node, StreamKind::Unary, caller, ask).await
+    forward_once(streams, node, StreamKind::Unary, caller, ask).await
 }
 
 /// Sends an encoded operation to the leader on behalf of `caller`, without retrying. The leader
@@ -360,7 +360,7 @@ pub async fn operation_at(
     envelope: Bytes,
 ) -> Result<Bytes, Failure> {
     let ask = |send, recv| exchange(send, recv, envelope);
-    match once_at(streams, leader, StreamKind::Operation, caller, ask).await? {
+    match forward_once(streams, leader, StreamKind::Operation, caller, ask).await? {
         (CallReply::Answered { .. }, reply) => Ok(reply),
         (CallReply::NotLeader(_), _) => Err(Failure::leader_changed()),
         (CallReply::Failed(failure), _) => Err(failure),
@@ -370,7 +370,7 @@ pub async fn operation_at(
 
 /// Opens a stream to `node` on behalf of `caller`, and runs `ask` on it with a timeout. A failure
 /// to open the stream has the outcome *refused*; any later failure has the outcome *unknown*.
-async fn once_at<T, F: Future<Output = Result<T, String>>>(
+async fn forward_once<T, F: Future<Output = Result<T, String>>>(
     streams: &PeerStreams,
     node: NodeId,
     kind: StreamKind,
@@ -423,7 +423,7 @@ pub async fn change_key_at(
             Received::Item(item) => Err(format!("it sent the key {:?}", item.key)),
         }
     };
-    once_at(streams, leader, StreamKind::Keys, caller, ask).await?.into_revision()
+    forward_once(streams, leader, StreamKind::Keys, caller, ask).await?.into_revision()
 }
 
 /// A stream on which a node forwards the appends of its HTTP clients to the leader. These appends

@@ -435,7 +435,7 @@ async fn accept<S: Service>(
         let context = context.clone();
         let bulk = bulk.clone();
         tasks.spawn(boxed(async move {
-            let handshake = boxed(shake_hands(context.clone(), incoming, quic, slot));
+            let handshake = boxed(run_handshake(context.clone(), incoming, quic, slot));
             let Some(connection) = context.handshake_threads.run(handshake).await else { return };
             match bulk.filter(|_| tls::agreed_alpn(&connection).is_some_and(|name| name == ALPN_BULK)) {
                 // The connection is from another node that fetches log entries or snapshots. It is
@@ -463,7 +463,7 @@ async fn accept<S: Service>(
 
 /// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
 /// another handshake. If `quic` is set, it overrides the endpoint's settings.
-async fn shake_hands<S>(
+async fn run_handshake<S>(
     context: Arc<ServerContext<S>>,
     incoming: quinn::Incoming,
     quic: Option<Arc<quinn::ServerConfig>>,

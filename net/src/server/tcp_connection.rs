@@ -55,7 +55,7 @@ pub(super) async fn greet<S>(
 }
 
 /// The client at the other end of a connection, and the node that serves it.
-pub(super) struct Parties<S> {
+pub(super) struct ConnectionContext<S> {
     pub(super) context: Arc<ServerContext<S>>,
     pub(super) caller: Caller,
     pub(super) origin: Origin,
@@ -67,7 +67,7 @@ pub(super) struct Parties<S> {
 /// # Errors
 /// The client has violated the protocol.
 pub(super) async fn serve<S: Service>(
-    parties: &Arc<Parties<S>>,
+    parties: &Arc<ConnectionContext<S>>,
     appends: &AppendContext,
     send: TcpWriter,
     recv: TcpReader,
@@ -83,7 +83,7 @@ pub(super) async fn serve<S: Service>(
     };
 
     let mut background = JoinSet::new();
-    background.spawn_on(boxed(inform(parties.clone(), shared.clone())), &parties.listener);
+    background.spawn_on(boxed(send_announcements(parties.clone(), shared.clone())), &parties.listener);
     let ended = tokio::select! {
         ended = serve_append_streams(parties, appends, incoming) => ended,
         _ = background.join_next() => Ok(()),
@@ -106,7 +106,7 @@ struct Shared {
 
 /// Serves the client's append streams, one after the other.
 async fn serve_append_streams<S: Service>(
-    Parties { context, caller, .. }: &Parties<S>,
+    ConnectionContext { context, caller, .. }: &ConnectionContext<S>,
     appends: &AppendContext,
     mut incoming: Incoming<S>,
 ) -> Result<(), Violation> {
@@ -138,7 +138,7 @@ async fn serve_append_streams<S: Service>(
 /// request.
 struct Incoming<S> {
     frames: FrameReader<TcpReader>,
-    parties: Arc<Parties<S>>,
+    parties: Arc<ConnectionContext<S>>,
     shared: Arc<Shared>,
     requests: JoinSet<()>,
     /// An event that was read but not handled. The next call of `next` returns it again.
@@ -199,8 +199,8 @@ enum Asked {
 
 /// Executes a request or an operation, with the same checks and limits as over QUIC, and sends the
 /// reply.
-async fn answer<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>, id: u32, asked: Asked) {
-    let Parties { context, caller, origin, .. } = &*parties;
+async fn answer<S: Service>(parties: Arc<ConnectionContext<S>>, shared: Arc<Shared>, id: u32, asked: Asked) {
+    let ConnectionContext { context, caller, origin, .. } = &*parties;
     let origin = context.service.audits().then_some(*origin);
 
     let response = match asked {
@@ -282,7 +282,7 @@ impl StreamWriter for AnswerWriter {
 
 /// Sends leader announcements and heartbeats. Resolves when the connection is lost, or when the
 /// node has been shutting down for the duration [`DRAIN`].
-async fn inform<S: Service>(parties: Arc<Parties<S>>, shared: Arc<Shared>) {
+async fn send_announcements<S: Service>(parties: Arc<ConnectionContext<S>>, shared: Arc<Shared>) {
     let mut draining = parties.context.draining.clone();
     let drained = async {
         let _ = draining.wait_for(|draining| *draining).await;

@@ -22,7 +22,7 @@ use super::client_limits::Reservation;
 use super::connection::caller_of;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
-use super::tcp_connection::{self, Parties};
+use super::tcp_connection::{self, ConnectionContext};
 use super::{Caller, ErrorCode, Failure, Origin, Service, tcp_executor};
 use crate::endpoint::admission::{Admission, Decision, HandshakeSlot};
 use crate::endpoint::socket::BoundSocket;
@@ -143,7 +143,7 @@ struct Authenticated {
 
 /// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
 /// another handshake.
-async fn shake_hands<S>(
+async fn run_handshake<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     mut stream: TcpStream,
@@ -200,7 +200,7 @@ async fn serve<S: Service>(
     address: SocketAddr,
     slot: HandshakeSlot,
 ) {
-    let handshake = boxed(shake_hands(context.clone(), acceptor.tls, stream, slot));
+    let handshake = boxed(run_handshake(context.clone(), acceptor.tls, stream, slot));
     let Some(Authenticated { mut stream, caller, trusted }) = context.handshake_threads.run(handshake).await else {
         return;
     };
@@ -217,7 +217,7 @@ async fn serve<S: Service>(
     tracing::debug!(client = %caller.name, role = %caller.role, %address, "client connected over TCP");
 
     let origin = Origin::of_certificate(Some(trusted.certificate()), address);
-    let parties = Arc::new(Parties { context: context.clone(), caller, origin, listener: Handle::current() });
+    let parties = Arc::new(ConnectionContext { context: context.clone(), caller, origin, listener: Handle::current() });
     let served = async {
         let Some(executor) = context.tcp_executor.get() else { return serve_client(parties, stream).await };
         let moved = async move {
@@ -252,8 +252,8 @@ fn has_frames(stream: &TlsStream<TcpStream>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(ALPN_TCP)
 }
 
-async fn serve_client<S: Service>(parties: Arc<Parties<S>>, stream: TlsStream<TcpStream>) {
-    let Parties { context, caller, .. } = &*parties;
+async fn serve_client<S: Service>(parties: Arc<ConnectionContext<S>>, stream: TlsStream<TcpStream>) {
+    let ConnectionContext { context, caller, .. } = &*parties;
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let appends = AppendContext::new(context, caller, ReceiveWindow::of_another_connection(budget));
 

@@ -15,7 +15,7 @@ use graven_replica::View;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
-use super::peers_file::{MovedPeers, moved_alike};
+use super::peers_file::{MovedPeers, infer_moved_address};
 use crate::config::Advertise;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::service::change_members;
@@ -101,7 +101,7 @@ fn change_of(log: &ReplicatedLog, id: u64, peer_address: &str, moved: &MovedPeer
     let edited = moved.still_moved(&members).find(|peer| peer.id == id && peer.peer_address == peer_address);
     let client_address = match edited {
         Some(peer) => peer.address.clone(),
-        None => moved_alike(&member.peer_address, peer_address, &member.client_address)?,
+        None => infer_moved_address(&member.peer_address, peer_address, &member.client_address)?,
     };
     Some(MemberChange::Move { name: member.name.clone(), peer_address: peer_address.to_owned(), client_address })
 }

@@ -56,7 +56,7 @@ impl MovedPeers {
         let moved = file.into_iter().filter_map(|mut peer| {
             let member = members.by_id(peer.id).filter(|member| member.name == peer.name)?;
             if peer.peer_address.is_empty() {
-                peer.peer_address = moved_alike(&member.client_address, &peer.address, &member.peer_address)?;
+                peer.peer_address = infer_moved_address(&member.client_address, &peer.address, &member.peer_address)?;
             }
             let has_moved = member.peer_address != peer.peer_address || member.client_address != peer.address;
             has_moved.then(|| MovedPeer {
@@ -82,7 +82,7 @@ impl MovedPeers {
 /// A node has a peer address and a client address. Given that one of them moved from `from` to
 /// `to`, this function guesses the new value of the `other` address. It assumes the same host and
 /// an unchanged distance between the two port numbers.
-pub(crate) fn moved_alike(from: &str, to: &str, other: &str) -> Option<String> {
+pub(crate) fn infer_moved_address(from: &str, to: &str, other: &str) -> Option<String> {
     let port = |address: &str| address.rsplit_once(':')?.1.parse::<i32>().ok();
     let (host, _) = to.rsplit_once(':')?;
     let port = u16::try_from(port(to)? + port(other)? - port(from)?).ok()?;

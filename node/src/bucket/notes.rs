@@ -14,13 +14,13 @@ use tracing::debug;
 /// only the time for which the node has run, so it does not depend on the wall clock.
 #[derive(Debug)]
 pub(crate) struct AgesFile {
-    note: Note,
+    note: ChecksummedFile,
     cluster: u128,
 }
 
 impl AgesFile {
     pub(crate) fn open(path: PathBuf, cluster: u128) -> AgesFile {
-        AgesFile { note: Note::open(path), cluster }
+        AgesFile { note: ChecksummedFile::open(path), cluster }
     }
 
     /// Returns the start time of each object's aging: `now_ms` minus the stored age. An object
@@ -47,32 +47,32 @@ impl AgesFile {
 
 /// The earliest and the latest point in time to which the backup in the bucket can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moments {
+pub(crate) struct RestoreWindow {
     pub(crate) recovery_point_ms: u64,
     pub(crate) earliest_ms: u64,
 }
 
-/// A file with the last known restorable time range ([`Moments`]) of one cluster's folder in the
+/// A file with the last known restorable time range ([`RestoreWindow`]) of one cluster's folder in the
 /// bucket.
 #[derive(Debug)]
 pub(crate) struct ExtentFile {
-    note: Note,
+    note: ChecksummedFile,
     folder_url: String,
 }
 
 impl ExtentFile {
     pub(crate) fn open(dir: &Path, folder_url: String) -> ExtentFile {
-        ExtentFile { note: Note::open(dir.join("bucket-extent")), folder_url }
+        ExtentFile { note: ChecksummedFile::open(dir.join("bucket-extent")), folder_url }
     }
 
-    pub(crate) fn load(&self) -> Option<Moments> {
+    pub(crate) fn load(&self) -> Option<RestoreWindow> {
         let (_, numbers) = self.note.text.split_once('\n').filter(|(url, _)| *url == self.folder_url)?;
         let (recovery_point, earliest) = numbers.trim_end().split_once(' ')?;
-        Some(Moments { recovery_point_ms: recovery_point.parse().ok()?, earliest_ms: earliest.parse().ok()? })
+        Some(RestoreWindow { recovery_point_ms: recovery_point.parse().ok()?, earliest_ms: earliest.parse().ok()? })
     }
 
-    pub(crate) fn save(&mut self, moments: Option<Moments>) {
-        let text = moments.map(|Moments { recovery_point_ms, earliest_ms }| {
+    pub(crate) fn save(&mut self, moments: Option<RestoreWindow>) {
+        let text = moments.map(|RestoreWindow { recovery_point_ms, earliest_ms }| {
             format!("{}\n{recovery_point_ms} {earliest_ms}\n", self.folder_url)
         });
         self.note.save(text.unwrap_or_default());
@@ -81,17 +81,17 @@ impl ExtentFile {
 
 /// A text file whose first line is the checksum of the rest.
 #[derive(Debug)]
-struct Note {
+struct ChecksummedFile {
     path: PathBuf,
     /// The file's text after the checksum line; empty if the file is missing or damaged.
     text: String,
 }
 
-impl Note {
-    fn open(path: PathBuf) -> Note {
+impl ChecksummedFile {
+    fn open(path: PathBuf) -> ChecksummedFile {
         let content = fs::read_to_string(&path).unwrap_or_default();
         let intact = content.split_once('\n').filter(|(sum, text)| *sum == checksum(text));
-        Note { path, text: intact.map_or("", |(_, text)| text).to_owned() }
+        ChecksummedFile { path, text: intact.map_or("", |(_, text)| text).to_owned() }
     }
 
     /// Writes the file if its text has changed. Best effort.
@@ -136,7 +136,7 @@ mod tests {
     fn moments_count_only_for_their_folder_and_until_they_are_withdrawn() {
         let temp = tempfile::tempdir().expect("a directory");
         let open = |url: &str| ExtentFile::open(temp.path(), url.to_owned());
-        let moments = Some(Moments { recovery_point_ms: 9, earliest_ms: 2 });
+        let moments = Some(RestoreWindow { recovery_point_ms: 9, earliest_ms: 2 });
         open("s3://a/1").save(moments);
         assert_eq!([open("s3://a/1").load(), open("s3://b/1").load()], [moments, None]);
 

@@ -26,7 +26,7 @@ const REFRESH_MAX: Duration = Duration::from_secs(30);
 const VALID_WAIT: Duration = Duration::from_millis(250);
 /// How long an S3 request waits for a refresh if the current credentials may have expired. Only
 /// requests trigger a refresh, so credentials can expire during an idle period.
-const DOUBTFUL_WAIT: Duration = Duration::from_secs(3);
+const STALE_REFRESH_WAIT: Duration = Duration::from_secs(3);
 /// The pause after a failed refresh doubles within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -153,7 +153,7 @@ impl State {
         let wait = match self.usable() {
             None => REFRESH_MAX,
             Some(last) if began < last.confirmed + REFRESH_LEAD || self.failing.is_some() => VALID_WAIT,
-            Some(_) => DOUBTFUL_WAIT,
+            Some(_) => STALE_REFRESH_WAIT,
         };
         Some(began + wait)
     }

@@ -11,10 +11,10 @@ use tokio::sync::{Notify, watch};
 
 /// For this long after a backup's last read, the node does not delete archived log segments or
 /// replaced archive files.
-const BACKUP_HOLDS: Duration = Duration::from_secs(5);
+const BACKUP_PIN_TTL: Duration = Duration::from_secs(5);
 /// A request to archive immediately (a `Demand`) expires this long after its caller last repeated
 /// it.
-const DEMAND_HOLDS: Duration = Duration::from_secs(10);
+const DEMAND_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveState {
@@ -74,7 +74,7 @@ impl ArchiveState {
     }
 
     pub(crate) fn is_backed_up(&self) -> bool {
-        lock(&self.backed_up).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
+        lock(&self.backed_up).is_some_and(|at| at.elapsed() < BACKUP_PIN_TTL)
     }
 
     /// Registers or renews a caller's request to archive immediately.
@@ -90,7 +90,7 @@ impl ArchiveState {
 
     /// The pending request to archive immediately, merged from the requests of all callers.
     pub(crate) fn demand(&self) -> Option<Demand> {
-        let (demand, _) = lock(&self.demand).filter(|(_, at)| at.elapsed() < DEMAND_HOLDS)?;
+        let (demand, _) = lock(&self.demand).filter(|(_, at)| at.elapsed() < DEMAND_TTL)?;
         (self.summary.borrow().served != Some(demand)).then_some(demand)
     }
 }

@@ -15,12 +15,12 @@ use super::stream_followers::Following;
 /// One line of waiting workers for each work queue. The map key is the queue's cursor in partition
 /// 0 of the topic.
 #[derive(Debug, Default)]
-pub(crate) struct TopicWaiters(Mutex<HashMap<CursorKey, Arc<tokio::sync::Mutex<Line>>>>);
+pub(crate) struct TopicWaiters(Mutex<HashMap<CursorKey, Arc<tokio::sync::Mutex<WaitQueue>>>>);
 
 /// The shared state of one line of waiting workers. The first worker in the line holds the lock on
 /// this state.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
+pub(crate) struct WaitQueue {
     /// A subscription to the state of each partition of the topic, in partition order.
     pub(crate) followed: Vec<Following>,
     /// How many more waiting workers may try to take records before the topic's partitions are
@@ -29,7 +29,7 @@ pub(crate) struct Line {
 }
 
 impl TopicWaiters {
-    pub(crate) fn line(&self, key: &CursorKey) -> Arc<tokio::sync::Mutex<Line>> {
+    pub(crate) fn line(&self, key: &CursorKey) -> Arc<tokio::sync::Mutex<WaitQueue>> {
         Arc::clone(lock(&self.0).entry(key.clone()).or_default())
     }
 

@@ -95,7 +95,7 @@ impl body::Pace for BackgroundPace {
             sleep(std::mem::take(&mut self.rest));
             let begun = Instant::now();
             while self.log.is_syncing() && begun.elapsed() < SYNC_WAIT_MAX {
-                sleep(SYNC_LOOK);
+                sleep(SYNC_POLL);
             }
         }
         sleep(self.rate.take(piece, Instant::now()));
@@ -123,7 +123,7 @@ const REST_MAX: Duration = Duration::from_millis(100);
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(10);
 /// How often a waiting snapshot write checks whether the log's sync has finished; shorter than the
 /// fastest sync.
-const SYNC_LOOK: Duration = Duration::from_micros(50);
+const SYNC_POLL: Duration = Duration::from_micros(50);
 /// Pause between the steps in which a large snapshot file is removed while the log is in use.
 const REMOVE_PAUSE: Duration = Duration::from_millis(10);
 

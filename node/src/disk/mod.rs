@@ -4,9 +4,9 @@ pub(crate) mod background_io;
 pub(crate) mod calls;
 pub(crate) mod damage;
 pub(crate) mod dir_entries;
+pub(crate) mod file_checks;
 #[doc(hidden)]
 pub mod health;
 pub(crate) mod machine_files;
 pub(crate) mod replace_file;
-pub(crate) mod roll_calls;
 pub(crate) mod scrub_pace;

@@ -12,7 +12,7 @@ use crate::disk::calls::{DiskReads, READS_MAX};
 /// The longest time for which one step of the scrub yields to readers. The limit lets the scrub
 /// finish even if the readers never pause.
 const YIELD_MAX: Duration = Duration::from_millis(100);
-const YIELD_LOOK: Duration = Duration::from_millis(5);
+const YIELD_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ScrubPace {
@@ -49,7 +49,7 @@ impl ScrubPace {
     pub(crate) async fn yield_to_readers(&self) {
         let until = Instant::now() + YIELD_MAX;
         while self.reads.old.available_permits() < READS_MAX && Instant::now() < until {
-            tokio::time::sleep(YIELD_LOOK).await;
+            tokio::time::sleep(YIELD_POLL).await;
         }
     }
 }

@@ -9,7 +9,7 @@ use graven_replica::LogOffset;
 
 use super::state_machine::NodeError;
 use crate::context::NodeContext;
-use crate::requests::ask::through_elections;
+use crate::requests::ask::retry_while_leaderless;
 use crate::service::read::positions::lost_in_log;
 use crate::service::read::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
 
@@ -34,7 +34,7 @@ impl LocalStream {
             let lost = if matches!(start, Start::Offset(_)) { lost_in_log(context, from) } else { None };
             lost.map_or(Ok(from), Err)
         };
-        let from = through_elections(&context.log, resolve).await?;
+        let from = retry_while_leaderless(&context.log, resolve).await?;
 
         let is_beginning = matches!(start, Start::Beginning);
         let trimmed = (is_beginning && from > LogOffset::ZERO).then_some(Item::Trimmed { from: 0, to: from.0 });

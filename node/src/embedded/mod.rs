@@ -47,7 +47,7 @@ use self::submitter::Submitter;
 use self::waiting::Waiting;
 use crate::context::{CallHandler, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
-use crate::requests::ask::{read_index, through_elections};
+use crate::requests::ask::{read_index, retry_while_leaderless};
 use crate::service::OwnAppends;
 use crate::start::NodeThreads;
 use crate::threads::spawn;
@@ -114,8 +114,8 @@ impl<M: StateMachine> Machine<M> {
         self.submitter.submit_batch(records).await
     }
 
-    /// Runs the query closure `look` on the state machine's thread.
-    pub async fn query<T, F>(&self, consistency: Consistency, look: F) -> Result<T, NodeError>
+    /// Runs the query closure `read` on the state machine's thread.
+    pub async fn query<T, F>(&self, consistency: Consistency, read: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
         F: FnOnce(&M) -> T + Send + 'static,
@@ -128,7 +128,7 @@ impl<M: StateMachine> Machine<M> {
         let (answer, answered) = oneshot::channel();
         let run = Box::new(move |machine: &M| {
             // A query only reads, so the machine stays usable after a panic.
-            let result = catch_unwind(AssertUnwindSafe(|| look(machine))).map_err(|panic| {
+            let result = catch_unwind(AssertUnwindSafe(|| read(machine))).map_err(|panic| {
                 let message = format!("the query panicked: {}", program::panic_text(&*panic));
                 NodeError::from(Failure::refused(ErrorCode::Internal, message))
             });
@@ -243,5 +243,5 @@ impl<M: StateMachine> std::fmt::Debug for Machine<M> {
 
 /// Returns a log offset that is beyond all acknowledged records, using a read index.
 fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<LogOffset, Failure>> {
-    Box::pin(through_elections(log, || read_index(log)))
+    Box::pin(retry_while_leaderless(log, || read_index(log)))
 }

@@ -36,7 +36,7 @@ pub(super) struct Saving<M: StateMachine> {
     context: Arc<MachineContext>,
     saver: Saver<M::Snapshot>,
     ticks: Interval,
-    since: Since,
+    since: SinceSnapshot,
     /// The offset of the last snapshot that was begun, whether or not it was written.
     attempted: LogOffset,
     /// Whether `snapshot.bytes` of log without any record follow the newest snapshot. No later
@@ -75,15 +75,15 @@ struct Writing {
 
 /// How much the state machine has applied since its last snapshot. These amounts decide when the
 /// next snapshot is due.
-struct Since {
+struct SinceSnapshot {
     bytes: u64,
     entries: u64,
     at: Instant,
 }
 
-impl Since {
-    fn nothing() -> Since {
-        Since { bytes: 0, entries: 0, at: Instant::now() }
+impl SinceSnapshot {
+    fn nothing() -> SinceSnapshot {
+        SinceSnapshot { bytes: 0, entries: 0, at: Instant::now() }
     }
 
     fn is_due(&self, when: &SnapshotSection, now: Instant) -> bool {
@@ -110,7 +110,7 @@ impl<M: StateMachine> Saving<M> {
             context: Arc::clone(context),
             saver: Saver::start(context)?,
             ticks,
-            since: Since { bytes, entries, ..Since::nothing() },
+            since: SinceSnapshot { bytes, entries, ..SinceSnapshot::nothing() },
             attempted: LogOffset::ZERO,
             outgrows_older: false,
             timestamp_ms: 0,
@@ -150,7 +150,7 @@ impl<M: StateMachine> Saving<M> {
     }
 
     pub(super) fn on_restored(&mut self, timestamp_ms: u64) {
-        self.since = Since::nothing();
+        self.since = SinceSnapshot::nothing();
         self.timestamp_ms = timestamp_ms;
         if let Some(store) = &mut self.store {
             store.is_due = true;
@@ -238,7 +238,7 @@ impl<M: StateMachine> Saving<M> {
         if is_due && self.writing.is_none() {
             self.saver.save(next, self.timestamp_ms, machine.snapshot());
             self.writing = Some(Writing { offset: next, requests: std::mem::take(&mut self.requests) });
-            self.since = Since::nothing();
+            self.since = SinceSnapshot::nothing();
             self.attempted = next;
             self.outgrows_older = false;
             self.lacks_snapshot = false;
@@ -309,8 +309,8 @@ mod tests {
     #[test]
     fn a_snapshot_is_due_after_so_many_entries() {
         let when = SnapshotSection { entries: Some(10), ..BYTES_ONLY };
-        let applied = |entries, bytes| Since { entries, bytes, ..Since::nothing() };
-        let is_due = |since: Since, when: &SnapshotSection| since.is_due(when, since.at);
+        let applied = |entries, bytes| SinceSnapshot { entries, bytes, ..SinceSnapshot::nothing() };
+        let is_due = |since: SinceSnapshot, when: &SnapshotSection| since.is_due(when, since.at);
         assert!(!is_due(applied(9, 999), &when));
         assert!(is_due(applied(10, 10), &when));
         assert!(is_due(applied(1, 1000), &when), "the bytes count all the same");
@@ -321,8 +321,8 @@ mod tests {
     fn a_snapshot_is_due_after_so_long_if_there_was_an_entry() {
         let age = Duration::from_secs(60);
         let when = SnapshotSection { age: Some(age), ..BYTES_ONLY };
-        let idle = Since::nothing();
-        let used = Since { entries: 1, bytes: 1, ..Since::nothing() };
+        let idle = SinceSnapshot::nothing();
+        let used = SinceSnapshot { entries: 1, bytes: 1, ..SinceSnapshot::nothing() };
         assert!(!used.is_due(&when, used.at + age - Duration::from_nanos(1)));
         assert!(used.is_due(&when, used.at + age));
         assert!(!idle.is_due(&when, idle.at + age), "nothing has changed since the last one");

@@ -39,7 +39,7 @@ pub use super::service::streams::feed::StreamFeed;
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::work::topic::WorkTurn;
-pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
+pub use super::service::{Admitted, LEADER_WAIT, Partition, RetryPolicy, process_usage};
 use super::service::{AppendForwarder, AppendRounds, keys, list_shortfalls, locks, stalled_ms, streams, work};
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -236,7 +236,7 @@ impl NodeHandle {
     /// The retained size in bytes and the retention of each stream in `ids`; `None` for a dropped
     /// stream.
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
-        Box::pin(ask::look(&self.context.log, move |replica| {
+        Box::pin(ask::inspect(&self.context.log, move |replica| {
             ids.into_iter()
                 .map(|id| replica.streams().get(id).map(|stream| (stream.kept_bytes(), stream.retention())))
                 .collect()
@@ -254,7 +254,7 @@ impl NodeHandle {
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.
     pub fn share_records(&self, ids: [u64; 2], offset: StreamOffset) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(ask::look(&self.context.log, move |replica| {
+        Box::pin(ask::inspect(&self.context.log, move |replica| {
             let [one, other] = ids.map(|id| replica.streams().get(id).map(|stream| stream.origin(offset)));
             one.is_some() && one == other
         }))
@@ -269,7 +269,7 @@ impl NodeHandle {
     /// at which this log diverged from the earlier history `history`: all older records are in
     /// both. Returns 0 if this log never had that history.
     pub fn shared_before_ms(&self, history: u64) -> BoxFuture<'_, Result<u64, Failure>> {
-        Box::pin(ask::look(&self.context.log, move |replica| replica.histories().shared_before_ms(history)))
+        Box::pin(ask::inspect(&self.context.log, move |replica| replica.histories().shared_before_ms(history)))
     }
 
     /// Computes the position at which a new fork branches off stream `id`. The position is

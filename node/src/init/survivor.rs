@@ -79,7 +79,7 @@ impl<D: Disk> SurvivorLog<D> {
         if let SurvivorArchive::Earlier(entry) = examine(&wal, &recovered)? {
             first.push((Kind::RESERVE_COMMAND, entry));
         }
-        let (members, index) = found_cluster(&mut wal, &recovered, me(&recovered.identity), first, now_ms)?;
+        let (members, index) = force_new_cluster(&mut wal, &recovered, me(&recovered.identity), first, now_ms)?;
         Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, voided))
     }
 
@@ -220,7 +220,7 @@ fn rename_snapshot<D: Disk>(disk: &D, file: &str, cluster: u128) -> Result<(), B
 
 /// Durably appends a membership entry with this node as the only member, unless an interrupted run
 /// has already appended that entry. Returns the members and the entry's index.
-fn found_cluster<D: Disk>(
+fn force_new_cluster<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &Recovered,
     me: Member,

@@ -72,24 +72,24 @@ pub(crate) fn response(answer: Answer) -> Response {
     }
 }
 
-/// Runs the closure `look` on the replica's current state. The state may lag behind other nodes.
+/// Runs the closure `inspect` on the replica's current state. The state may lag behind other nodes.
 /// The closure delays heartbeats, so use [`report`] if its time may grow with a table.
 ///
 /// # Errors
 /// The node is stopping.
-pub(crate) async fn look<T: Send + 'static>(
+pub(crate) async fn inspect<T: Send + 'static>(
     log: &ReplicatedLog,
-    look: impl FnOnce(&Replica) -> T + Send + 'static,
+    inspect: impl FnOnce(&Replica) -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let stopping = || Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let (reply, seen) = oneshot::channel();
     // The send fails if the client has disconnected, and the result is then discarded.
-    let look = Box::new(move |replica: &Replica| drop(reply.send(look(replica))));
-    log.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
+    let inspect = Box::new(move |replica: &Replica| drop(reply.send(inspect(replica))));
+    log.inputs.send(Input::Inspect(inspect)).await.map_err(|_| stopping())?;
     seen.await.map_err(|_| stopping())
 }
 
-/// Runs `compute` on the replicated tables (keys, locks, cursors and so on). Unlike [`look`], it
+/// Runs `compute` on the replicated tables (keys, locks, cursors and so on). Unlike [`inspect`], it
 /// runs on a separate thread and does not delay heartbeats, so it may scan whole tables.
 ///
 /// # Errors
@@ -132,17 +132,17 @@ pub(crate) async fn report_linearizable<T: Send + 'static>(
 /// Liveness check: whether the protocol thread handles a no-op within `within`. That thread never
 /// blocks, so even a second's delay is abnormal.
 pub(crate) async fn answers(log: &ReplicatedLog, within: Duration) -> bool {
-    matches!(tokio::time::timeout(within, look(log, |_| ())).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(within, inspect(log, |_| ())).await, Ok(Ok(())))
 }
 
 /// Runs the closure `at` on the replica's state, once this node has caught up with everything that
 /// was acknowledged before the call.
-pub(crate) async fn look_linearizable<T: Send + 'static>(
+pub(crate) async fn inspect_linearizable<T: Send + 'static>(
     log: &ReplicatedLog,
     at: impl FnOnce(&Replica) -> T + Send + 'static,
 ) -> Result<T, Failure> {
     read_index(log).await?;
-    look(log, at).await
+    inspect(log, at).await
 }
 
 /// Waits until everything acknowledged before the call is readable on this node. Returns a log
@@ -200,7 +200,7 @@ pub(crate) fn check_up_to_date(log: &ReplicatedLog) -> BoxFuture<'_, Result<(), 
     Box::pin(async move {
         let check = async {
             let limit = LEADERLESS_MAX + 12 * log.peer_status.longest_round_trip();
-            until_led(log.leader.clone(), limit, || read_index(log)).await.map(drop)
+            retry_until_leader(log.leader.clone(), limit, || read_index(log)).await.map(drop)
         };
         log.up_to_date.get((), CHECK_AGAIN, check).await
     })
@@ -215,7 +215,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// The last error of `ask`: there was still no leader, or the error has another cause.
-pub(crate) async fn until_led<T, F>(
+pub(crate) async fn retry_until_leader<T, F>(
     mut leader: watch::Receiver<LeaderView>,
     timeout: Duration,
     ask: impl Fn() -> F,
@@ -237,13 +237,13 @@ where
 
 /// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
 /// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
-pub(crate) async fn through_elections<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
+pub(crate) async fn retry_while_leaderless<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
     let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(log.local.config.raft.election_ms));
     let timeout = timeout + 16 * log.peer_status.longest_round_trip();
-    until_led(log.leader.clone(), timeout, ask).await
+    retry_until_leader(log.leader.clone(), timeout, ask).await
 }
 
 /// During an election, a read of the embedding program waits at least this long for a leader.
@@ -286,7 +286,7 @@ mod tests {
         let (told, leader) = watch::channel(LeaderView::default());
         let asked = Cell::new(0);
         let refused = |code| Err::<u64, _>(Failure::refused(code, "no"));
-        let answer = until_led(leader.clone(), Duration::from_secs(60), || {
+        let answer = retry_until_leader(leader.clone(), Duration::from_secs(60), || {
             asked.set(asked.get() + 1);
             if asked.get() == 3 {
                 told.send_replace(LeaderView { leader: Some("n1".to_owned()), ..LeaderView::default() });
@@ -298,11 +298,11 @@ mod tests {
 
         let timeout = Duration::from_millis(100);
         let began = Instant::now();
-        let late = until_led(leader.clone(), timeout, async || refused(ErrorCode::Unavailable)).await;
+        let late = retry_until_leader(leader.clone(), timeout, async || refused(ErrorCode::Unavailable)).await;
         assert_eq!(late, refused(ErrorCode::Unavailable));
         assert!(began.elapsed() >= timeout);
         asked.set(0);
-        let trimmed = until_led(leader, Duration::from_secs(60), || {
+        let trimmed = retry_until_leader(leader, Duration::from_secs(60), || {
             asked.set(asked.get() + 1);
             async move { refused(ErrorCode::Trimmed) }
         });

@@ -12,7 +12,7 @@ use graven_replica::features::archive::holders::ArchiveReport;
 use graven_replica::features::reports::needed_files::NeededFile;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::retention::survey::Excess;
-use graven_replica::replicate::divergence::Said;
+use graven_replica::replicate::divergence::EntryReply;
 use graven_replica::{Rejection, Replica, StatesKept};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
@@ -36,7 +36,7 @@ pub(crate) enum Input {
     Request(ReplicaRequest),
     /// Runs a closure with read access to the replica. The closure itself sends any result back. It
     /// blocks the protocol thread, so its running time must not grow with the size of any table.
-    Look(Look),
+    Inspect(Inspect),
     /// Runs a closure on the tables thread, with a view of the tables.
     Report(Report),
     /// The result of a background job that the tables thread has run for the replica.
@@ -63,7 +63,7 @@ pub(crate) enum Input {
     },
     /// The result of comparing logs after this node's log diverged from the leader's. It tells for
     /// each other member whether that member's log matches this node's log.
-    Compared(Vec<Said>),
+    Compared(Vec<EntryReply>),
     /// Whether the log has known damage.
     Damaged(bool),
 
@@ -89,7 +89,7 @@ impl Input {
         match self {
             Input::Append(..) | Input::Appends(_) | Input::Proposals(_) => "appends",
             Input::Request(_) => "a request that changes the state",
-            Input::Look(_) => "a lookup",
+            Input::Inspect(_) => "a lookup",
             Input::Report(_) => "taking a view of the tables",
             Input::JobDone(_) => "the result of a job on the tables",
             Input::SnapshotFetched { .. } | Input::StatesKept(_) => "news of snapshots",
@@ -108,7 +108,7 @@ impl Input {
 pub(crate) type Report = Box<dyn FnOnce(&TableView) + Send>;
 
 /// A closure that the protocol thread runs with read access to the replica.
-pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;
+pub(crate) type Inspect = Box<dyn FnOnce(&Replica) + Send>;
 
 /// An append that has not been answered yet.
 pub(crate) struct PendingAppend {

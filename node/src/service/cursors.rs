@@ -4,7 +4,7 @@ use graven_net::server::Response;
 use graven_replica::Replica;
 
 use crate::context::ReplicatedLog;
-use crate::requests::ask::look_linearizable;
+use crate::requests::ask::inspect_linearizable;
 use crate::requests::refused::Refused;
 
 /// Maximum number of cursors in one response. Even with the longest names, that many cursors take
@@ -12,7 +12,7 @@ use crate::requests::refused::Refused;
 const PAGE: usize = 512;
 
 pub(super) async fn get(log: &ReplicatedLog, name: String) -> Result<Response, Refused> {
-    let offset = look_linearizable(log, move |replica| replica.cursor(&name)).await?;
+    let offset = inspect_linearizable(log, move |replica| replica.cursor(&name)).await?;
     Ok(Response::Cursor { offset: offset.map(|offset| offset.0) })
 }
 
@@ -22,7 +22,7 @@ pub(super) async fn list(log: &ReplicatedLog, after: String) -> Result<Response,
         let cursors = replica.cursors_after(&after).take(PAGE + 1);
         cursors.map(|(name, offset)| (name.to_owned(), offset.0)).collect()
     };
-    let mut cursors = look_linearizable(log, found).await?;
+    let mut cursors = inspect_linearizable(log, found).await?;
     let more = cursors.len() > PAGE;
     cursors.truncate(PAGE);
     Ok(Response::Cursors { cursors, more })

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::access::rights::ranges;
 use super::operations::execute::Execute;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{check_up_to_date, look, look_linearizable, submit};
+use crate::requests::ask::{check_up_to_date, inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
 
 /// Maximum number of keys or key changes in one response.
@@ -83,10 +83,10 @@ pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange
                     next: None,
                 }
             };
-            look_linearizable(&context.log, found).await
+            inspect_linearizable(&context.log, found).await
         }
         KeyRange::Prefix { prefix, after } => {
-            look_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
+            inspect_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
         }
         KeyRange::Changes { prefix, after } => {
             let mut page = changes(context, prefix, after).await?;
@@ -141,15 +141,16 @@ async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<Ke
         return Ok(KeyPage { items: Vec::new(), revision: after, next: next(after) });
     }
 
-    let look = async { look(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
-    let all = context.keys.last_changes.get(after, IDLE, async { look.await.map(Arc::new) }).await?;
+    let inspect =
+        async { inspect(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
+    let all = context.keys.last_changes.get(after, IDLE, async { inspect.await.map(Arc::new) }).await?;
     let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();
     Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
 }
 
 /// Fails if this node has already discarded some key changes made after revision `after`.
 pub(crate) async fn check_remembered(log: &ReplicatedLog, after: u64) -> Result<(), Failure> {
-    look(log, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
+    inspect(log, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
 }
 
 fn forgotten(upto: u64) -> Failure {

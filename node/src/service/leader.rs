@@ -13,14 +13,14 @@ use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
 use crate::context::ReplicatedLog;
-use crate::requests::ask::until_led;
+use crate::requests::ask::retry_until_leader;
 
 /// How long a request is retried while the cluster has no leader, before it fails.
 pub const LEADER_WAIT: Duration = Duration::from_secs(10);
 
 /// The retry policy of a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Again {
+pub enum RetryPolicy {
     /// Make only one attempt. Pipelined appends use this policy, because a retry would reorder
     /// them.
     Never,
@@ -44,7 +44,7 @@ pub(super) enum Leader<'a> {
 /// *unknown*, unless the error proves that the attempt had no effect: see [`was_checked`].
 pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
     log: &'a ReplicatedLog,
-    again: Again,
+    again: RetryPolicy,
     attempt: impl Fn(Leader<'a>) -> F,
 ) -> Result<T, Failure> {
     let attempt = &attempt;
@@ -63,25 +63,25 @@ pub(super) fn leader_of(log: &ReplicatedLog) -> Result<Leader<'_>, Failure> {
 
 async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
     leader: watch::Receiver<LeaderView>,
-    again: Again,
+    again: RetryPolicy,
     attempt: impl Fn() -> F,
 ) -> Result<T, Failure> {
     // Whether an earlier attempt may have succeeded.
     let is_unsure = AtomicBool::new(false);
-    // Classifies each attempt for `until_led`: `Err(_)` is retried, while `Ok(Err(_))` is a final
+    // Classifies each attempt for `retry_until_leader`: `Err(_)` is retried, while `Ok(Err(_))` is a final
     // failure.
     let classified = async || match attempt().await {
         Err(failure) if failure.code != ErrorCode::Unavailable || lacks_keys(&failure) => Ok(Err(failure)),
-        Err(failure) if again == Again::Never => Ok(Err(failure)),
+        Err(failure) if again == RetryPolicy::Never => Ok(Err(failure)),
         Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
-        Err(failure) if again == Again::Always => {
+        Err(failure) if again == RetryPolicy::Always => {
             is_unsure.store(true, Ordering::Relaxed);
             Err(Failure { outcome: Outcome::Refused, ..failure })
         }
         answered => Ok(answered),
     };
 
-    match until_led(leader, LEADER_WAIT, classified).await.and_then(|answered| answered) {
+    match retry_until_leader(leader, LEADER_WAIT, classified).await.and_then(|answered| answered) {
         Err(failure) if is_unsure.into_inner() && !was_checked(&failure) => {
             Err(Failure { outcome: Outcome::Unknown, ..failure })
         }
@@ -115,7 +115,7 @@ mod tests {
         let is_first = Cell::new(true);
         let lost = Failure::unknown(ErrorCode::Unavailable, "no answer");
         let attempt = async || if is_first.replace(false) { Err(lost.clone()) } else { second.clone() };
-        until_answered(leader, Again::Always, attempt).await
+        until_answered(leader, RetryPolicy::Always, attempt).await
     }
 
     #[tokio::test]

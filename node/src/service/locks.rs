@@ -11,7 +11,7 @@ use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{check_level, look, look_linearizable, page_of, report_linearizable, submit};
+use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, report_linearizable, submit};
 use crate::requests::refused::Refused;
 
 /// How long a lock request waits for the lock. After this time the node answers "not yet", and the
@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 32 << 10;
 /// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
 /// for a very high ordinary fencing token, and reject all other appends from then on.
 pub(crate) async fn under_lock(log: &ReplicatedLog, fence: u64) -> Result<u64, Failure> {
-    look(log, has_locks).await??;
+    inspect(log, has_locks).await??;
     Ok(fence | LOCK_BIT)
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn claim(log: &ReplicatedLog, caller: &Caller, claim: LockClaim
     if let Ok(claimed) = timeout(CLAIM_WAIT, submit(log, caller, LockCommand::Claim(claim))).await {
         return claimed;
     }
-    if look(log, move |replica| replica.locks().has_claim(lease, number)).await? {
+    if inspect(log, move |replica| replica.locks().has_claim(lease, number)).await? {
         return Ok(Answer::LockClaimed { fence: None });
     }
     Err(Failure::unknown(ErrorCode::Unavailable, "the claim is not committed yet; send it again").into())
@@ -89,14 +89,14 @@ pub(super) async fn holder(
 
     // The read is linearizable, because a lagging node could otherwise return a previous holder of
     // the lock.
-    let mut found = look_linearizable(&context.log, find.clone()).await??;
+    let mut found = inspect_linearizable(&context.log, find.clone()).await??;
     let Some(known) = known else { return Ok(found) };
 
     let until = Instant::now() + HOLDER_WAIT;
     while found.as_ref().map_or(0, |holder| holder.fence) == known
         && matches!(timeout_at(until, changes.changed()).await, Ok(Ok(())))
     {
-        found = look(&context.log, find.clone()).await??;
+        found = inspect(&context.log, find.clone()).await??;
     }
     Ok(found)
 }

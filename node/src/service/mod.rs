@@ -52,7 +52,7 @@ use graven_net::server::{
     ServerConfig, Service, SnapshotSink, SubscribeRequest,
 };
 use graven_raft::{NodeId, Role};
-pub use leader::{Again, LEADER_WAIT};
+pub use leader::{LEADER_WAIT, RetryPolicy};
 pub use status::process_usage;
 pub(crate) use status::stalled_ms;
 use tokio::sync::{Semaphore, mpsc, watch};

@@ -24,7 +24,7 @@ use super::work::named;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends, hex};
-use crate::requests::ask::{check_level, look, look_linearizable, read_index, submit};
+use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 
 fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
@@ -99,7 +99,7 @@ impl Execute for IssueReceipt {
 
         let index = Index(receipt.index);
         let not_leader = Rejection::NotLeader { leader: None };
-        receipt.synced = look(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
+        receipt.synced = inspect(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
         receipt.cluster_id = format!("{:032x}", context.local.identity.cluster);
         receipt.signer = context.local.config.name.clone();
 
@@ -124,7 +124,7 @@ fn synced(replica: &Replica, index: Index) -> Option<Vec<String>> {
 async fn store_authorities(log: &ReplicatedLog, credentials: &Credentials, caller: &Caller) -> Result<(), Refused> {
     let mut authorities: Vec<Vec<u8>> = credentials.authorities().map(<[u8]>::to_vec).collect();
     let chain = chain_of(credentials);
-    let missing = look(log, move |replica| {
+    let missing = inspect(log, move |replica| {
         authorities.retain(|own| replica.audit().authorities().all(|known| known != own));
         let chain = chain.filter(|own| replica.audit().chains().all(|known| known != own));
         authorities.into_iter().map(AuditCommand::Authority).chain(chain.map(AuditCommand::Chain)).collect::<Vec<_>>()
@@ -156,7 +156,7 @@ impl Execute for ListChains {
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<Chain>, Refused> {
         let own = chain_of(&context.local.tls.current());
-        Ok(look(&context.log, move |replica| replica.audit().chains().cloned().chain(own).collect()).await?)
+        Ok(inspect(&context.log, move |replica| replica.audit().chains().cloned().chain(own).collect()).await?)
     }
 }
 
@@ -168,12 +168,12 @@ impl Execute for FindEvidence {
         check_rights(caller, receipt.stream.as_deref())?;
 
         // Best effort: a node that cannot catch up answers from its local state.
-        let _ = look_linearizable(&context.log, |_| ()).await;
+        let _ = inspect_linearizable(&context.log, |_| ()).await;
         let name = receipt.stream.clone().unwrap_or_default();
         let state = move |replica: &Replica| {
             (replica.readable_mark(), replica.streams().named(&name).is_some_and(|stream| stream.may_have_gaps()))
         };
-        let (last, may_have_gaps) = look(&context.log, state).await?;
+        let (last, may_have_gaps) = inspect(&context.log, state).await?;
 
         let reader = context.storage.records.clone();
         let index = Index(receipt.index);
@@ -216,6 +216,6 @@ impl Execute for FindEvidence {
             }
             Evidence { finding, authorities: audit.authorities().cloned().chain(own).collect() }
         };
-        Ok(look(&context.log, compare).await?)
+        Ok(inspect(&context.log, compare).await?)
     }
 }

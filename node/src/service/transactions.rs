@@ -95,7 +95,9 @@ impl Execute for Transact {
 
         Ok(match transacted {
             Transacted::Committed(effects) => TransactReply::Committed(committed(Some(effects))),
-            Transacted::Repeated(index) => TransactReply::Repeated(committed(recall(context, index, attempt).await?)),
+            Transacted::Repeated(index) => {
+                TransactReply::Repeated(committed(read_earlier_effects(context, index, attempt).await?))
+            }
             Transacted::Cancelled => TransactReply::Cancelled,
         })
     }
@@ -336,7 +338,11 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 
 /// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
 /// entry is trimmed or unreadable.
-async fn recall(context: &NodeContext, index: Index, attempt: Option<Attempt>) -> Result<Option<Effects>, Failure> {
+async fn read_earlier_effects(
+    context: &NodeContext,
+    index: Index,
+    attempt: Option<Attempt>,
+) -> Result<Option<Effects>, Failure> {
     let Some(attempt) = attempt else { return Ok(None) };
     let Some(frame) = read_entry(context, index).await else { return Ok(None) };
     repeated_effects(&frame, attempt).map(Some)

@@ -110,7 +110,7 @@ impl NodeThreads {
             ];
             #[cfg(feature = "s3")]
             handles.extend(crate::threads::bucket::maybe_start(&context, stopped.clone())?);
-            handles.push(scrub::start(&context, ends.errands, reported, log_health, stopped)?);
+            handles.push(scrub::start(&context, ends.calls, reported, log_health, stopped)?);
 
             peers_file::start(&context, moved.clone());
             moved_members::start(&context, ends.reached, moved);

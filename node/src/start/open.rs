@@ -100,7 +100,7 @@ fn read_marker<D: Disk>(disk: &D, config: &NodeConfig) -> Result<Option<LostEnd>
 }
 
 pub(crate) fn check_divergence(config: &NodeConfig) -> Result<(), StartError> {
-    match divergence::found(&config.data_dir) {
+    match divergence::read_marker(&config.data_dir) {
         Some(why) => Err(StartError::Diverged { dir: config.data_dir.clone(), why }),
         None => Ok(()),
     }

@@ -63,9 +63,9 @@ impl OpenedNode {
         }
         #[cfg(feature = "s3")]
         if config.bucket.is_some() && !state_machine {
-            replica.hold_log_from_start(Index(reader.base().index), bucket::held_checkpoints_max(config));
+            replica.pin_for_upload_at_startup(Index(reader.base().index), bucket::held_checkpoints_max(config));
         }
-        if let Some((in_force, known)) = replica.outgrown() {
+        if let Some((in_force, known)) = replica.unsupported_feature_level() {
             return Err(StartError::FeatureLevel { in_force, known });
         }
 

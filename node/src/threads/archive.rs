@@ -35,10 +35,10 @@ use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk::background_io::BackgroundPace;
 #[cfg(feature = "s3")]
 use crate::disk::calls::{WAITER, Waiter};
-use crate::disk::roll_calls::RollCalls;
+use crate::disk::file_checks::FileChecks;
 use crate::disk::scrub_pace::Pass;
 use crate::errors::StartError;
-use crate::requests::ask::{ask, look};
+use crate::requests::ask::{ask, inspect};
 use crate::requests::input::Input;
 use crate::transfer::fetch_entries::Fetcher;
 
@@ -50,7 +50,7 @@ const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
 /// Pause between two rounds of archive maintenance while a node is running out of disk space. It
 /// replaces [`IDLE`].
-const PRESSED: Duration = Duration::from_millis(200);
+const DISK_PRESSURE_PAUSE: Duration = Duration::from_millis(200);
 /// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
 /// archive omits records that streams have trimmed or compacted. Without the delay, a reader of the
 /// whole log that lags only slightly would miss such records. The delay does not apply while
@@ -116,7 +116,7 @@ fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = context.archive.demanded.notified() => {}
-                () = thread.roll_calls.due(), if has_files => {}
+                () = thread.file_checks.due(), if has_files => {}
             }
         });
     }
@@ -144,7 +144,7 @@ struct ArchiveThread<'a> {
     next_scrub: Instant,
     /// The running pass that verifies all archive files; `None` between two passes.
     scrub_pass: Option<Pass>,
-    roll_calls: RollCalls,
+    file_checks: FileChecks,
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
@@ -203,7 +203,7 @@ impl<'a> ArchiveThread<'a> {
             scrub_index: 0,
             next_scrub: now,
             scrub_pass: None,
-            roll_calls: RollCalls::new(&context.local.config.data_dir),
+            file_checks: FileChecks::new(&context.local.config.data_dir),
             next_warning: None,
             reach: None,
         }
@@ -219,7 +219,7 @@ impl<'a> ArchiveThread<'a> {
             let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
             is_named && replica.members_index() <= Index(replica.view().readable_index)
         };
-        while let Some(Ok(false)) = self.nodes.wait(look(&context.log, is_added)) {
+        while let Some(Ok(false)) = self.nodes.wait(inspect(&context.log, is_added)) {
             self.nodes.wait(tokio::time::sleep(IDLE));
         }
     }
@@ -240,7 +240,7 @@ impl<'a> ArchiveThread<'a> {
 
         let demand = context.archive.demand();
         let timing = timing(&context.local.config, demand);
-        self.nodes.is_behind = self.is_behind(timing) || self.surveys.is_pressed();
+        self.nodes.is_behind = self.is_behind(timing) || self.surveys.has_disk_pressure();
         if self.nodes.is_behind {
             self.settled = LogOffset(context.log.view.borrow().next_offset);
         }
@@ -248,7 +248,7 @@ impl<'a> ArchiveThread<'a> {
         let is_refusing = context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
         let until = (self.surveys.is_due(began, is_refusing) || demand.is_some()).then_some(self.settled);
         let mut task =
-            self.nodes.wait(look(&context.log, move |replica| replica.deferred_archive_task(until)))?.ok()?();
+            self.nodes.wait(inspect(&context.log, move |replica| replica.deferred_archive_task(until)))?.ok()?();
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
 
@@ -275,7 +275,13 @@ impl<'a> ArchiveThread<'a> {
         }
         if until.is_some() && task.archive.offered().is_none() {
             let has_failed = round.problem.is_some();
-            self.surveys.record(Survey { began, ended: now, is_busy, is_pressed: round.is_pressed, has_failed });
+            self.surveys.record(Survey {
+                began,
+                ended: now,
+                is_busy,
+                has_disk_pressure: round.has_disk_pressure,
+                has_failed,
+            });
         }
 
         // `placed` counts the files that were evicted to the bucket or fetched back. An eviction
@@ -298,8 +304,8 @@ impl<'a> ArchiveThread<'a> {
             IDLE
         } else if now < self.busy_until || demand.is_some() {
             BUSY
-        } else if self.surveys.is_pressed() {
-            PRESSED
+        } else if self.surveys.has_disk_pressure() {
+            DISK_PRESSURE_PAUSE
         } else {
             IDLE
         })
@@ -312,7 +318,7 @@ impl<'a> ArchiveThread<'a> {
         if context.local.config.retention.bytes.is_none() || Instant::now() < self.next_size_survey {
             return Some(());
         }
-        let survey = self.nodes.wait(look(&context.log, Replica::deferred_size_survey))?.ok()?;
+        let survey = self.nodes.wait(inspect(&context.log, Replica::deferred_size_survey))?.ok()?;
         let Some(survey) = survey.map(|complete| complete()) else { return Some(()) };
 
         let began = Instant::now();
@@ -405,15 +411,15 @@ impl<'a> ArchiveThread<'a> {
     }
 
     fn maybe_find_deleted(&mut self) {
-        if !self.roll_calls.is_due() {
+        if !self.file_checks.is_due() {
             return;
         }
 
-        self.roll_calls.begin();
+        self.file_checks.begin();
         if let Err(cause) = self.archiver.find_deleted() {
             error!("cannot list the files of the archive: {cause}; check the disk");
         }
-        self.roll_calls.finish();
+        self.file_checks.finish();
     }
 
     fn maybe_scrub(&mut self, now: Instant) {

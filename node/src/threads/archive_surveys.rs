@@ -22,7 +22,7 @@ pub(super) struct Survey {
     /// Whether the archive changed, or the archiver has more work to do.
     pub(super) is_busy: bool,
     /// Whether a node is running out of disk space.
-    pub(super) is_pressed: bool,
+    pub(super) has_disk_pressure: bool,
     pub(super) has_failed: bool,
 }
 
@@ -30,37 +30,37 @@ pub(super) struct Survey {
 #[derive(Debug)]
 pub(super) struct SurveySchedule {
     next: Instant,
-    is_pressed: bool,
+    has_disk_pressure: bool,
 }
 
 impl SurveySchedule {
     pub(super) fn new(now: Instant) -> SurveySchedule {
-        SurveySchedule { next: now, is_pressed: false }
+        SurveySchedule { next: now, has_disk_pressure: false }
     }
 
     /// Whether the last survey found that a node is running out of disk space.
-    pub(super) fn is_pressed(&self) -> bool {
-        self.is_pressed
+    pub(super) fn has_disk_pressure(&self) -> bool {
+        self.has_disk_pressure
     }
 
     /// Whether a survey should run now. If the node refuses appends (`is_refusing`), a survey is
     /// due at once, unless the last survey already found that disk space is running out.
     pub(super) fn is_due(&self, now: Instant, is_refusing: bool) -> bool {
-        now >= self.next || (is_refusing && !self.is_pressed)
+        now >= self.next || (is_refusing && !self.has_disk_pressure)
     }
 
     pub(super) fn record(&mut self, survey: Survey) {
         let duration = survey.ended - survey.began;
         let rest = if survey.is_busy {
             Duration::ZERO
-        } else if survey.is_pressed || survey.has_failed {
+        } else if survey.has_disk_pressure || survey.has_failed {
             (duration * URGENT_REST).min(URGENT_REST_MAX)
         } else {
             duration * SURVEY_REST
         };
 
         self.next = survey.ended + rest;
-        self.is_pressed = survey.is_pressed;
+        self.has_disk_pressure = survey.has_disk_pressure;
     }
 
     pub(super) fn end_rest(&mut self, now: Instant) {
@@ -79,7 +79,7 @@ mod tests {
                 began,
                 ended: began + Duration::from_millis(ms),
                 is_busy: flags & 1 != 0,
-                is_pressed: flags & 2 != 0,
+                has_disk_pressure: flags & 2 != 0,
                 has_failed: flags & 4 != 0,
             })
         })

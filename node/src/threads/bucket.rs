@@ -33,12 +33,12 @@ use tracing::{error, info, warn};
 
 use super::{restart_after_panics, spawn};
 use crate::bucket::Bucket;
-use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
+use crate::bucket::notes::{AgesFile, ExtentFile, RestoreWindow};
 use crate::config::{BucketSection, NodeConfig};
 use crate::context::uploads::{Extent, Uploads, Verification};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::errors::StartError;
-use crate::requests::ask::look;
+use crate::requests::ask::inspect;
 use crate::requests::input::Input;
 use crate::service::status::cluster::ask_other_member;
 use crate::service::status::fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
@@ -50,7 +50,7 @@ const BUSY: Duration = Duration::from_millis(10);
 /// Pause after a round that failed.
 const FAILED: Duration = Duration::from_secs(1);
 /// Pause after a round of the scrub that had nothing to do, or that failed.
-const MEND_IDLE: Duration = Duration::from_secs(1);
+const REPAIR_IDLE_PAUSE: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
 /// How long an unneeded object stays in the bucket, so that a reader or a restore can finish
 /// reading it.
@@ -141,7 +141,7 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
             _ = stopped.wait_for(|stopped| *stopped) => {}
             _ = thread.upload_log() => {}
             _ = thread.upload_files(&mut uploads, &mut ages) => {}
-            _ = thread.mend() => {}
+            _ = thread.run_repairs() => {}
             _ = thread.watch() => {}
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
@@ -227,7 +227,7 @@ impl BucketThread<'_> {
     async fn task(&self) -> Option<(BucketTask, Time)> {
         loop {
             let time = self.time();
-            if let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? {
+            if let Some(task) = inspect(&self.context.log, Replica::bucket_task).await.ok()? {
                 return Some((task, time));
             }
             sleep(IDLE).await;
@@ -269,14 +269,14 @@ impl BucketThread<'_> {
         }
     }
 
-    async fn mend(&self) -> Option<()> {
+    async fn run_repairs(&self) -> Option<()> {
         let mut repairs = Repairs::default();
         loop {
             let time = self.time();
-            let task = look(&self.context.log, Replica::repair_task).await.ok()?;
+            let task = inspect(&self.context.log, Replica::repair_task).await.ok()?;
             repairs.suspect(self.context.storage.records.take_suspects());
             let is_busy = self.uploader.repair_round(&mut repairs, &self.bucket, &task, time).await;
-            sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
+            sleep(if is_busy { BUSY } else { REPAIR_IDLE_PAUSE }).await;
         }
     }
 
@@ -313,7 +313,7 @@ impl BucketThread<'_> {
         let mut warned_at: Option<Instant> = None;
         let mut held = None;
         loop {
-            self.findings.replace(look(&self.context.log, Replica::repair_task).await.ok()?.findings());
+            self.findings.replace(inspect(&self.context.log, Replica::repair_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
 
@@ -321,7 +321,7 @@ impl BucketThread<'_> {
                 progress.as_ref().and_then(|progress| progress.uploaded).unwrap_or_else(|| self.known_uploaded());
             if held != Some(after) {
                 held = Some(after);
-                self.change(move |replica, now| replica.hold_log(now, after, held_max)).await?;
+                self.change(move |replica, now| replica.pin_for_upload(now, after, held_max)).await?;
             }
 
             let is_quiet = warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
@@ -348,7 +348,7 @@ impl BucketThread<'_> {
     fn maybe_save_extent(&self, slack: Duration) {
         let Some(extent) = self.context.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
-        let moments = both.map(|(recovery_point_ms, earliest_ms)| Moments { recovery_point_ms, earliest_ms });
+        let moments = both.map(|(recovery_point_ms, earliest_ms)| RestoreWindow { recovery_point_ms, earliest_ms });
 
         let mut file = self.extent_file.borrow_mut();
         let suffices = file.load().zip(moments).is_some_and(|(saved, now)| {
@@ -490,7 +490,7 @@ impl BucketThread<'_> {
     /// Records the lost objects that a verification of the bucket has found. Waits a limited time
     /// until they are committed to the log.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
-        let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
+        let Some(task) = inspect(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
         self.uploader.on_verified(&task, losses);
 
         let began = Instant::now();

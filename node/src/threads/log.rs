@@ -35,18 +35,18 @@ pub enum LogInput {
     /// A write for the log, and the time at which it was queued.
     Job(DiskJob, Instant),
     /// A closure that needs exclusive access to the log; the log thread runs it between two writes.
-    Errand(Errand),
+    WalCall(WalCall),
 }
 
 /// A short closure that the log thread runs with exclusive access to the log. The closure itself
 /// sends any result back.
-pub struct Errand(Box<Work>);
+pub struct WalCall(Box<Work>);
 
 type Work = dyn FnOnce(&mut Wal<RealDisk>) + Send;
 
-impl Errand {
-    pub(crate) fn new(work: impl FnOnce(&mut Wal<RealDisk>) + Send + 'static) -> Errand {
-        Errand(Box::new(work))
+impl WalCall {
+    pub(crate) fn new(work: impl FnOnce(&mut Wal<RealDisk>) + Send + 'static) -> WalCall {
+        WalCall(Box::new(work))
     }
 
     fn run(self, wal: &mut Wal<RealDisk>) {
@@ -54,9 +54,9 @@ impl Errand {
     }
 }
 
-impl std::fmt::Debug for Errand {
+impl std::fmt::Debug for WalCall {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Errand")
+        f.write_str("WalCall")
     }
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn start(
 /// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes
 /// the log cleanly.
 pub fn run(mut wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
-    let was_refused = wait_out_refusals(&mut wal, reports.clone());
+    let was_refused = block_writes_when_full(&mut wal, reports.clone());
     let mut thread = LogThread {
         wal,
         was_refused,
@@ -171,7 +171,7 @@ pub fn run(mut wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<L
 
 /// Makes a write that the file system refuses wait until there is space or the node stops. The node
 /// counts as full meanwhile. Returns a flag that each refusal sets.
-fn wait_out_refusals(wal: &mut Wal<RealDisk>, reports: Sender<LogReport>) -> Arc<AtomicBool> {
+fn block_writes_when_full(wal: &mut Wal<RealDisk>, reports: Sender<LogReport>) -> Arc<AtomicBool> {
     let was_refused = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&was_refused);
     let dir = wal.disk().path().display().to_string();
@@ -238,7 +238,7 @@ impl LogThread {
 
             match jobs.recv_timeout(self.pause()) {
                 Ok(LogInput::Job(job, handed)) => self.gather(job, handed, jobs),
-                Ok(LogInput::Errand(errand)) => errand.run(&mut self.wal),
+                Ok(LogInput::WalCall(call)) => call.run(&mut self.wal),
                 Err(RecvTimeoutError::Timeout) => self.idle()?,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
@@ -261,7 +261,7 @@ impl LogThread {
                 self.unmeasured_bytes += appended as u64;
             }
 
-            self.free_space()?;
+            self.release_step()?;
             while self.housekeeping.is_behind() {
                 self.prepare()?;
             }
@@ -334,9 +334,9 @@ impl LogThread {
 
     /// Deletes at most one trimmed log segment per call. Each deletion costs a directory sync, and
     /// one trim may release a thousand segment files.
-    fn free_space(&mut self) -> Result<(), DiskError> {
+    fn release_step(&mut self) -> Result<(), DiskError> {
         if !self.housekeeping.is_freeing() && self.released.is_some() {
-            let file = jobs::let_go_step_open(&mut self.wal, &mut self.released)?;
+            let file = jobs::release_step_open(&mut self.wal, &mut self.released)?;
             self.housekeeping.begin_freeing(file, Instant::now());
         }
 
@@ -384,7 +384,7 @@ impl LogThread {
                     self.handed.push(Handed { at: handed, records: records_of(&job) });
                     self.queue.push_back(job);
                 }
-                LogInput::Errand(errand) => errand.run(&mut self.wal),
+                LogInput::WalCall(call) => call.run(&mut self.wal),
             }
         }
     }

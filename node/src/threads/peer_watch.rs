@@ -20,7 +20,7 @@ use crate::metrics::{Histogram, Metric, Metrics};
 pub(super) struct PeerWatch {
     status: Arc<PeerStatus>,
     round_trips: Histogram,
-    /// The last [`LOOKS_KEPT`] periodic samples of the commit index, oldest first.
+    /// The last [`SAMPLES_KEPT`] periodic samples of the commit index, oldest first.
     commits: VecDeque<Index>,
     /// The last time at which the commit index advanced, or no entry was uncommitted. Elections do
     /// not reset this time, so a stall is reported even if the leader keeps changing.
@@ -37,7 +37,7 @@ impl PeerWatch {
         }
     }
 
-    pub(super) fn look(&mut self, replica: &mut Replica, stats: &PeerStats, now: Tick) {
+    pub(super) fn sample(&mut self, replica: &mut Replica, stats: &PeerStats, now: Tick) {
         for (node, link) in &stats.peers {
             if let Some(control) = link.control {
                 replica.set_round_trip(*node, microseconds(control.rtt));
@@ -70,7 +70,7 @@ impl PeerWatch {
             self.progressed_at = Instant::now();
         }
 
-        if self.commits.len() == LOOKS_KEPT {
+        if self.commits.len() == SAMPLES_KEPT {
             self.commits.pop_front();
         }
         self.commits.push_back(core.commit());
@@ -145,7 +145,7 @@ const PEER_ROUND_TRIP: Metric =
 const STALL_AFTER: Duration = Duration::from_secs(10);
 /// Number of samples of the commit index that cover two seconds. That is longer than a follower
 /// needs to receive an entry, even over the longest network path.
-const LOOKS_KEPT: usize = 8;
+const SAMPLES_KEPT: usize = 8;
 /// A follower that is silent for less than this always counts as alive, however short its round
 /// trip. A busy host can cause such a pause.
 const SILENCE_MAX_US: u64 = 1_000_000;

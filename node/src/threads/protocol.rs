@@ -309,7 +309,7 @@ impl Protocol {
             Input::Appends(appends) => self.append_all(appends),
             Input::Proposals(collect) => self.append_all(collect()),
             Input::Request(request) => self.start_request(now, request),
-            Input::Look(look) => look(&self.replica),
+            Input::Inspect(inspect) => inspect(&self.replica),
             Input::Report(report) => self.start_report(now, report),
             Input::JobDone(done) => self.replica.job_done(now, done),
 
@@ -337,11 +337,11 @@ impl Protocol {
     /// publishes its new state.
     fn turn_end(&mut self) {
         let now = self.now();
-        self.look_at_peers();
+        self.publish_peers();
         self.replica.flush(now);
         self.carry_out_effects(now);
 
-        for line in self.replica.take_journal() {
+        for line in self.replica.take_log_lines() {
             info!("{line}");
         }
         if self.answered > 0 {

@@ -2,7 +2,7 @@
 //! other nodes.
 //!
 //! The scrubber reads with `pread` on its own thread. The steps of a repair that modify the log are
-//! sent to the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is
+//! sent to the log thread as an [`WalCall`]. Damage that readers report ([`DamageReports`]) is
 //! repaired at once. The active segment is not scrubbed: its damage is found at the next start.
 //!
 //! A pass over a large log takes hours. So the scrubber also checks regularly that the segments and
@@ -33,16 +33,16 @@ use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, Segment
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use super::log::{Errand, LogInput};
+use super::log::{LogInput, WalCall};
 use super::spawn;
 use crate::addresses::peers_file;
 use crate::addresses::peers_file::Peer;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::damage::LogHealth;
-use crate::disk::roll_calls::{ROLL_CALL_EVERY, RollCalls};
+use crate::disk::file_checks::{FILE_CHECK_EVERY, FileChecks};
 use crate::disk::scrub_pace::{Pass, ScrubPace};
 use crate::errors::StartError;
-use crate::requests::ask::look;
+use crate::requests::ask::inspect;
 use crate::requests::input::Input;
 use crate::transfer::checkpoints;
 use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
@@ -189,8 +189,8 @@ impl State {
     async fn run(mut self) {
         let pace = self.scrubber.pace.clone();
         let mut next_step = Instant::now();
-        let mut next_listing = Instant::now() + ROLL_CALL_EVERY;
-        let mut roll_calls = RollCalls::new(&self.scrubber.log.local.config.data_dir);
+        let mut next_listing = Instant::now() + FILE_CHECK_EVERY;
+        let mut file_checks = FileChecks::new(&self.scrubber.log.local.config.data_dir);
         loop {
             let read = async {
                 if !pace.is_on() {
@@ -212,14 +212,14 @@ impl State {
             tokio::select! {
                 Some(index) = self.scrubber.reported.recv() => self.on_report(index),
                 () = due => self.retry().await,
-                () = roll_calls.due() => {
-                    roll_calls.begin();
+                () = file_checks.due() => {
+                    file_checks.begin();
                     self.find_lost_files().await;
-                    roll_calls.finish();
+                    file_checks.finish();
                 }
                 () = tokio::time::sleep_until(next_listing.into()) => {
                     self.find_missing_segments();
-                    next_listing = Instant::now() + ROLL_CALL_EVERY;
+                    next_listing = Instant::now() + FILE_CHECK_EVERY;
                 }
                 () = read => {
                     let began = Instant::now();
@@ -249,7 +249,7 @@ impl State {
     /// The checkpoints and other files that the replica believes to be on disk. Empty if the node
     /// is stopping.
     async fn needed_files(&self) -> Vec<NeededFile> {
-        look(&self.scrubber.log, Replica::needed_files).await.unwrap_or_default()
+        inspect(&self.scrubber.log, Replica::needed_files).await.unwrap_or_default()
     }
 
     async fn report_lost(&self, file: NeededFile) {
@@ -468,8 +468,8 @@ impl State {
         work: impl FnOnce(&mut Wal<RealDisk>) -> T + Send + 'static,
     ) -> Result<T, NotRepaired> {
         let (done, answer) = oneshot::channel();
-        let errand = Errand::new(move |wal| drop(done.send(work(wal))));
-        self.scrubber.jobs.send(LogInput::Errand(errand)).map_err(|_| NotRepaired::Closed)?;
+        let call = WalCall::new(move |wal| drop(done.send(work(wal))));
+        self.scrubber.jobs.send(LogInput::WalCall(call)).map_err(|_| NotRepaired::Closed)?;
         answer.await.map_err(|_| NotRepaired::Closed)
     }
 }

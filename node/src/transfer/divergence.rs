@@ -15,7 +15,7 @@ use graven_frame::{Chain, Header};
 use graven_net::bulk::{BulkClient, BulkError, FrameFilter, FrameRange, Refusal};
 use graven_net::task;
 use graven_raft::{Index, NodeId};
-use graven_replica::replicate::divergence::Said;
+use graven_replica::replicate::divergence::EntryReply;
 use graven_replica::{Alarm, Compare, Standing};
 use graven_wal::{LogReader, ReadError};
 use tokio::sync::{OnceCell, mpsc};
@@ -69,7 +69,7 @@ async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mps
             let leader = Log::other(&fetcher, leader.clone());
             let answer = async move {
                 let agrees = agrees(&own, &other, &leader, index).await?;
-                Ok(agrees.map(|agrees| Said { node, agrees }))
+                Ok(agrees.map(|agrees| EntryReply { node, agrees }))
             };
             asked.spawn(tokio::time::timeout(ASK_MAX + 30 * log.peer_status.longest_round_trip(), answer));
         }
@@ -96,16 +96,16 @@ async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mps
 /// if the peer's entries are inconclusive.
 async fn agrees(own: &Log, peer: &Log, leader: &Log, index: Index) -> Result<Option<bool>, BulkError> {
     let (there, last) = match peer.at(index).await? {
-        Found::Entry(entry) => (Some(entry), index),
-        Found::EndsAt(last) => (None, last.min(index)),
-        Found::Nothing => return Ok(None),
+        EntryLookup::Entry(entry) => (Some(entry), index),
+        EntryLookup::EndsAt(last) => (None, last.min(index)),
+        EntryLookup::Nothing => return Ok(None),
     };
 
     let Some(Common { index: at, mine, theirs }) = common(own, peer, last).await? else { return Ok(None) };
     if mine != theirs {
         return Ok(Some(false));
     }
-    if at == index || matches!(leader.at(at).await?, Found::Entry(leaders) if leaders != mine) {
+    if at == index || matches!(leader.at(at).await?, EntryLookup::Entry(leaders) if leaders != mine) {
         return Ok(Some(true));
     }
 
@@ -113,7 +113,7 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: Index) -> Result<Opt
     // it does not show who is right. The peer still sides with the leader if it has the leader's
     // entry at `index`.
     let Some(theirs) = there else { return Ok(None) };
-    Ok(matches!(leader.at(index).await?, Found::Entry(leaders) if leaders == theirs).then_some(false))
+    Ok(matches!(leader.at(index).await?, EntryLookup::Entry(leaders) if leaders == theirs).then_some(false))
 }
 
 /// Finds the highest index up to `last` at which both logs have the same term. Returns that index
@@ -135,10 +135,10 @@ async fn common(own: &Log, peer: &Log, last: Index) -> Result<Option<Common>, Bu
             return Ok(found);
         }
         match (own.at(at).await?, peer.at(at).await?) {
-            (Found::Entry(mine), Found::Entry(theirs)) if mine.term == theirs.term => {
+            (EntryLookup::Entry(mine), EntryLookup::Entry(theirs)) if mine.term == theirs.term => {
                 found = Some(Common { index: at, mine, theirs });
             }
-            (Found::Nothing, _) | (_, Found::Nothing) => return Ok(found),
+            (EntryLookup::Nothing, _) | (_, EntryLookup::Nothing) => return Ok(found),
             _ => {
                 above = at;
                 step *= 2;
@@ -170,7 +170,7 @@ struct Remote {
     client: OnceCell<BulkClient>,
 }
 
-enum Found {
+enum EntryLookup {
     Entry(Entry),
     /// The log ends before the requested index. The value is the log's last index.
     EndsAt(Index),
@@ -206,43 +206,45 @@ impl Log {
         }
     }
 
-    async fn at(&self, index: Index) -> Result<Found, BulkError> {
+    async fn at(&self, index: Index) -> Result<EntryLookup, BulkError> {
         match self {
             Log::Own(reader) => Ok(own_entry(reader, index).await),
             Log::Other(remote) => remote.at(index).await,
             #[cfg(test)]
             Log::Given(entries) => Ok(entries
                 .get(index.0 as usize - 1)
-                .map_or(Found::EndsAt(Index(entries.len() as u64)), |entry| Found::Entry(*entry))),
+                .map_or(EntryLookup::EndsAt(Index(entries.len() as u64)), |entry| EntryLookup::Entry(*entry))),
         }
     }
 }
 
-async fn own_entry(reader: &LogReader, index: Index) -> Found {
+async fn own_entry(reader: &LogReader, index: Index) -> EntryLookup {
     let base = reader.base();
     if Index(base.index) == index {
-        return Found::Entry(Entry { term: base.term, chain: base.chain });
+        return EntryLookup::Entry(Entry { term: base.term, chain: base.chain });
     }
     let reader = reader.clone();
     // Runs on the blocking pool, because the entry may have to be read from disk.
     match task::spawn_blocking(move || reader.header(index.0)).await {
-        Ok(Ok(header)) => Found::Entry(Entry::from(&header)),
-        Ok(Err(ReadError::NotYet { last, .. })) => Found::EndsAt(Index(last)),
-        _ => Found::Nothing,
+        Ok(Ok(header)) => EntryLookup::Entry(Entry::from(&header)),
+        Ok(Err(ReadError::NotYet { last, .. })) => EntryLookup::EndsAt(Index(last)),
+        _ => EntryLookup::Nothing,
     }
 }
 
 impl Remote {
-    async fn at(&self, index: Index) -> Result<Found, BulkError> {
+    async fn at(&self, index: Index) -> Result<EntryLookup, BulkError> {
         let dial = || BulkClient::connect(self.fetcher.config_for(&self.peer), &self.fetcher.tls);
         let client = self.client.get_or_try_init(dial).await?;
         let mut frames =
             client.frames(FrameRange { first: index.0, last: index.0, only: FrameFilter::Compared }, 1).await?;
         match frames.next().await {
-            Some(Ok(frame)) => Ok(Found::Entry(Entry::from(frame.header()))),
-            Some(Err(BulkError::Refused { refusal: Refusal::NotYet { last }, .. })) => Ok(Found::EndsAt(Index(last))),
+            Some(Ok(frame)) => Ok(EntryLookup::Entry(Entry::from(frame.header()))),
+            Some(Err(BulkError::Refused { refusal: Refusal::NotYet { last }, .. })) => {
+                Ok(EntryLookup::EndsAt(Index(last)))
+            }
             Some(Err(cause)) => Err(cause),
-            None => Ok(Found::Nothing),
+            None => Ok(EntryLookup::Nothing),
         }
     }
 }
@@ -277,7 +279,7 @@ pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
 }
 
 /// The text of the `diverged` marker file, if an earlier run of this node wrote one.
-pub(crate) fn found(data_dir: &Path) -> Option<String> {
+pub(crate) fn read_marker(data_dir: &Path) -> Option<String> {
     use std::io::Read as _;
     let file = std::fs::File::open(data_dir.join(MARK)).ok()?;
     let mut text = String::new();
@@ -342,10 +344,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         note(dir.path(), &Alarm::DiskStalled);
         note(dir.path(), &Alarm::Differs { index: 7, peer: NodeId(2) });
-        assert_eq!(found(dir.path()), None);
+        assert_eq!(read_marker(dir.path()), None);
         note(dir.path(), &Alarm::Diverged { index: 7, peer: NodeId(2), standing: Standing::Odd });
-        assert!(found(dir.path()).is_some_and(|words| words.contains("entry 7")));
+        assert!(read_marker(dir.path()).is_some_and(|words| words.contains("entry 7")));
         std::fs::write(dir.path().join(MARK), [0xff, 0xfe]).expect("written");
-        assert!(found(dir.path()).is_some(), "damaged, it still holds");
+        assert!(read_marker(dir.path()).is_some(), "damaged, it still holds");
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct Fetcher {
 }
 
 /// The result of asking one peer for missing log entries.
-enum Asked {
+enum FetchOutcome {
     Closed,
     /// The peer does not have the missing entries.
     Lacks(String),
@@ -104,16 +104,16 @@ impl Fetcher {
             let at = (*turn + step) % peers.len();
             let Some(range) = hole.wanted()? else { return Ok(Round::Closed) };
             match self.ask(&peers[at], range, hole).await? {
-                Asked::Closed => {
+                FetchOutcome::Closed => {
                     *turn = at;
                     return Ok(Round::Closed);
                 }
-                Asked::Never(reason) => reasons.push(reason),
-                Asked::Lacks(reason) => {
+                FetchOutcome::Never(reason) => reasons.push(reason),
+                FetchOutcome::Lacks(reason) => {
                     never = false;
                     reasons.push(reason);
                 }
-                Asked::Away(reason) => {
+                FetchOutcome::Away(reason) => {
                     all_answered = false;
                     reasons.push(reason);
                 }
@@ -132,15 +132,15 @@ impl Fetcher {
         peer: &Peer,
         missing: RangeInclusive<Index>,
         hole: &mut dyn Hole,
-    ) -> Result<Asked, RepairError> {
+    ) -> Result<FetchOutcome, RepairError> {
         let client = match BulkClient::connect(self.config_for(peer), &self.tls).await {
             Ok(client) => client,
-            Err(error) => return Ok(Asked::of(&error)),
+            Err(error) => return Ok(FetchOutcome::of(&error)),
         };
         let wanted = FrameRange { first: missing.start().0, last: missing.end().0, only: FrameFilter::Durable };
         let mut stream = match client.frames(wanted, u64::MAX).await {
             Ok(stream) => stream,
-            Err(error) => return Ok(Asked::of(&error)),
+            Err(error) => return Ok(FetchOutcome::of(&error)),
         };
 
         let mut batch = Vec::new();
@@ -148,18 +148,22 @@ impl Fetcher {
         loop {
             let (frame, ended) = match stream.next().await {
                 Some(Ok(frame)) => (Some(frame), None),
-                Some(Err(error)) => (None, Some(Asked::of(&error))),
-                None => (None, Some(Asked::Lacks(format!("node {} sent fewer entries than requested", peer.name)))),
+                Some(Err(error)) => (None, Some(FetchOutcome::of(&error))),
+                None => {
+                    (None, Some(FetchOutcome::Lacks(format!("node {} sent fewer entries than requested", peer.name))))
+                }
             };
 
             let len = frame.as_ref().map_or(0, Frame::encoded_len);
             if !batch.is_empty() && (frame.is_none() || bytes + len > BATCH_BYTES) {
                 match hole.fill(&batch) {
-                    Ok(filled) if filled.done => return Ok(Asked::Closed),
+                    Ok(filled) if filled.done => return Ok(FetchOutcome::Closed),
                     Ok(_) => {}
                     Err(RepairError::Refused { index, what }) => {
                         let name = &peer.name;
-                        return Ok(Asked::Never(format!("entry {index} of node {name} does not fit here: {what}")));
+                        return Ok(FetchOutcome::Never(format!(
+                            "entry {index} of node {name} does not fit here: {what}"
+                        )));
                     }
                     Err(error) => return Err(error),
                 }
@@ -176,18 +180,18 @@ impl Fetcher {
     }
 }
 
-impl Asked {
-    fn of(error: &BulkError) -> Asked {
+impl FetchOutcome {
+    fn of(error: &BulkError) -> FetchOutcome {
         match error {
             // These errors say nothing about the peer's log, so the peer is asked again later. That
             // includes a refused handshake, which may come from another node that has taken over
             // the peer's address.
             BulkError::Refused { refusal: Refusal::Busy, .. }
             | BulkError::Unreachable { .. }
-            | BulkError::Unwelcome { .. } => Asked::Away(error.to_string()),
-            BulkError::Refused { refusal: Refusal::NotYet { .. }, .. } => Asked::Never(error.to_string()),
+            | BulkError::Unwelcome { .. } => FetchOutcome::Away(error.to_string()),
+            BulkError::Refused { refusal: Refusal::NotYet { .. }, .. } => FetchOutcome::Never(error.to_string()),
             // All other errors, including protocol violations, are final: a retry would not help.
-            _ => Asked::Lacks(error.to_string()),
+            _ => FetchOutcome::Lacks(error.to_string()),
         }
     }
 }

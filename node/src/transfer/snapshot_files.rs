@@ -20,7 +20,7 @@ use crate::addresses::peers_file;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk::machine_files;
 use crate::disk::scrub_pace::{Pass, ScrubPace};
-use crate::requests::ask::look;
+use crate::requests::ask::inspect;
 use crate::requests::input::Input;
 
 /// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
@@ -203,7 +203,7 @@ async fn scrub(log: Weak<ReplicatedLog>, pace: ScrubPace) {
 /// if the node is stopping.
 async fn files_to_verify(log: &Weak<ReplicatedLog>) -> Option<Vec<String>> {
     let log = log.upgrade()?;
-    let named = look(&log, |replica| replica.held().clone()).await.ok()?;
+    let named = inspect(&log, |replica| replica.held().clone()).await.ok()?;
 
     let disk = RealDisk::open(&log.local.config.data_dir);
     let states = task::spawn_blocking(move || machine_files::stored(&disk)).await.ok()?;

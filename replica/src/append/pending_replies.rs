@@ -58,7 +58,7 @@ impl PendingReplies {
 
     /// Delays an answer until heartbeat round `id` confirms the leader and the log is committed up
     /// to `index`.
-    pub(crate) fn hold_for_round(&mut self, id: u64, index: Index, ready: Ready) {
+    pub(crate) fn defer_for_round(&mut self, id: u64, index: Index, ready: Ready) {
         self.rounds.entry(id).or_default().push((index, ready));
     }
 

@@ -81,7 +81,7 @@ impl ProposalQueue {
     }
 
     /// Whether the queued requests wait for more requests to share their entry.
-    pub(crate) fn gathers(&self) -> bool {
+    pub(crate) fn is_lingering(&self) -> bool {
         self.deadline().is_some()
     }
 

@@ -18,14 +18,14 @@ use graven_protocol::levels::{DELTAS_LEVEL, KEY_HISTORY_LEVEL};
 use graven_raft::{Index, Tick};
 use graven_snapshot::Checkpoint;
 
-use super::log_hold::LogHold;
+use super::upload_pin::UploadPin;
 use crate::append::sessions::Sessions;
 use crate::background::Outcome;
 use crate::codec::{Fields, TableError};
 use crate::context::Context;
-use crate::disk::found::Kept;
-use crate::disk::queue::After;
-use crate::effect::Chore;
+use crate::disk::queue::OnCompletion;
+use crate::disk::restored::DurableCheckpoint;
+use crate::effect::FileOp;
 use crate::features::list::Tables;
 use crate::log_view::Mark;
 use crate::membership::Members;
@@ -175,13 +175,13 @@ pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Checkpoints {
     /// Durable checkpoints, oldest first. The leader offers the oldest checkpoint to a follower
     /// that needs log entries that were already deleted.
-    pub(crate) kept: Vec<Kept>,
+    pub(crate) kept: Vec<DurableCheckpoint>,
     /// Log growth in bytes since the last checkpoint.
     pub(crate) grown: u64,
     /// The size of the newest checkpoint.
     last_bytes: u64,
     /// The size of the newest checkpoint without its large tables, which
-    /// [`Tables::large_bytes`] measures.
+    /// [`Tables::large_table_bytes`] measures.
     other_bytes: u64,
     /// The number of checkpoints that are being encoded or saved.
     saving: usize,
@@ -212,7 +212,7 @@ pub(crate) struct Checkpoints {
     /// several have.
     pub(crate) follower_stalled_at: Option<Index>,
     /// Delays the deletion of log entries that may not be uploaded to the bucket yet.
-    pub(crate) hold: Option<LogHold>,
+    pub(crate) hold: Option<UploadPin>,
     /// The day of the last checkpoint's timestamp, in days since the epoch. After startup, it is
     /// initially the day of the first entry seen.
     day: Option<u64>,
@@ -226,7 +226,7 @@ pub(crate) struct Checkpoints {
 pub(crate) struct Encoded {
     /// `None` if encoding failed, because the list of cluster members exceeds its size limit.
     checkpoint: Option<Checkpoint>,
-    /// The size of the checkpoint's large tables, according to [`Tables::large_bytes`].
+    /// The size of the checkpoint's large tables, according to [`Tables::large_table_bytes`].
     table_bytes: u64,
     /// The number of bytes that the log grew between the previous checkpoint and this one.
     grown: u64,
@@ -244,7 +244,7 @@ impl Checkpoints {
     /// Creates the checkpoint bookkeeping at startup. `kept` lists the checkpoints on disk, `grown`
     /// is the size of the log after the newest checkpoint, and `base` is the entry just before the
     /// log's first entry.
-    pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: LogOffset) -> Checkpoints {
+    pub(crate) fn new(kept: Vec<DurableCheckpoint>, grown: u64, base: Mark, first_at_start: LogOffset) -> Checkpoints {
         Checkpoints {
             kept,
             grown,
@@ -272,7 +272,7 @@ impl Checkpoints {
     }
 
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
-        let kept = Kept::of(&checkpoint.base);
+        let kept = DurableCheckpoint::of(&checkpoint.base);
         self.kept = vec![kept];
         self.lacks_newest = false;
         self.grown = 0;
@@ -295,21 +295,21 @@ impl Checkpoints {
 
     /// An estimate of the next checkpoint's size.
     pub(crate) fn next_bytes(&self, tables: &Tables) -> u64 {
-        self.other_bytes + tables.large_bytes()
+        self.other_bytes + tables.large_table_bytes()
     }
 
     /// Records the size of the newest checkpoint. `tables` must be about the same as the tables in
     /// that checkpoint.
     pub(crate) fn note_size(&mut self, bytes: usize, tables: &Tables) {
         self.last_bytes = bytes as u64;
-        self.other_bytes = self.last_bytes.saturating_sub(tables.large_bytes());
+        self.other_bytes = self.last_bytes.saturating_sub(tables.large_table_bytes());
     }
 
     /// The usual number of log bytes between two checkpoints. The log is freed in steps of this
     /// size, so the size must stay well below the disk's capacity, and below retention's size
     /// limit.
     pub(crate) fn spacing(&self, ctx: &Context, tables: &Tables) -> u64 {
-        let wide = TABLES_SPACING * tables.large_bytes();
+        let wide = TABLES_SPACING * tables.large_table_bytes();
         let Some(capacity) = ctx.space.capacity else { return wide.max(ctx.config.checkpoint_bytes) };
 
         let affordable = (capacity / CAPACITY_PARTS).min(ctx.config.retention.bytes.unwrap_or(u64::MAX));
@@ -318,8 +318,8 @@ impl Checkpoints {
 
     /// Whether `grown` bytes of log since the last checkpoint justify the next one.
     fn is_due(&self, ctx: &Context, tables: &Tables, grown: u64) -> bool {
-        let is_pressed = ctx.space.is_pressed();
-        if grown < ctx.config.checkpoint_bytes && !is_pressed && self.follower_stalled_at.is_none() {
+        let has_disk_pressure = ctx.space.has_disk_pressure();
+        if grown < ctx.config.checkpoint_bytes && !has_disk_pressure && self.follower_stalled_at.is_none() {
             return false;
         }
 
@@ -342,7 +342,8 @@ impl Checkpoints {
 
         let next_bytes = self.next_bytes(tables);
         let gain = grown + self.last_bytes.saturating_sub(next_bytes);
-        let is_urgent = is_pressed && frees_all && grown > 0 && gain >= next_bytes.max(ctx.config.checkpoint_bytes / 4);
+        let is_urgent =
+            has_disk_pressure && frees_all && grown > 0 && gain >= next_bytes.max(ctx.config.checkpoint_bytes / 4);
         is_urgent || grown >= self.spacing(ctx, tables)
     }
 
@@ -396,7 +397,7 @@ impl Checkpoints {
             sessions.truncate(at.index.next());
             let state = encode_state(members_index, &members, &sessions, &tables, key_history_bytes);
             let checkpoint = state.map(|state| Checkpoint { cluster, base: at.into(), state });
-            Outcome::Encoded(Encoded { checkpoint, table_bytes: tables.large_bytes(), grown })
+            Outcome::Encoded(Encoded { checkpoint, table_bytes: tables.large_table_bytes(), grown })
         });
 
         self.grown -= grown;
@@ -418,8 +419,8 @@ impl Checkpoints {
         self.last_bytes = checkpoint.state.len() as u64;
         self.other_bytes = self.last_bytes.saturating_sub(encoded.table_bytes);
 
-        let kept = Kept::of(&checkpoint.base);
-        ctx.chore(Chore::Save(Arc::new(checkpoint)), After::Saved(kept, encoded.grown));
+        let kept = DurableCheckpoint::of(&checkpoint.base);
+        ctx.file_op(FileOp::Save(Arc::new(checkpoint)), OnCompletion::Saved(kept, encoded.grown));
     }
 
     /// Discards an encoded checkpoint without saving it. A local checkpoint must not be saved after
@@ -442,7 +443,7 @@ impl Checkpoints {
     /// If the save failed because the disk was full, it is retried. The retry is needed because the
     /// log cannot grow on a full disk to trigger another checkpoint, and a trim can free space only
     /// up to a checkpoint.
-    pub(crate) fn on_saved(&mut self, now: Tick, kept: Kept, grown: u64, saved: bool) {
+    pub(crate) fn on_saved(&mut self, now: Tick, kept: DurableCheckpoint, grown: u64, saved: bool) {
         self.saving -= 1;
 
         if saved {
@@ -463,7 +464,7 @@ impl Checkpoints {
     /// The checkpoint to send to a follower that needs deleted entries: the oldest one. Returns
     /// `None` if the follower would then miss live records or entries of unfinished transactions.
     /// That can happen after an even older checkpoint was lost.
-    pub(crate) fn for_followers(&self, ctx: &Context, tables: &Tables) -> Option<Kept> {
+    pub(crate) fn for_followers(&self, ctx: &Context, tables: &Tables) -> Option<DurableCheckpoint> {
         let base = ctx.core.base().index;
         let oldest = self.kept.iter().find(|kept| kept.index >= base).copied()?;
 
@@ -492,11 +493,11 @@ impl Checkpoints {
         // Never delete beyond the applied index, even if the state machine's newest snapshot is
         // ahead of it. The Raft core would still try to send followers the deleted entries.
         let max_index = ctx.log.readable().index.min(ctx.applied);
-        let trimmed = |kept: &&Kept| kept.next_offset <= needed;
+        let trimmed = |kept: &&DurableCheckpoint| kept.next_offset <= needed;
         let max_index =
             self.first_staged.map_or(max_index, |first| max_index.min(first.previous().max(self.finished_up_to)));
         let released = self.released;
-        let last = |kept: &[Kept], up_to: Index| {
+        let last = |kept: &[DurableCheckpoint], up_to: Index| {
             let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= up_to);
             found.copied().filter(|kept| kept.index > released)
         };
@@ -518,7 +519,7 @@ impl Checkpoints {
         // Tell the Raft core first, so that it stops sending the entries that are about to be
         // deleted.
         ctx.core.trimmed(now, at.index);
-        ctx.chore(Chore::Release(at.index), After::Nothing);
+        ctx.file_op(FileOp::Release(at.index), OnCompletion::Nothing);
     }
 }
 

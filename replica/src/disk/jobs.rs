@@ -9,7 +9,7 @@ use graven_wal::repair::{Marker, MarkerError};
 use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
 
 use crate::disk::checkpoint::SAVING_MAX;
-use crate::effect::{Chore, DiskJob};
+use crate::effect::{DiskJob, FileOp};
 
 /// The log-writer thread's report to the replica about completed disk jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,14 +35,14 @@ impl DiskReport {
 
 /// The outcome of one call of [`run`]: how far the queued disk jobs got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ran {
+pub struct JobsOutcome {
     /// Sequence number of the last disk job that became durable; `None` if no job did.
     pub done: Option<u64>,
     /// Whether the remaining jobs wait for disk space.
     pub disk_full: bool,
     /// The checkpoints that became durable, whether made here or installed from a peer.
     pub saved: Saved,
-    /// The index up to which the log may now be deleted. Pass this index to [`let_go_step`], which
+    /// The index up to which the log may now be deleted. Pass this index to [`release_step`], which
     /// deletes the files.
     pub released: Option<Index>,
 }
@@ -102,7 +102,7 @@ impl From<CheckpointError> for DiskError {
 ///
 /// # Errors
 /// The first disk error. The log is then closed, and none of the jobs may be reported as done.
-pub fn run<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>) -> Result<Ran, DiskError> {
+pub fn run<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>) -> Result<JobsOutcome, DiskError> {
     run_with(wal, queue, Wal::sync_data)
 }
 
@@ -114,8 +114,8 @@ pub fn run_with<D: Disk>(
     wal: &mut Wal<D>,
     queue: &mut VecDeque<DiskJob>,
     sync: impl FnOnce(&mut Wal<D>) -> Result<(), AppendError>,
-) -> Result<Ran, DiskError> {
-    let mut ran = Ran { done: None, disk_full: false, saved: Saved::default(), released: None };
+) -> Result<JobsOutcome, DiskError> {
+    let mut ran = JobsOutcome { done: None, disk_full: false, saved: Saved::default(), released: None };
     let mut written = false;
     let mut is_short_of_space = false;
     while let Some(job) = queue.front_mut() {
@@ -155,8 +155,8 @@ pub fn run_with<D: Disk>(
             // Record the commit index only after appending the frames. Before the append, that
             // index could refer to old entries that the frames are about to overwrite.
             wal.note_commit(job.commit.0);
-            if let Some(chore) = &job.chore {
-                do_chore(wal, chore, &mut ran)?;
+            if let Some(file_op) = &job.file_op {
+                run_file_op(wal, file_op, &mut ran)?;
             }
             ran.done = Some(job.sequence);
         }
@@ -177,7 +177,7 @@ fn joinable_jobs(queue: &VecDeque<DiskJob>) -> usize {
     let continues = |(before, job): &(&DiskJob, &DiskJob)| {
         let Some(last) = before.frames.last() else { return false };
         let Some(first) = job.frames.first() else { return false };
-        before.chore.is_none() && job.hard_state.is_none() && first.header().index == last.header().index + 1
+        before.file_op.is_none() && job.hard_state.is_none() && first.header().index == last.header().index + 1
     };
     1 + queue.iter().zip(queue.iter().skip(1)).take_while(continues).count()
 }
@@ -195,10 +195,14 @@ fn append_frames<D: Disk>(wal: &mut Wal<D>, jobs: &[DiskJob]) -> Result<(), Appe
 ///
 /// This is safe: a deletion is queued only when its trim is committed and its checkpoint is
 /// durable, so it depends on no other queued job.
-fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: &mut Ran) -> Result<(), DiskError> {
+fn release_early<D: Disk>(
+    wal: &mut Wal<D>,
+    queue: &mut VecDeque<DiskJob>,
+    ran: &mut JobsOutcome,
+) -> Result<(), DiskError> {
     for job in queue {
-        if let Some(chore) = job.chore.take_if(|chore| matches!(chore, Chore::Release(_))) {
-            do_chore(wal, &chore, ran)?;
+        if let Some(file_op) = job.file_op.take_if(|file_op| matches!(file_op, FileOp::Release(_))) {
+            run_file_op(wal, &file_op, ran)?;
         }
     }
     Ok(())
@@ -212,20 +216,23 @@ fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: 
 ///
 /// # Errors
 /// A file could not be deleted.
-pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<(), DiskError> {
+pub fn release_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<(), DiskError> {
     if continue_release(wal, released)? {
         wal.release_step()?;
     }
     Ok(())
 }
 
-/// Takes one step in deleting the trimmed log, like [`let_go_step`]. If the step deletes a segment
+/// Takes one step in deleting the trimmed log, like [`release_step`]. If the step deletes a segment
 /// that no reader maps, returns the still open file, so that the caller can free its disk space
 /// gradually (see [`Wal::release_step_open`]).
 ///
 /// # Errors
 /// A file could not be deleted.
-pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<Index>) -> Result<Option<D::File>, DiskError> {
+pub fn release_step_open<D: Disk>(
+    wal: &mut Wal<D>,
+    released: &mut Option<Index>,
+) -> Result<Option<D::File>, DiskError> {
     Ok(if continue_release(wal, released)? { wal.release_step_open()? } else { None })
 }
 
@@ -244,25 +251,25 @@ fn continue_release<D: Disk>(wal: &Wal<D>, released: &mut Option<Index>) -> Resu
 const FORGOTTEN_AT_ONCE: usize = 8;
 
 /// Saves or installs a checkpoint, or runs another file operation. Records the outcome in `ran`.
-fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(), DiskError> {
+fn run_file_op<D: Disk>(wal: &mut Wal<D>, file_op: &FileOp, ran: &mut JobsOutcome) -> Result<(), DiskError> {
     // Entries must be durable before a checkpoint that covers them.
     wal.sync()?;
-    match chore {
-        Chore::Save(checkpoint) => {
+    match file_op {
+        FileOp::Save(checkpoint) => {
             if let Some(index) = saved_index(checkpoint, graven_snapshot::save(wal.disk(), checkpoint))? {
                 ran.saved.note(index);
                 graven_snapshot::keep_spare(wal.disk())?;
             }
         }
-        Chore::Install(checkpoint) => install(wal, checkpoint, ran)?,
-        Chore::Recovered => Marker::remove(wal.disk())?,
-        Chore::Release(index) => release(wal, *index, ran)?,
+        FileOp::Install(checkpoint) => install(wal, checkpoint, ran)?,
+        FileOp::Recovered => Marker::remove(wal.disk())?,
+        FileOp::Release(index) => release(wal, *index, ran)?,
     }
     Ok(())
 }
 
 /// Replaces the whole log by a checkpoint from a peer. Does nothing on a full disk.
-fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) -> Result<(), DiskError> {
+fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut JobsOutcome) -> Result<(), DiskError> {
     match wal.prepare_reset() {
         // Even the reserved disk space is used up. Skip installing the checkpoint and leave
         // the log unchanged, so that queued deletions can free space.
@@ -295,7 +302,7 @@ fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) ->
 }
 
 /// Records that the log starts after the entry `index`, so that the older segments can be deleted.
-fn release<D: Disk>(wal: &mut Wal<D>, index: Index, ran: &mut Ran) -> Result<(), DiskError> {
+fn release<D: Disk>(wal: &mut Wal<D>, index: Index, ran: &mut JobsOutcome) -> Result<(), DiskError> {
     // Ignore a read error, because `base` is optional for `note_released`. A damaged checkpoint
     // must not prevent freeing disk space, and the background scrubber repairs it.
     let base = graven_snapshot::read_base(wal.disk(), index.0).ok();
@@ -348,12 +355,12 @@ mod tests {
         Arc::new(Checkpoint { cluster: 7, base, state: vec![1; state] })
     }
 
-    fn jobs(chores: impl IntoIterator<Item = Chore>) -> VecDeque<DiskJob> {
-        let job = |(sequence, chore)| {
-            let chore = Some(chore);
-            DiskJob { sequence, commit: Index(1), hard_state: None, frames: Vec::new(), chore }
+    fn jobs(file_ops: impl IntoIterator<Item = FileOp>) -> VecDeque<DiskJob> {
+        let job = |(sequence, file_op)| {
+            let file_op = Some(file_op);
+            DiskJob { sequence, commit: Index(1), hard_state: None, frames: Vec::new(), file_op }
         };
-        (1..).zip(chores).map(job).collect()
+        (1..).zip(file_ops).map(job).collect()
     }
 
     /// If the log's new start cannot be recorded, old checkpoints must stay: a restart needs the
@@ -367,10 +374,10 @@ mod tests {
                 graven_snapshot::save(&disk, &checkpoint(index, 100)).expect("room");
             }
             disk.full(Some(disk.used_bytes() + room));
-            let ran = run(&mut wal, &mut jobs([Chore::Release(Index(20))])).expect("a full disk is no failure");
+            let ran = run(&mut wal, &mut jobs([FileOp::Release(Index(20))])).expect("a full disk is no failure");
             let (mut released, mut steps) = (ran.released, 0);
             while released.is_some() {
-                let_go_step(&mut wal, &mut released).expect("no fault");
+                release_step(&mut wal, &mut released).expect("no fault");
                 steps += 1;
             }
             let left = graven_snapshot::stored(&disk).expect("a list").len();
@@ -408,10 +415,10 @@ mod tests {
                 let disk = SimDisk::new(calls);
                 let mut wal = new_log(&disk);
                 if begins_late {
-                    run(&mut wal, &mut jobs([Chore::Install(Arc::clone(&earlier))])).expect("no fault");
+                    run(&mut wal, &mut jobs([FileOp::Install(Arc::clone(&earlier))])).expect("no fault");
                 }
                 disk.power_off_after(calls);
-                let ran = run(&mut wal, &mut jobs([Chore::Install(Arc::clone(&new))]));
+                let ran = run(&mut wal, &mut jobs([FileOp::Install(Arc::clone(&new))]));
                 for seed in 0..4 {
                     for calls_of_start in 0.. {
                         let left = disk.crash(seed);
@@ -445,12 +452,12 @@ mod tests {
         let mut wal = new_log(&disk);
         graven_snapshot::reserve(&disk).expect("room");
         disk.full(Some(disk.used_bytes() + (64 << 10)));
-        let chores = [
-            Chore::Save(checkpoint(2, 1 << 20)),
-            Chore::Save(checkpoint(3, 100)),
-            Chore::Install(checkpoint(9, 1 << 20)),
+        let file_ops = [
+            FileOp::Save(checkpoint(2, 1 << 20)),
+            FileOp::Save(checkpoint(3, 100)),
+            FileOp::Install(checkpoint(9, 1 << 20)),
         ];
-        let mut queue = jobs(chores);
+        let mut queue = jobs(file_ops);
         let ran = run(&mut wal, &mut queue).expect("a full disk is no failure");
         assert_eq!((ran.done, queue.len()), (Some(3), 0));
         assert_eq!([2, 3, 9].map(|index| ran.saved.has(Index(index))), [false, true, false]);
@@ -479,7 +486,13 @@ mod tests {
         for sequence in 1..=count {
             let frame = record_after(&tail);
             tail = Mark::of(&frame).into();
-            queue.push_back(DiskJob { sequence, commit: Index(1), hard_state: None, frames: vec![frame], chore: None });
+            queue.push_back(DiskJob {
+                sequence,
+                commit: Index(1),
+                hard_state: None,
+                frames: vec![frame],
+                file_op: None,
+            });
         }
         queue
     }
@@ -518,26 +531,26 @@ mod tests {
         let mut queue = VecDeque::new();
         let write = |wal: &mut Wal<SimDisk>, queue: &mut VecDeque<DiskJob>, sequence| {
             let frames = vec![record_after(&wal.tail())];
-            queue.push_back(DiskJob { sequence, commit: Index(1), hard_state: None, frames, chore: None });
+            queue.push_back(DiskJob { sequence, commit: Index(1), hard_state: None, frames, file_op: None });
             run(wal, queue).expect("no fault")
         };
         (1..=60).for_each(|sequence| assert!(!write(&mut wal, &mut queue, sequence).disk_full));
         graven_snapshot::save(&disk, &checkpoint(50, 100)).expect("room");
         disk.full(Some(disk.used_bytes()));
         let last = (61..).find(|sequence| write(&mut wal, &mut queue, *sequence).disk_full).expect("it fills up");
-        let release = Some(Chore::Release(Index(50)));
+        let release = Some(FileOp::Release(Index(50)));
         queue.push_back(DiskJob {
             sequence: last + 1,
             commit: Index(1),
             hard_state: None,
             frames: Vec::new(),
-            chore: release,
+            file_op: release,
         });
         let ran = run(&mut wal, &mut queue).expect("no fault");
         assert_eq!((ran.done, ran.disk_full, ran.released), (None, true, Some(Index(50))));
         let mut released = ran.released;
         while released.is_some() {
-            let_go_step(&mut wal, &mut released).expect("no fault");
+            release_step(&mut wal, &mut released).expect("no fault");
         }
         let ran = run(&mut wal, &mut queue).expect("no fault");
         assert_eq!((ran.done, ran.disk_full, queue.len()), (Some(last + 1), false, 0));

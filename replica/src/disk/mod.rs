@@ -7,13 +7,13 @@
 //!   `wal/src/repair/mod.rs`; at start `node/src/transfer/startup_repair.rs`, while running
 //!   `node/src/threads/scrub.rs`.
 //! - **Deleted files**: `features/reports/needed_files.rs`. Elsewhere: the periodic check for
-//!   missing files (roll call) in `node/src/threads/scrub.rs`.
+//!   missing files (file check) in `node/src/threads/scrub.rs`.
 
 pub(crate) mod checkpoint;
-pub mod found;
 pub mod jobs;
-pub(crate) mod log_hold;
 pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod restore;
+pub mod restored;
 pub(crate) mod slow_leader;
+pub(crate) mod upload_pin;

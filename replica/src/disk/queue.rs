@@ -17,7 +17,7 @@ use graven_frame::Frame;
 use graven_raft::{Index, Message, NodeId, Term};
 use graven_wal::FreeSpace;
 
-use crate::disk::found::Kept;
+use crate::disk::restored::DurableCheckpoint;
 use crate::log_view::LogView;
 
 /// With this many disk jobs in flight, a follower accepts no more entries. The limit is twice the
@@ -35,16 +35,16 @@ pub(crate) struct Job {
     pub(crate) persist: Option<(Term, Index)>,
     /// Index of the first log entry that this disk job writes; `None` if the job writes no entries.
     first: Option<Index>,
-    pub(crate) after: After,
+    pub(crate) after: OnCompletion,
     bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum After {
+pub(crate) enum OnCompletion {
     Nothing,
     /// The job saves this checkpoint. The number is the log growth in bytes since the previous
     /// checkpoint.
-    Saved(Kept, u64),
+    Saved(DurableCheckpoint, u64),
     /// The job installs a checkpoint received from a peer.
     Installed,
 }
@@ -83,7 +83,7 @@ impl DiskQueue {
     }
 
     /// Queues a disk job that writes no log entries, and returns the job's sequence number.
-    pub(crate) fn push(&mut self, after: After) -> u64 {
+    pub(crate) fn push(&mut self, after: OnCompletion) -> u64 {
         self.sequence += 1;
         self.jobs.push_back(Job { sequence: self.sequence, persist: None, first: None, bytes: 0, after });
         self.sequence
@@ -95,7 +95,7 @@ impl DiskQueue {
         self.sequence += 1;
         self.room.reserve(bytes);
 
-        let job = Job { sequence: self.sequence, persist: Some(persist), first, bytes, after: After::Nothing };
+        let job = Job { sequence: self.sequence, persist: Some(persist), first, bytes, after: OnCompletion::Nothing };
         self.jobs.push_back(job);
         self.sequence
     }

@@ -11,9 +11,9 @@
 use graven_raft::{AppendHead, Index, NodeId, Role, Tick};
 
 use crate::context::Context;
-use crate::disk::found::LostEnd;
-use crate::disk::queue::After;
-use crate::effect::{Chore, Effect};
+use crate::disk::queue::OnCompletion;
+use crate::disk::restored::LostEnd;
+use crate::effect::{Effect, FileOp};
 
 /// The progress of a node that lost the end of its log and is getting those entries back from the
 /// leader.
@@ -48,7 +48,7 @@ impl Recovering {
     /// The node must reach `head.prev`, because the leader assumes that it has those entries. It
     /// must also reach `head.commit`: the leader may have committed entries on this node's
     /// acknowledgement, and lowered `head.prev` only later, on learning that the node lost them.
-    pub(crate) fn counted_on(&mut self, head: &AppendHead) {
+    pub(crate) fn raise_catch_up_index(&mut self, head: &AppendHead) {
         if head.term.0 < self.leader_term {
             return;
         }
@@ -95,7 +95,7 @@ impl Recovery {
     /// must catch up before it may vote again.
     pub(crate) fn on_append(&mut self, head: &AppendHead) {
         if let Some(recovering) = &mut self.lost_end {
-            recovering.counted_on(head);
+            recovering.raise_catch_up_index(head);
         }
     }
 
@@ -131,7 +131,7 @@ impl Recovery {
         }
 
         self.lost_end = None;
-        ctx.chore(Chore::Recovered, After::Nothing);
+        ctx.file_op(FileOp::Recovered, OnCompletion::Nothing);
         ctx.effects.push_back(Effect::Recovered);
         true
     }
@@ -171,7 +171,7 @@ mod tests {
     fn nothing_is_over_before_the_leader_of_this_term_spoke() {
         let mut recovering = Recovering::new(LOST);
         assert!(!recovering.is_over(Index(110), 7));
-        recovering.counted_on(&head(7, 105, 100));
+        recovering.raise_catch_up_index(&head(7, 105, 100));
         assert!(
             recovering.is_over(Index(110), 7) && !recovering.is_over(Index(109), 7),
             "in its own term it counted on all of that"
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn a_later_leader_need_not_bring_as_much_as_was_here() {
         let mut recovering = Recovering::new(LOST);
-        recovering.counted_on(&head(8, 105, 100));
+        recovering.raise_catch_up_index(&head(8, 105, 100));
         assert!(recovering.is_over(Index(109), 8));
     }
 
@@ -190,7 +190,7 @@ mod tests {
     fn what_an_earlier_leader_counted_on_does_not_matter_to_a_later_one() {
         let mut recovering = Recovering::new(LOST);
         for told in [head(7, 112, 100), head(8, 105, 100), head(7, 120, 100)] {
-            recovering.counted_on(&told);
+            recovering.raise_catch_up_index(&told);
         }
         assert!(recovering.is_over(Index(106), 8), "112 and 120 may never come");
     }
@@ -199,7 +199,7 @@ mod tests {
     fn what_the_leader_counted_on_or_has_committed_must_be_here() {
         for told in [head(8, 112, 100), head(8, 105, 112)] {
             let mut recovering = Recovering::new(LOST);
-            recovering.counted_on(&told);
+            recovering.raise_catch_up_index(&told);
             assert!(!recovering.is_over(Index(111), 8) && recovering.is_over(Index(112), 8));
         }
     }

@@ -7,9 +7,7 @@ use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::{Disk, LogReader, ReadError, Recovered};
 
 use crate::disk::checkpoint::{State, StateError};
-use crate::disk::found::Kept;
-use crate::disk::found::Restored;
-use crate::disk::found::StatesKept;
+use crate::disk::restored::{DurableCheckpoint, Restored, StatesKept};
 use crate::membership::Members;
 
 /// Why a node cannot start although its log files opened. Nothing was changed on disk.
@@ -102,7 +100,7 @@ pub fn restore<D: Disk>(
             }
         };
         match base {
-            Ok(base) => kept.push(Kept::of(&base)),
+            Ok(base) => kept.push(DurableCheckpoint::of(&base)),
             Err(CheckpointError::Flawed { flaw, .. }) if !matches!(flaw, Flaw::Newer { .. }) => {
                 aside.push(graven_snapshot::set_aside(disk, index)?);
             }
@@ -207,7 +205,7 @@ impl Restored {
     /// Builds the startup data from the opened log. `checkpoint` is the checkpoint to start from,
     /// and `kept` lists all durable checkpoints, oldest first.
     #[must_use]
-    pub fn of(recovered: &Recovered, checkpoint: Option<Checkpoint>, kept: Vec<Kept>) -> Restored {
+    pub fn of(recovered: &Recovered, checkpoint: Option<Checkpoint>, kept: Vec<DurableCheckpoint>) -> Restored {
         Restored {
             hard_state: HardState {
                 term: Term(recovered.hard_state.term),

@@ -91,7 +91,7 @@ impl Replica {
 
         // Propose the membership entry last. If this leader fails before then, the next leader
         // proposes the entries that are still missing.
-        for entry in self.dismissals(copy, time_ms) {
+        for entry in self.cold_copy_revocations(copy, time_ms) {
             if self.propose(now, entry).is_err() {
                 return false;
             }

@@ -162,18 +162,18 @@ impl MembershipChange {
 
         // Delays an answer for which no log entry is written. Such an answer relies on this
         // leader's view of the members, so it must wait until a quorum has confirmed the leader.
-        let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
+        let defer = |ctx: &mut Context, answer| ctx.defer_answers(now, ctx.members.index(), vec![(request, answer)]);
         match self.validate(ctx, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => {
                 match inventory.check_removed_learner(ctx, now.tick, &next) {
-                    Err(why) if on_loss == OnLoss::Refuse => hold(ctx, Err(Rejection::Change(Box::new(why)))),
+                    Err(why) if on_loss == OnLoss::Refuse => defer(ctx, Err(Rejection::Change(Box::new(why)))),
                     _ => return Some(next),
                 }
             }
             Ok(Some(_)) => self.ask_voters(ctx, now, request, change, on_loss),
-            Ok(None) => hold(ctx, Ok(Answer::MembersChanged)),
+            Ok(None) => defer(ctx, Ok(Answer::MembersChanged)),
             Err(rejection @ Rejection::MembersChanging) => ctx.answer(request, Err(rejection)),
-            Err(rejection) => hold(ctx, Err(rejection)),
+            Err(rejection) => defer(ctx, Err(rejection)),
         }
         None
     }

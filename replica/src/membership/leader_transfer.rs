@@ -30,7 +30,7 @@ impl LeaderTransfers {
     /// Answers the client requests that waited for the leadership transfer to `to`, which has now
     /// ended.
     pub(crate) fn done(&mut self, ctx: &mut Context, now: Tick, to: NodeId, ok: bool) {
-        let answer = if ok { Ok(Answer::Transferred) } else { Err(why_not(ctx, now, to)) };
+        let answer = if ok { Ok(Answer::Transferred) } else { Err(transfer_rejection(ctx, now, to)) };
         let (done, waiting): (Vec<_>, Vec<_>) = self.0.drain(..).partition(|(target, _)| *target == to || ok);
         self.0 = waiting;
         ctx.replies.ready.extend(done.into_iter().map(|(_, request)| (request, answer.clone())));
@@ -41,7 +41,7 @@ impl LeaderTransfers {
     }
 }
 
-fn why_not(ctx: &Context, now: Tick, to: NodeId) -> Rejection {
+fn transfer_rejection(ctx: &Context, now: Tick, to: NodeId) -> Rejection {
     if !ctx.leads() {
         return ctx.not_leader();
     }

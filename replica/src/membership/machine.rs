@@ -109,11 +109,11 @@ impl Replica {
             let member = self.ctx.members.newest().and_then(|members| members.by_id(node.0));
             let name = member.map_or("a member", |member| &member.name);
             let message = format!("{name} runs a state machine; run `graven start` in its place, or remove it");
-            self.ctx.hold_one(now, request, Err(Rejection::refused(ErrorCode::Conflict, message)));
+            self.ctx.defer_answer(now, request, Err(Rejection::refused(ErrorCode::Conflict, message)));
         } else if self.tables.machine.latest().is_present() {
             self.propose_for(now, request, MachineRecord::Absent.entry(), Answer::MembersChanged);
         } else {
-            self.ctx.hold_one(now, request, Ok(Answer::MembersChanged));
+            self.ctx.defer_answer(now, request, Ok(Answer::MembersChanged));
         }
         self.settle(now);
     }

@@ -13,20 +13,20 @@ use crate::background::Background;
 use crate::config::ReplicaConfig;
 use crate::context::Context;
 use crate::disk::checkpoint::{Checkpoints, State, StateError};
-use crate::disk::found::Restored;
 use crate::disk::queue::DiskQueue;
 use crate::disk::recovery_mode::Recovery;
+use crate::disk::restored::Restored;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::Now;
 use crate::entry::{apply_to_sessions, members_of};
 use crate::features::list::FeatureState;
-use crate::journal::Journal;
 use crate::log_view::LogView;
 use crate::membership::change_members::MembershipChange;
 use crate::membership::feature_level::FeatureLevels;
 use crate::membership::history::MemberHistory;
 use crate::membership::leader_transfer::LeaderTransfers;
 use crate::offsets::LogOffset;
+use crate::operator_log::OperatorLog;
 use crate::replicate::divergence::DivergenceCheck;
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
@@ -57,7 +57,7 @@ impl Replica {
             None => Default::default(),
         };
         let mut members = MemberHistory::new(members);
-        let mut features = FeatureState::found(&config, restored, start);
+        let mut features = FeatureState::new(&config, restored, start);
 
         let mut grown = 0;
         for frame in frames {
@@ -96,12 +96,12 @@ impl Replica {
             tables,
             proposals: ProposalQueue::default(),
             features,
-            journal: Journal::default(),
+            operator_log: OperatorLog::default(),
             stage_timer: StageTimer::default(),
             stash: VecDeque::new(),
-            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
+            checkpoints: Checkpoints::new(restored.kept.clone(), grown, restored.base, first_offset),
             recovery: Recovery::new(config.recovering),
-            reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
+            reports: FollowerReports::new(&restored.snapshots, restored.states.newest),
             lags: FollowerLags::default(),
             full_followers: FullFollowers::default(),
             sender: EntrySender::default(),

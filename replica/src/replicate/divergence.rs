@@ -35,7 +35,7 @@ const IGNORE_ELECTIONS: u64 = 20;
 /// One member's reply when asked for the entry at which this node's log differs from the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct Said {
+pub struct EntryReply {
     pub node: NodeId,
     /// Whether the member that replied has the same log entry as this node, rather than the
     /// leader's entry.
@@ -63,7 +63,7 @@ struct Difference {
 impl Difference {
     /// Whether `node` agrees with this node about the disputed log entry; `None` if `node` has not
     /// answered. `own` is this node's id.
-    fn agrees(&self, own: NodeId, said: &[Said], node: NodeId) -> Option<bool> {
+    fn agrees(&self, own: NodeId, said: &[EntryReply], node: NodeId) -> Option<bool> {
         if node == own || node == self.leader {
             return Some(node == own);
         }
@@ -73,7 +73,7 @@ impl Difference {
     /// Decides from the voters' answers whether this node's log is the correct one. Returns
     /// `Some(Ok)` if a majority has the same entry as this node, `Some(Err)` if no such majority is
     /// possible, and `None` while more answers are needed.
-    fn decide(&self, own: NodeId, voters: &Membership, said: &[Said]) -> Option<Result<(), Standing>> {
+    fn decide(&self, own: NodeId, voters: &Membership, said: &[EntryReply]) -> Option<Result<(), Standing>> {
         match quorum::verdict(voters, |node| self.agrees(own, said, node)) {
             Some(Verdict::Won) => Some(Ok(())),
             Some(Verdict::Pending) => None,
@@ -103,7 +103,7 @@ impl DivergenceCheck {
 
     /// Handles the replies to [`Effect::Compare`]. `said` must leave out members that did not reply
     /// or do not have the entry.
-    pub(crate) fn compared(&mut self, ctx: &mut Context, now: Now, said: &[Said]) {
+    pub(crate) fn compared(&mut self, ctx: &mut Context, now: Now, said: &[EntryReply]) {
         let Some(difference) = self.open else { return };
         let Difference { index, leader, .. } = difference;
         let late = || (now.tick.since(difference.since) >= ASK_US).then_some(Err(Standing::Untold));
@@ -140,7 +140,8 @@ mod tests {
     fn verdict(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
         let doubt = Difference { index: Index(9), leader: NodeId(2), since: Tick(0) };
         let voters = Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };
-        let said: Vec<Said> = said.iter().map(|(node, agrees)| Said { node: NodeId(*node), agrees: *agrees }).collect();
+        let said: Vec<EntryReply> =
+            said.iter().map(|(node, agrees)| EntryReply { node: NodeId(*node), agrees: *agrees }).collect();
         doubt.decide(NodeId(1), &voters, &said)
     }
 

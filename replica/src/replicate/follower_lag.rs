@@ -11,7 +11,7 @@ use graven_raft::{Follower, Index, NodeId, ProgressState, Tick};
 
 use crate::context::Context;
 
-const LOOK_US: u64 = 500_000;
+const SAMPLE_EVERY_US: u64 = 500_000;
 /// The checkpoints of a follower are forgotten once it has kept up for this long.
 const KEPT_UP_US: u64 = 10_000_000;
 
@@ -62,7 +62,7 @@ struct Watched {
 }
 
 impl Watched {
-    fn look(&mut self, now: Tick, entries: u64) {
+    fn sample(&mut self, now: Tick, entries: u64) {
         self.lag.entries = entries;
         self.peak = self.peak.max(entries);
         // The lag counts as growing until it is back at its starting value `low`, or more than a
@@ -104,10 +104,10 @@ impl FollowerLags {
         known.map(|(node, watched)| (*node, watched.lag))
     }
 
-    /// Measures the replication lag of all followers, once every [`LOOK_US`] while this node is the
+    /// Measures the replication lag of all followers, once every [`SAMPLE_EVERY_US`] while this node is the
     /// leader.
-    pub(crate) fn look(&mut self, ctx: &Context, now: Tick) {
-        if !ctx.leads() || self.looked.is_some_and(|at| now.since(at) < LOOK_US) {
+    pub(crate) fn on_tick(&mut self, ctx: &Context, now: Tick) {
+        if !ctx.leads() || self.looked.is_some_and(|at| now.since(at) < SAMPLE_EVERY_US) {
             return;
         }
 
@@ -120,7 +120,7 @@ impl FollowerLags {
         for (node, entries) in seen.into_iter().filter(|(node, _)| *node != ctx.id()) {
             if let Some(entries) = entries {
                 let watched = self.followers.entry(node).or_default();
-                watched.look(now, entries);
+                watched.sample(now, entries);
                 watched.maybe_forget_checkpoints(now, added);
             }
         }
@@ -133,11 +133,11 @@ mod tests {
 
     fn growing(lags: &[u64]) -> Vec<u64> {
         let mut watched = Watched::default();
-        let look = |(second, lag): (u64, &u64)| {
-            watched.look(Tick(second), *lag);
+        let sample = |(second, lag): (u64, &u64)| {
+            watched.sample(Tick(second), *lag);
             watched.lag.growing_us
         };
-        (0..).zip(lags).map(look).collect()
+        (0..).zip(lags).map(sample).collect()
     }
 
     #[test]
@@ -145,9 +145,9 @@ mod tests {
         let mut lags = FollowerLags::default();
         lags.offered(NodeId(2));
         let watched = lags.followers.get_mut(&NodeId(2)).expect("noted");
-        watched.look(Tick(3_600_000_000), 70_000);
+        watched.sample(Tick(3_600_000_000), 70_000);
         assert_eq!(watched.lag, Lag { entries: 70_000, checkpoints: 1, growing_us: 0 });
-        watched.look(Tick(3_600_500_000), 80_000);
+        watched.sample(Tick(3_600_500_000), 80_000);
         assert_eq!(watched.lag.growing_us, 500_000);
     }
 
@@ -179,7 +179,7 @@ mod tests {
         let mut watched = Watched { lag: Lag { checkpoints: 2, ..Lag::default() }, ..Watched::default() };
         let counts = [(0, 900), (20, 900), (21, 5), (30, 5), (31, 5)].map(|(second, entries)| {
             let now = Tick(second * 1_000_000);
-            watched.look(now, entries);
+            watched.sample(now, entries);
             watched.maybe_forget_checkpoints(now, 100);
             watched.lag.checkpoints
         });

@@ -68,7 +68,7 @@ impl MachineState {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Heard {
+pub(crate) struct ReceivedReport {
     pub(crate) at: Now,
     pub(crate) report: Report,
     /// The total of bytes written to the leader's log at which the follower has no room left for
@@ -94,13 +94,13 @@ pub(crate) struct FollowerReports {
     has_news: bool,
     sent: Option<Tick>,
     /// The latest status report of each follower, as received by this leader in its current term.
-    heard: BTreeMap<NodeId, Heard>,
+    heard: BTreeMap<NodeId, ReceivedReport>,
 }
 
 impl FollowerReports {
     /// Creates the state at startup. `held` are the ids of the stored named snapshots, and
     /// `snapshot` is the offset of the state machine's newest snapshot.
-    pub(crate) fn found(held: &[u64], snapshot: LogOffset) -> FollowerReports {
+    pub(crate) fn new(held: &[u64], snapshot: LogOffset) -> FollowerReports {
         let own = Report { wall_ms: 0, snapshot: snapshot.0, held: held.to_vec() };
         FollowerReports { own, ..FollowerReports::default() }
     }
@@ -166,7 +166,7 @@ impl FollowerReports {
     }
 
     /// The followers' status reports that this node has received since it became the leader.
-    pub(crate) fn heard(&self) -> &BTreeMap<NodeId, Heard> {
+    pub(crate) fn heard(&self) -> &BTreeMap<NodeId, ReceivedReport> {
         &self.heard
     }
 
@@ -225,7 +225,7 @@ impl FollowerReports {
             }
 
             report.held.truncate(HELD_MAX);
-            self.heard.insert(from, Heard { at: now, report, limit, is_far_behind });
+            self.heard.insert(from, ReceivedReport { at: now, report, limit, is_far_behind });
         }
     }
 

@@ -30,8 +30,8 @@ pub(crate) struct FullFollowers {
 impl FullFollowers {
     /// Finds the followers with a full disk that have stored nothing since the previous check, and
     /// tells them how much of their log they may delete.
-    pub(crate) fn look(&mut self, ctx: &mut Context, checkpoints: &mut Checkpoints, now: Now) {
-        if self.looked.is_some_and(|looked| now.tick.since(looked) < LOOK_EVERY_US) {
+    pub(crate) fn on_tick(&mut self, ctx: &mut Context, checkpoints: &mut Checkpoints, now: Now) {
+        if self.looked.is_some_and(|looked| now.tick.since(looked) < CHECK_EVERY_US) {
             return;
         }
         self.looked = Some(now.tick);
@@ -65,4 +65,4 @@ pub(crate) fn on_notice(ctx: &Context, checkpoints: &mut Checkpoints, notice: &R
 
 /// Interval between checks for stalled followers. It is much longer than a follower with disk space
 /// takes to store an entry.
-const LOOK_EVERY_US: u64 = 250_000;
+const CHECK_EVERY_US: u64 = 250_000;

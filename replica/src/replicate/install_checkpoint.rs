@@ -24,9 +24,9 @@ use graven_snapshot::Checkpoint;
 use crate::background::Outcome;
 use crate::context::Context;
 use crate::disk::checkpoint::State;
-use crate::disk::found::Kept;
-use crate::disk::queue::After;
-use crate::effect::{Alarm, Chore, Effect, Fetch, Now};
+use crate::disk::queue::OnCompletion;
+use crate::disk::restored::DurableCheckpoint;
+use crate::effect::{Alarm, Effect, Fetch, FileOp, Now};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::log_pins::LogPins;
 
@@ -139,7 +139,7 @@ impl Installs {
     pub(crate) fn make_offers(
         &mut self,
         ctx: &mut Context,
-        kept: Option<Kept>,
+        kept: Option<DurableCheckpoint>,
         pins: &mut LogPins,
         lags: &mut FollowerLags,
         now: Tick,
@@ -149,7 +149,7 @@ impl Installs {
 
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
-            let Some(Kept { index, term, .. }) = kept else {
+            let Some(DurableCheckpoint { index, term, .. }) = kept else {
                 self.offers.insert(to, now.after(OFFER_EVERY_US));
                 continue;
             };
@@ -171,7 +171,7 @@ impl Installs {
     /// Tries to transfer the leadership if a follower has waited too long for a checkpoint that
     /// this leader does not have. Each attempt picks the next up-to-date voter. Returns whether an
     /// attempt was due, even if no transfer could be started.
-    pub(crate) fn maybe_hand_over(&mut self, ctx: &mut Context, now: Tick) -> bool {
+    pub(crate) fn maybe_transfer_leadership(&mut self, ctx: &mut Context, now: Tick) -> bool {
         let wait_us = HAND_OVER_US << self.hand_overs.min(DOUBLINGS_MAX);
         if self.lacking_since.take_if(|since| now.since(*since) >= wait_us).is_none() {
             return false;
@@ -231,7 +231,7 @@ impl Installs {
             Some((checkpoint, state)) if wanted && ctx.core.term_at(fetch.base.index) != Some(fetch.base.term) => {
                 let checkpoint = Arc::new(checkpoint);
                 ctx.core.abstain(now.tick, true);
-                ctx.chore(Chore::Install(Arc::clone(&checkpoint)), After::Installed);
+                ctx.file_op(FileOp::Install(Arc::clone(&checkpoint)), OnCompletion::Installed);
                 self.installing = Some(Installing { from: fetch.from, checkpoint, state });
             }
             Some(unneeded) => ctx.background.free(unneeded),

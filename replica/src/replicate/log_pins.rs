@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use graven_raft::{Follower, Index, NodeId, ProgressState, Tick};
 
 use crate::context::Context;
-use crate::disk::found::Kept;
+use crate::disk::restored::DurableCheckpoint;
 use crate::effect::Alarm;
 
 /// Limit on the trimmed log that the leader keeps for a follower that is catching up. The unit is
@@ -47,7 +47,7 @@ struct Pin {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Over {
+enum PinRelease {
     /// The leader stops keeping log entries for the follower without an alarm, because the follower
     /// no longer needs them or is unreachable.
     Quietly,
@@ -72,23 +72,23 @@ impl Pin {
         &self,
         follower: &Follower,
         now: Tick,
-        kept: &[Kept],
+        kept: &[DurableCheckpoint],
         max_held: usize,
         until: Index,
-    ) -> Option<Over> {
+    ) -> Option<PinRelease> {
         let position = self.position(follower);
         let newest = kept.last().map_or(until, |kept| kept.index).max(self.newest_begun);
         let held = kept.iter().filter(|kept| kept.index > position && kept.index <= until).count();
         if position >= newest || now.since(follower.heard) > PIN_SILENT_US {
-            Some(Over::Quietly)
+            Some(PinRelease::Quietly)
         } else if held > max_held {
-            Some(Over::Loudly("the log grew by more than is kept for a transfer"))
+            Some(PinRelease::Loudly("the log grew by more than is kept for a transfer"))
         } else if held > 0 && follower.full && follower.matched >= self.index {
             // The follower has installed the checkpoint, but its disk is too full to store the log
             // up to the trims that would free space. A newer checkpoint lets it skip those entries.
-            Some(Over::Loudly("its disk is full"))
+            Some(PinRelease::Loudly("its disk is full"))
         } else if held > 0 && now.since(self.since) > PIN_US_MAX {
-            Some(Over::Loudly("it took longer than the log is kept for a transfer"))
+            Some(PinRelease::Loudly("it took longer than the log is kept for a transfer"))
         } else {
             None
         }
@@ -130,7 +130,7 @@ impl LogPins {
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,
-        kept: &[Kept],
+        kept: &[DurableCheckpoint],
         max_held: usize,
         now: Tick,
         until: Index,
@@ -141,9 +141,9 @@ impl LogPins {
         for (node, pin) in &self.0 {
             let follower = ctx.core.progress().find(|follower| follower.node == *node);
             let ended = match &follower {
-                Some(_) if ctx.is_starved() => Some(Over::Loudly("the disk is full")),
+                Some(_) if ctx.is_starved() => Some(PinRelease::Loudly("the disk is full")),
                 Some(follower) => pin.reason_to_end(follower, now, kept, max_held, until),
-                None => Some(Over::Quietly),
+                None => Some(PinRelease::Quietly),
             };
             match (ended, follower) {
                 (None, Some(follower)) => lowest = lowest.min(pin.position(&follower)),
@@ -153,7 +153,7 @@ impl LogPins {
 
         for (node, index, ended) in over {
             self.0.remove(&node);
-            if let Some(Over::Loudly(why)) = ended {
+            if let Some(PinRelease::Loudly(why)) = ended {
                 ctx.alarm(Alarm::TransferStartsOver { peer: node, index: index.0, why });
             }
         }
@@ -180,8 +180,10 @@ mod tests {
         }
     }
 
-    fn kept(count: u64) -> Vec<Kept> {
-        (1..=count).map(|nth| Kept { index: Index(nth * 10), term: 1, next_offset: LogOffset(nth * 10) }).collect()
+    fn kept(count: u64) -> Vec<DurableCheckpoint> {
+        (1..=count)
+            .map(|nth| DurableCheckpoint { index: Index(nth * 10), term: 1, next_offset: LogOffset(nth * 10) })
+            .collect()
     }
 
     const PIN: Pin = Pin { index: Index(10), since: Tick(0), newest_begun: Index(10) };
@@ -197,7 +199,7 @@ mod tests {
         let there = follower(ProgressState::Replicate, 40, Tick(0));
         assert_eq!(
             PIN.reason_to_end(&there, Tick(1), &kept(4), HELD_MAX, Index(30)),
-            Some(Over::Quietly),
+            Some(PinRelease::Quietly),
             "it has what no release can take"
         );
     }
@@ -214,13 +216,16 @@ mod tests {
         let more = max_held + 1;
         assert!(matches!(
             PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(more), HELD_MAX, Index(more * 10)),
-            Some(Over::Loudly(_))
+            Some(PinRelease::Loudly(_))
         ));
-        assert!(matches!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, Index(30)), Some(Over::Loudly(_))));
+        assert!(matches!(
+            PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, Index(30)),
+            Some(PinRelease::Loudly(_))
+        ));
         assert_eq!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, Index(10)), None, "nothing waits for it");
         assert_eq!(
             PIN.reason_to_end(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), &kept(4), HELD_MAX, Index(30)),
-            Some(Over::Quietly)
+            Some(PinRelease::Quietly)
         );
     }
 
@@ -230,7 +235,7 @@ mod tests {
         let reason = |follower| PIN.reason_to_end(&follower, Tick(1), &kept(4), HELD_MAX, Index(30));
 
         assert_eq!(reason(full(ProgressState::Snapshot, 7)), None);
-        assert_eq!(reason(full(ProgressState::Replicate, 17)), Some(Over::Loudly("its disk is full")));
+        assert_eq!(reason(full(ProgressState::Replicate, 17)), Some(PinRelease::Loudly("its disk is full")));
     }
 
     #[test]

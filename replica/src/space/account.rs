@@ -232,7 +232,7 @@ impl Account {
 
     /// Rate-limits changes of cursors, groups and locks by the caller `by`, if the disk space that
     /// is set aside for such changes runs short.
-    pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
+    pub(crate) fn throttle(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
 
         // Check the remaining space as well as `is_short`, which counts only log entries.
@@ -289,7 +289,7 @@ impl Account {
 
     /// Whether disk space is getting scarce: the log takes more bytes than this node has left for
     /// new data. The node should then free log segments early.
-    pub(crate) fn is_pressed(&self) -> bool {
+    pub(crate) fn has_disk_pressure(&self) -> bool {
         self.own_room() < self.disk.log
     }
 

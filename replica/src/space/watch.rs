@@ -115,7 +115,7 @@ impl Replica {
         account.majority_obligations =
             account.obligations.with_less_room(capacity, account.disk.segment, own_limit - limits.majority);
 
-        self.maybe_hand_over(now);
+        self.maybe_transfer_leadership(now);
     }
 
     fn reported_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
@@ -138,12 +138,12 @@ impl Replica {
 
     fn limits(&self, own_limit: i64, now: Tick) -> ClusterLimits {
         let account = &self.ctx.space;
-        let reached = |own: i64, floor: i64| {
+        let reached = |own: i64, lower_bound: i64| {
             let limit = |node| {
                 if node == self.ctx.id() {
                     own
                 } else {
-                    self.reliable_limit(node, now).map_or(floor, |limit| limit.max(floor))
+                    self.reliable_limit(node, now).map_or(lower_bound, |limit| limit.max(lower_bound))
                 }
             };
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
@@ -172,7 +172,7 @@ impl Replica {
         ClusterLimits { majority, least, elsewhere, expected }
     }
 
-    fn maybe_hand_over(&mut self, now: Tick) {
+    fn maybe_transfer_leadership(&mut self, now: Tick) {
         let account = &self.ctx.space;
         let ClusterLimits { elsewhere, .. } = account.limits;
         if !self.ctx.leads() || account.tight_since.is_none() || elsewhere - account.spent() < account.wanted() {

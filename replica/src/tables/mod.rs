@@ -74,7 +74,7 @@ impl Tables {
     /// increasing, so that watchers notice the replacement. Returns the old tables.
     pub(crate) fn replace(&mut self, mut by: Tables) -> Tables {
         for (table, before) in by.all_mut().into_iter().zip(self.all()) {
-            table.go_on_from(before);
+            table.advance_version_past(before);
         }
         std::mem::replace(self, by)
     }

@@ -115,7 +115,7 @@ pub(crate) trait LogTable {
     fn version(&self) -> u64;
     /// Raises this table's change counter above the counter of `before`, the old table that this
     /// table replaces.
-    fn go_on_from(&mut self, before: &dyn LogTable);
+    fn advance_version_past(&mut self, before: &dyn LogTable);
     /// Encodes the committed state for a checkpoint, with its section tag; `None` if there is
     /// nothing to store.
     fn section(&self) -> Option<(u32, Vec<u8>)>;
@@ -163,7 +163,7 @@ impl<T: Table> LogTable for Replicated<T> {
         self.version
     }
 
-    fn go_on_from(&mut self, before: &dyn LogTable) {
+    fn advance_version_past(&mut self, before: &dyn LogTable) {
         self.version = self.version.max(before.version()) + 1;
     }
 

@@ -61,8 +61,8 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
 
     let Some(file) = file else { return Ok(()) };
     let mut len = file.len().unwrap_or(0);
-    while len > GIVEN_BACK_BYTES {
-        len -= GIVEN_BACK_BYTES;
+    while len > TRUNCATE_STEP_BYTES {
+        len -= TRUNCATE_STEP_BYTES;
         if !file.give_back(len) {
             break;
         }
@@ -73,7 +73,7 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
 
 /// Bytes freed per step when a large file is deleted. A step is small enough to delay a concurrent
 /// sync no more than a small write does, assuming that the disk discards a gigabyte in 0.1 s.
-const GIVEN_BACK_BYTES: u64 = 16 << 20;
+const TRUNCATE_STEP_BYTES: u64 = 16 << 20;
 
 /// Renames a damaged snapshot, so that it is not used but can be inspected. Returns the new name.
 ///

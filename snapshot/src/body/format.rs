@@ -324,7 +324,7 @@ pub(super) fn chunk_head(id: u64, number: u64, bytes: &[u8]) -> [u8; CHUNK_HEAD_
 }
 
 /// Whether `chunk` has the right length and checksum for chunk `number` of this snapshot.
-pub(super) fn chunk_holds(info: &Info, number: u64, chunk: &[u8]) -> bool {
+pub(super) fn is_chunk_valid(info: &Info, number: u64, chunk: &[u8]) -> bool {
     let Some((head, bytes)) = chunk.split_first_chunk::<CHUNK_HEAD_BYTES>() else { return false };
     number < info.chunks()
         && bytes.len() == info.chunk_bytes(number)

@@ -9,7 +9,7 @@ use graven_wal::{Disk, DiskFile, WriteMode, is_unreadable};
 use super::direct::{Aligned, whole_blocks};
 use super::directory::remove_if_there;
 use super::error::{BodyError, BodyFlaw, failed, flawed};
-use super::format::{CHUNK_BYTES, CHUNK_HEAD_BYTES, Digest, Info, chunk_at, chunk_holds};
+use super::format::{CHUNK_BYTES, CHUNK_HEAD_BYTES, Digest, Info, chunk_at, is_chunk_valid};
 use super::read::info_of;
 use super::write::{Options, Paced, check_storable};
 
@@ -86,7 +86,7 @@ impl<D: Disk> Partial<D> {
                 Err(cause) if is_unreadable(&cause) => break,
                 read => read.map_err(failed("read", out.name()))?,
             }
-            if !chunk_holds(&info, next, &chunk) {
+            if !is_chunk_valid(&info, next, &chunk) {
                 break;
             }
             digest.update(&chunk[CHUNK_HEAD_BYTES..]);
@@ -129,7 +129,7 @@ impl<D: Disk> Partial<D> {
     /// another call has removed, replaced or finished the file.
     pub fn accept(&mut self, number: u64, chunk: &[u8]) -> Result<(), BodyError> {
         self.out.check_open()?;
-        if number != self.next || !chunk_holds(&self.info, number, chunk) {
+        if number != self.next || !is_chunk_valid(&self.info, number, chunk) {
             return Err(BodyError::Refused { file: self.out.name().to_owned(), number });
         }
 

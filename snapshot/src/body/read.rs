@@ -8,7 +8,7 @@ use graven_wal::{DIRECT_BYTES, Disk, DiskFile, WriteMode};
 
 use super::direct::Aligned;
 use super::error::{BodyError, BodyFlaw, failed, flawed, read_error};
-use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_BYTES, Info, chunk_at, chunk_holds};
+use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_BYTES, Info, chunk_at, is_chunk_valid};
 
 /// An open snapshot. Its content stays readable until this reader is dropped, even if the file is
 /// renamed or removed.
@@ -106,7 +106,7 @@ impl<D: Disk> BodyReader<D> {
         direct.read_exact_at(begin, &mut memory).ok()?;
         let before = (at - begin) as usize;
         let chunk = memory.into_bytes(before..before + len);
-        chunk_holds(&self.info, number, &chunk).then_some(chunk)
+        is_chunk_valid(&self.info, number, &chunk).then_some(chunk)
     }
 
     /// Returns the next part of the snapshot's data, about one chunk; `None` at the end. The last
@@ -163,7 +163,7 @@ impl<D: Disk> BodyReader<D> {
 
         let read = self.file.read_exact_at(chunk_at(number), into);
         read.map_err(read_error(&self.name, BodyFlaw::Chunk { number }))?;
-        match chunk_holds(&self.info, number, into) {
+        match is_chunk_valid(&self.info, number, into) {
             true => Ok(()),
             false => Err(flawed(&self.name)(BodyFlaw::Chunk { number })),
         }

@@ -149,7 +149,7 @@ impl Cluster {
         let pause_us = if process.replica.leads() { 15_000 } else { 60_000 };
         self.schedule(now_us + pause_us, Event::Bucket { node, life });
         if let Some(uploaded) = uploaded {
-            self.input_of(node, life, |replica, now| replica.hold_log(now, uploaded, 2))?;
+            self.input_of(node, life, |replica, now| replica.pin_for_upload(now, uploaded, 2))?;
         }
         let Some((term, command)) = command else { return Ok(()) };
         self.trace.line(now_us, format_args!("n{node} tells of the bucket: {command:?}"));

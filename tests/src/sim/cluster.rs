@@ -13,7 +13,7 @@ use graven_raft::invariants::check_step;
 use graven_raft::{AppendHead, Index, Message, NodeId, Role};
 use graven_replica::background::Job;
 use graven_replica::membership::{Member, MemberRole, Members};
-use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, LogOffset, Now, Rejection, Replica};
+use graven_replica::{Alarm, Answer, DiskJob, Effect, Fetch, FileOp, Load, LogOffset, Now, Rejection, Replica};
 use graven_snapshot::Checkpoint;
 use graven_wal::ReadError;
 
@@ -523,7 +523,7 @@ impl Cluster {
         };
         let view = replica.view();
         let maker = Maker { commit: view.commit_index, established: replica.core().is_established() };
-        if let Some(Chore::Install(checkpoint)) = &job.chore {
+        if let Some(FileOp::Install(checkpoint)) = &job.file_op {
             self.stats.installs += 1;
             self.checkers.installing(node, &checkpoint.base)?;
         }

@@ -1,7 +1,7 @@
 //! Deleted files: somebody removes any file of a running node, while clients append and trim.
 //!
 //! The scrubber reads nothing here, like one that is far away in a large log. So only the regular
-//! roll call of the files notices a deletion. In each round:
+//! check of the files notices a deletion. In each round:
 //!
 //! 1. Files are deleted, sometimes while a follower is away. Snapshots and archive files cannot be
 //!    copied for a while, and `doctor` may be quiet only if a majority still has each of them.
@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Event};
 use crate::node::{Node, Process};
 
 const ROUNDS: u64 = 4;
-/// Time for a roll call and a follower's report.
+/// Time for a file check and a follower's report.
 const NOTICED_US: u64 = 300_000;
 const SEGMENTS: &str = ".seg";
 const CHECKPOINTS: &str = "checkpoint-";

@@ -3,7 +3,7 @@
 
 use graven_frame::Frame;
 use graven_raft::Index;
-use graven_replica::Chore;
+use graven_replica::FileOp;
 use graven_replica::disk::jobs::{DiskError, DiskReport, Saved};
 use graven_wal::AppendError;
 
@@ -71,8 +71,8 @@ impl Cluster {
             for frame in job.frames.iter().filter(|_| done) {
                 self.checkers.durability.synced(node, frame);
             }
-            match &job.chore {
-                Some(Chore::Install(checkpoint)) if done && ran.saved.has(Index(checkpoint.base.index)) => {
+            match &job.file_op {
+                Some(FileOp::Install(checkpoint)) if done && ran.saved.has(Index(checkpoint.base.index)) => {
                     self.checkers.installed(node, &checkpoint.base)?;
                     self.checkers.holds(node, checkpoint.base.next_offset)?;
                     self.begins_elsewhere(node, checkpoint.base.next_offset)?;
@@ -80,10 +80,10 @@ impl Cluster {
                         process.first_seen = process.reader.first_index();
                     }
                 }
-                Some(Chore::Save(saved)) if done && ran.saved.has(Index(saved.base.index)) => {
+                Some(FileOp::Save(saved)) if done && ran.saved.has(Index(saved.base.index)) => {
                     self.stats.checkpoints += 1
                 }
-                Some(Chore::Release(_)) if done => self.stats.releases += 1,
+                Some(FileOp::Release(_)) if done => self.stats.releases += 1,
                 _ => {}
             }
         }

@@ -331,11 +331,11 @@ impl Process {
     ///
     /// # Errors
     /// The log's error; the log is closed.
-    pub fn run_disk(&mut self) -> Result<jobs::Ran, jobs::DiskError> {
+    pub fn run_disk(&mut self) -> Result<jobs::JobsOutcome, jobs::DiskError> {
         let ran = jobs::run(&mut self.wal, &mut self.running)?;
         let sequence = ran.done.unwrap_or(self.reported.sequence);
         self.released = ran.released.or(self.released);
-        jobs::let_go_step(&mut self.wal, &mut self.released)?;
+        jobs::release_step(&mut self.wal, &mut self.released)?;
         self.reported = DiskReport { sequence, room: self.wal.free_space(), waits: ran.disk_full, saved: ran.saved };
         Ok(ran)
     }
@@ -346,7 +346,7 @@ impl Process {
     /// The log's error; the log is closed.
     pub fn use_idle(&mut self) -> Result<(), jobs::DiskError> {
         if self.released.is_some() {
-            return jobs::let_go_step(&mut self.wal, &mut self.released);
+            return jobs::release_step(&mut self.wal, &mut self.released);
         }
         if self.wal.sync_point_due() {
             return Ok(self.wal.write_sync_point()?);

@@ -27,8 +27,13 @@ impl Cluster {
         let rows = names.filter_map(|name| process.replica.streams().named(name)).filter(|it| !it.info.is_dropped);
         let members: Vec<Joined> = rows
             .map(|stream| {
-                let floor = stream.info.source.filter(|_| topic.is_none()).map_or(0, |source| source.next_offset());
-                Joined { stream: Arc::clone(stream), floor: StreamOffset(floor), misses: Misses::FromPosition }
+                let min_offset =
+                    stream.info.source.filter(|_| topic.is_none()).map_or(0, |source| source.next_offset());
+                Joined {
+                    stream: Arc::clone(stream),
+                    min_offset: StreamOffset(min_offset),
+                    misses: Misses::FromPosition,
+                }
             })
             .collect();
         let mut cursor = SetCursor::new(LogOffset(from));
@@ -46,11 +51,11 @@ impl Cluster {
             got.extend(frames.iter().flat_map(Frame::records).flatten().map(|(at, record)| (at, record.payload())));
         }
         let mut wanted = Vec::new();
-        for Joined { stream, floor, .. } in &members {
+        for Joined { stream, min_offset, .. } in &members {
             let is_trimmed = |number: u64, at: u64| number < stream.first_offset().0 || at < view.first_offset;
             let mut has_lost = false;
             let records = (0..stream.info.next_offset).zip(self.checkers.streams.records(stream.info.id));
-            for (number, (at, payload)) in records.filter(|(number, (at, _))| *number >= floor.0 && *at >= from) {
+            for (number, (at, payload)) in records.filter(|(number, (at, _))| *number >= min_offset.0 && *at >= from) {
                 has_lost |= is_trimmed(number, at);
                 if self.checkers.streams.may_lack(stream.info.id, number) && got.iter().all(|(own, _)| *own != at) {
                     continue;

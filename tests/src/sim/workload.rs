@@ -369,7 +369,7 @@ impl Cluster {
             subscriber.feed = Some(ReadCursor::new(LogOffset(next)));
             subscriber.view = None;
             if self.node(other).paused_until(self.now_us).is_none() {
-                self.input(other, |replica, now| replica.tell_of_readers(now))?;
+                self.input(other, |replica, now| replica.report_readers(now))?;
             }
         }
         let subscriber = &mut self.subscribers[at];

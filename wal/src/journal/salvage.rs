@@ -9,7 +9,7 @@ use crate::error::OpenError;
 use crate::open::io_at;
 use crate::open::replay::Replay;
 use crate::reader::{LogReader, Shared};
-use crate::salvage::{SalvagePlan, keep_file_aside, quarantine_name};
+use crate::salvage::{SalvagePlan, quarantine_file, quarantine_name};
 use crate::storage::disk::Disk;
 
 /// Returns the state of the salvaged journal, and adds its description to `plan`. `None` if the
@@ -56,7 +56,7 @@ pub(crate) fn plan_state<D: Disk>(
 pub(crate) fn replace_state<D: Disk>(disk: &D, state: &State, quarantine: &str) -> io::Result<()> {
     disk.create_dir(quarantine)?;
     disk.sync_dir()?;
-    match keep_file_aside(disk, quarantine, FILE_NAME) {
+    match quarantine_file(disk, quarantine, FILE_NAME) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
         kept => kept?,
     }

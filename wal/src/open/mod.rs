@@ -16,7 +16,7 @@ use crate::change_identity::{self, JOURNAL, UNFINISHED_JOURNAL};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
 use crate::limits::{InvalidOption, settled_options};
-use crate::open::recovery::{FoundSegment, OpeningIs, Position, RecordsIn, SegmentVerdict, segment_verdict};
+use crate::open::recovery::{FoundSegment, OpeningState, Position, RecordsIn, SegmentVerdict, segment_verdict};
 use crate::open::replay::{Ended, Ending, Replay};
 use crate::open::scan::Scanner;
 use crate::open::torn_tail::CUT_AREA;
@@ -274,17 +274,17 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
     let lowest = surveyed.iter().find(|segment| segment.is_own()).map_or(0, |segment| segment.id);
     let judge_one = |at: usize, segment: &Surveyed| {
         let opening = match &segment.opening {
-            OpeningFound::Zero => OpeningIs::Absent,
-            OpeningFound::Bad => OpeningIs::Broken,
-            OpeningFound::Newer(_) => OpeningIs::Newer,
-            OpeningFound::Good(opening) if opening.identity != *identity => OpeningIs::Foreign,
+            OpeningFound::Zero => OpeningState::Absent,
+            OpeningFound::Bad => OpeningState::Broken,
+            OpeningFound::Newer(_) => OpeningState::Newer,
+            OpeningFound::Good(opening) if opening.identity != *identity => OpeningState::Foreign,
             // A recycled file still has the header block of a trimmed segment, whose id is below
             // all ids in use. Any other wrong id means that the file was renamed or copied.
             OpeningFound::Good(opening) if opening.segment != segment.id && opening.segment < lowest => {
-                OpeningIs::Recycled
+                OpeningState::Recycled
             }
-            OpeningFound::Good(opening) if opening.segment != segment.id => OpeningIs::Misplaced,
-            OpeningFound::Good(_) => OpeningIs::Ours,
+            OpeningFound::Good(opening) if opening.segment != segment.id => OpeningState::Misplaced,
+            OpeningFound::Good(_) => OpeningState::Ours,
         };
 
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;

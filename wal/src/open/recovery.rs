@@ -2,7 +2,7 @@
 //! a record may begin. The second table classifies each segment file.
 //!
 //! The functions are pure. [`crate::open::replay`] and [`crate::open`] read the files, fill in a
-//! [`Found`] or [`FoundSegment`], and act on the verdict.
+//! [`Observation`] or [`FoundSegment`], and act on the verdict.
 //!
 //! A record is *proven* if later data shows that it was synced: the sync position stored in a later
 //! record, or the header block of the next segment. Proven bytes that fail a check are damage.
@@ -60,7 +60,7 @@ pub(crate) enum AfterBoundary {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct Observation {
     pub(crate) here: AtBoundary,
     pub(crate) link: Link,
     pub(crate) after: AfterBoundary,
@@ -106,7 +106,7 @@ pub(crate) enum Verdict {
 /// | stale | - | unproven | `Torn` |
 /// | broken | - | nothing, bytes, stale or unproven | `Torn` |
 /// | nothing, stale, broken | - | proven | `Damaged` |
-pub(crate) fn verdict(found: Found) -> Verdict {
+pub(crate) fn verdict(found: Observation) -> Verdict {
     use AfterBoundary::{Bytes, Nothing, Proven, Unproven};
     match (found.here, found.link, found.after) {
         (AtBoundary::Control, _, _) | (AtBoundary::Frame, Link::Next, _) => Verdict::Accept,
@@ -125,7 +125,7 @@ pub(crate) fn verdict(found: Found) -> Verdict {
 
 /// Classification of the header block at the start of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OpeningIs {
+pub(crate) enum OpeningState {
     /// The header block is all zeros, or the file is shorter than one block.
     Absent,
     /// The header block has a wrong magic number or CRC, or impossible values.
@@ -154,7 +154,7 @@ pub(crate) enum Position {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FoundSegment {
-    pub(crate) opening: OpeningIs,
+    pub(crate) opening: OpeningState,
     pub(crate) position: Position,
     /// Whether a later segment has a valid header block. If so, this segment's header block was
     /// once valid too.
@@ -215,12 +215,12 @@ pub(crate) enum SegmentVerdict {
 /// | absent, broken, recycled | - | no | none | `Prepared` |
 pub(crate) fn segment_verdict(found: FoundSegment) -> SegmentVerdict {
     match (found.opening, found.position, found.begun_later, found.records) {
-        (OpeningIs::Newer, _, _, _) => SegmentVerdict::NewerVersion,
-        (OpeningIs::Foreign, _, _, _) => SegmentVerdict::Foreign,
-        (OpeningIs::Misplaced, _, _, _) => SegmentVerdict::Damaged,
-        (OpeningIs::Ours, Position::AfterGap, _, _) => SegmentVerdict::Missing,
-        (OpeningIs::Ours, Position::InLine, _, _) => SegmentVerdict::Use,
-        (OpeningIs::Absent | OpeningIs::Broken | OpeningIs::Recycled, position, begun_later, records) => {
+        (OpeningState::Newer, _, _, _) => SegmentVerdict::NewerVersion,
+        (OpeningState::Foreign, _, _, _) => SegmentVerdict::Foreign,
+        (OpeningState::Misplaced, _, _, _) => SegmentVerdict::Damaged,
+        (OpeningState::Ours, Position::AfterGap, _, _) => SegmentVerdict::Missing,
+        (OpeningState::Ours, Position::InLine, _, _) => SegmentVerdict::Use,
+        (OpeningState::Absent | OpeningState::Broken | OpeningState::Recycled, position, begun_later, records) => {
             match (position, begun_later, records) {
                 (_, false, RecordsIn::None) => SegmentVerdict::Prepared,
                 (Position::AfterGap, _, _) => SegmentVerdict::Missing,
@@ -266,7 +266,7 @@ mod tests {
         for here in HERE {
             for link in LINKS {
                 for after in AFTER {
-                    let verdict = verdict(Found { here, link, after });
+                    let verdict = verdict(Observation { here, link, after });
                     let good = matches!(here, AtBoundary::Control | AtBoundary::Frame);
                     let goes_on = matches!(verdict, Verdict::Accept | Verdict::Supersede);
                     let cuts = matches!(verdict, Verdict::End | Verdict::EndBeforeStale | Verdict::Torn);
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn every_segment_has_one_verdict() {
-        use OpeningIs::{Absent, Broken, Foreign, Misplaced, Newer, Ours, Recycled};
+        use OpeningState::{Absent, Broken, Foreign, Misplaced, Newer, Ours, Recycled};
         for opening in [Absent, Broken, Newer, Foreign, Misplaced, Recycled, Ours] {
             for position in [Position::InLine, Position::AfterGap] {
                 let records = [RecordsIn::None, RecordsIn::Unproven, RecordsIn::Proven];

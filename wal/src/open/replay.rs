@@ -11,7 +11,7 @@ use crate::error::{Damage, OpenError, ReadError, SegmentId};
 use crate::format::{
     FORMAT_VERSION, Footer, OPENING_BYTES, Opening, POINT_BYTES, POINT_SPACING, TRAILER_BYTES, segment_name,
 };
-use crate::open::recovery::{AfterBoundary, AtBoundary, Found, Link, Verdict, verdict};
+use crate::open::recovery::{AfterBoundary, AtBoundary, Link, Observation, Verdict, verdict};
 use crate::open::scan::{Content, Probe, Record, RestOfFile, Scanner, WINDOW_BYTES};
 use crate::open::{SHORTER, io_at};
 use crate::reader::index::{LogIndex, SegmentIndex};
@@ -292,7 +292,7 @@ impl Replay {
         loop {
             let at = stop.at;
             let probe = scanner.probe(at).map_err(io_at("read", id, at))?;
-            let (found, rest) = self.found(disk, scanner, &probe, &stop, closed)?;
+            let (found, rest) = self.observe(disk, scanner, &probe, &stop, closed)?;
             match (verdict(found), probe) {
                 (Verdict::Accept | Verdict::Supersede, Probe::Good(record)) => {
                     if found.link == Link::Unanchored
@@ -343,15 +343,15 @@ impl Replay {
 
     /// Classifies the bytes at the scan position, and those in the rest of the file. The result is
     /// the input of the decision table [`verdict`].
-    fn found<D: Disk>(
+    fn observe<D: Disk>(
         &self,
         disk: &D,
         scanner: &mut Scanner<'_, D::File>,
         probe: &Probe,
         stop: &Stop,
         closed: bool,
-    ) -> Result<(Found, RestOfFile), OpenError> {
-        let mut found = Found { here: AtBoundary::Control, link: Link::None, after: AfterBoundary::Nothing };
+    ) -> Result<(Observation, RestOfFile), OpenError> {
+        let mut found = Observation { here: AtBoundary::Control, link: Link::None, after: AfterBoundary::Nothing };
         found.here = match probe {
             Probe::Good(Record { content: Content::Frame(header), .. }) => {
                 found.link = self.link(disk, scanner, header)?;

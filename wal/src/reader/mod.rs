@@ -29,13 +29,13 @@ use crate::types::{Counters, LogBase, ReaderStats, Waypoint};
 pub(crate) struct Shared {
     index: RwLock<LogIndex>,
     /// Deleted segments that readers may still have mapped. The list is pruned lazily.
-    held: Mutex<Vec<Held>>,
+    held: Mutex<Vec<PinnedSegment>>,
     held_limit_bytes: u64,
     maps: Arc<Maps>,
 }
 
 /// A deleted segment whose disk space is not free yet, because readers still have it mapped.
-struct Held {
+struct PinnedSegment {
     leases: Vec<Lease>,
     bytes: u64,
 }
@@ -53,7 +53,7 @@ impl Shared {
     /// Counts a deleted segment's disk space as used until the last reader has unmapped the
     /// segment.
     pub(crate) fn hold(&self, leases: Vec<Lease>, bytes: u64) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).push(Held { leases, bytes });
+        self.held.lock().unwrap_or_else(PoisonError::into_inner).push(PinnedSegment { leases, bytes });
     }
 
     /// Count and total size of the deleted segments that readers still have mapped.

@@ -28,7 +28,7 @@ use crate::storage::disk::{DiskFile, DiskMap, Lease, is_unreadable};
 const MAPS_MAX: usize = 8;
 
 /// Read-ahead size after a seek. It is small, because often only a record header is read.
-const LOOK_UP_BYTES: u64 = 8 << 10;
+const SEEK_READ_AHEAD_BYTES: u64 = 8 << 10;
 /// Read-ahead size for sequential reads. It matches the batch size in which a client's subscription
 /// reads the log.
 const READ_ON_BYTES: u64 = 64 << 10;
@@ -249,7 +249,7 @@ impl Source {
         }
 
         let is_sequential = start <= from && from < end + READ_ON_BYTES;
-        let ahead = from + if is_sequential { READ_ON_BYTES } else { LOOK_UP_BYTES };
+        let ahead = from + if is_sequential { READ_ON_BYTES } else { SEEK_READ_AHEAD_BYTES };
         let ahead = ahead.min(self.ahead_to).max(to);
         match self.map.load(from, ahead) {
             Ok(()) => self.loaded.set((from, ahead)),

@@ -26,7 +26,7 @@ pub(crate) struct ScannedEntry {
 
 /// How many bytes the interpolation search scans for a record after each guessed position. If the
 /// average record is longer than this, a plain scan is faster and is used instead.
-const LOOK_BYTES: u64 = 4 << 10;
+const SCAN_BYTES: u64 = 4 << 10;
 /// The interpolation search stops once the remaining byte range is this small, because a linear
 /// scan of such a range is just as cheap.
 const NEAR_BYTES: u64 = 1 << 10;
@@ -50,7 +50,7 @@ pub(crate) fn approach(
     let mut low = located.position;
     let mut high = located.next.map_or(written, |next| next.position).min(written);
     let entries = located.until.saturating_sub(located.index).max(1);
-    if high.saturating_sub(low) / entries > LOOK_BYTES {
+    if high.saturating_sub(low) / entries > SCAN_BYTES {
         return;
     }
 
@@ -71,7 +71,7 @@ pub(crate) fn approach(
         guess = !guess;
 
         let aim = aim.clamp(low + 1, high - BOUNDARY).next_multiple_of(BOUNDARY);
-        match first_entry_in(&located.source, aim, high.min(aim + LOOK_BYTES)) {
+        match first_entry_in(&located.source, aim, high.min(aim + SCAN_BYTES)) {
             Some((at, header)) if header.index < located.until && key(&header) <= wanted => {
                 low = at;
                 low_key = key(&header);

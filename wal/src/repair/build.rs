@@ -15,7 +15,7 @@ use crate::repair::sequence::{Gap, leads_to};
 use crate::repair::survey::Run;
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::repair::{Filled, RepairError};
-use crate::salvage::{keep_aside, quarantine_name};
+use crate::salvage::{quarantine_name, quarantine_segment};
 use crate::storage::disk::{Disk, DiskFile};
 use crate::types::{Identity, LogBase};
 use crate::writer::log::follows;
@@ -54,22 +54,22 @@ impl Filling {
     }
 
     /// Checks that a fetched frame is intact and is the next missing entry.
-    fn check(&self, frame: &Frame) -> Result<(), Unfit> {
+    fn check(&self, frame: &Frame) -> Result<(), FrameRejection> {
         let header = frame.header();
         if self.filled || self.gap.last.is_none_or(|last| header.index > last) {
-            return Err(Unfit::Batch("the entry with this index is not missing"));
+            return Err(FrameRejection::Batch("the entry with this index is not missing"));
         }
         if header.index != self.tail.index + 1 {
-            return Err(Unfit::Batch("it is not the next missing entry"));
+            return Err(FrameRejection::Batch("it is not the next missing entry"));
         }
         if frame.verify(None).is_err() {
-            return Err(Unfit::Batch("its body does not match its checksum"));
+            return Err(FrameRejection::Batch("its body does not match its checksum"));
         }
 
-        follows(&self.tail, header).map_err(Unfit::Branch)?;
+        follows(&self.tail, header).map_err(FrameRejection::Branch)?;
         match &self.gap.after {
             Some(after) if self.gap.last == Some(header.index) => {
-                leads_to(after, &LogBase::after(header)).map_err(Unfit::Branch)
+                leads_to(after, &LogBase::after(header)).map_err(FrameRejection::Branch)
             }
             _ => Ok(()),
         }
@@ -87,7 +87,7 @@ impl Filling {
 
 /// Why a fetched frame was rejected.
 #[derive(Debug)]
-enum Unfit {
+enum FrameRejection {
     /// Only this frame is wrong or damaged; the frames accepted before stay valid.
     Batch(&'static str),
     /// The frame does not follow from its neighbours, so the frames accepted before may be from a
@@ -173,8 +173,8 @@ impl<D: Disk> Builder<D> {
             let index = frame.header().index;
             match gaps[gap].check(frame) {
                 Ok(()) => {}
-                Err(Unfit::Batch(what)) => return Err(RepairError::Refused { index, what }),
-                Err(Unfit::Branch(what)) => {
+                Err(FrameRejection::Batch(what)) => return Err(RepairError::Refused { index, what }),
+                Err(FrameRejection::Branch(what)) => {
                     // The entries accepted so far may be from a diverged log, so discard them and
                     // rebuild these segments from the start.
                     self.group.gaps().for_each(|gap| gaps[gap].start_over());
@@ -197,7 +197,7 @@ impl<D: Disk> Builder<D> {
         // replacement files.
         self.disk.sync_dir().map_err(io_of("sync", 0))?;
         for target in self.group.targets.iter().filter(|target| target.file_exists) {
-            keep_aside(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
+            quarantine_segment(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
         }
         Ok(quarantine)
     }

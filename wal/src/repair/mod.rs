@@ -528,7 +528,7 @@ pub fn find_holes<D: Disk>(disk: &D, origin: Option<LogBase>) -> Result<Vec<Hole
     Ok(initial_state(&tolerant, found, options.segment_bytes).holes)
 }
 
-struct Found {
+struct ScannedLog {
     identity: Identity,
     segments: Vec<Segment>,
     sequence: Sequence,
@@ -556,8 +556,8 @@ struct RepairState<D: Disk> {
     highest: Highest,
 }
 
-fn initial_state<D: Disk>(disk: &TolerantDisk<D>, found: Found, segment_bytes: u64) -> RepairState<D> {
-    let Found { identity, segments, sequence, start, prepared } = found;
+fn initial_state<D: Disk>(disk: &TolerantDisk<D>, found: ScannedLog, segment_bytes: u64) -> RepairState<D> {
+    let ScannedLog { identity, segments, sequence, start, prepared } = found;
     let plan = plan(&sequence, &segments, start, segment_bytes);
     let of_prepared = prepared.iter().map(|place| (hole_without_loss(*place, UNREADABLE), None));
     let (holes, gap_of) = holes(&plan, &sequence.spare).into_iter().chain(of_prepared).unzip();
@@ -585,7 +585,7 @@ fn examine<D: Disk>(
     tolerant: &TolerantDisk<D>,
     options: &Options,
     origin: Option<LogBase>,
-) -> Result<Found, OpenError> {
+) -> Result<ScannedLog, OpenError> {
     let surveyed = survey(tolerant, &list_segments(tolerant)?)?;
     let identity = identify(&surveyed, options)?;
     let mut segments = read_segments(tolerant, &surveyed, &identity)?;
@@ -615,7 +615,7 @@ fn examine<D: Disk>(
         sequence.segment(segment, nth == 0, &|run, index| entry_of(tolerant, run, index))?;
     }
     sequence.close()?;
-    Ok(Found { identity, segments, sequence, start, prepared })
+    Ok(ScannedLog { identity, segments, sequence, start, prepared })
 }
 
 /// Whether `start` can be trusted as the entry just before `segment`. False if the file's header

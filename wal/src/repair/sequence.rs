@@ -35,7 +35,7 @@ pub(crate) struct Sequence {
     /// Entries above this log index are in doubt: the damaged bytes may have held entries that
     /// overwrote them. `Some` only from the moment damage is found until later intact data shows
     /// which entries were lost.
-    doubt: Option<u64>,
+    uncertain_above: Option<u64>,
     /// The damaged ranges that the scan has passed, and that may or may not have destroyed log
     /// entries.
     passed: Vec<Broken>,
@@ -98,7 +98,7 @@ impl Sequence {
             known_commit: 0,
             hard_state: HardState::default(),
             hidden: Vec::new(),
-            doubt: None,
+            uncertain_above: None,
             passed: Vec::new(),
             any_damage: false,
             unanchored: None,
@@ -143,7 +143,7 @@ impl Sequence {
                     self.any_damage = true;
                     self.known_commit = self.known_commit.max(*commit);
                     let certain = self.known_commit.max(self.base.index);
-                    self.doubt = Some(self.doubt.map_or(certain, |before| before.min(certain)));
+                    self.uncertain_above = Some(self.uncertain_above.map_or(certain, |before| before.min(certain)));
                     self.passed.push(*broken);
                     if !broken.frames_only {
                         self.hidden.push(*broken);
@@ -153,7 +153,7 @@ impl Sequence {
                 // Treat the damage as unresolved until an intact entry confirms the guess.
                 Part::Spare(broken) if first && segment.opening.is_none() && broken.from == 0 => {
                     self.any_damage = true;
-                    self.doubt = Some(self.base.index);
+                    self.uncertain_above = Some(self.base.index);
                     self.passed.push(*broken);
                 }
                 Part::Spare(broken) => {
@@ -182,7 +182,7 @@ impl Sequence {
         if let Some(entry) = self.unanchored {
             return Err(entry.error());
         }
-        if self.doubt.take().is_none() {
+        if self.uncertain_above.take().is_none() {
             return Ok(());
         }
 
@@ -252,7 +252,7 @@ impl Sequence {
     /// Marks the damage seen since the last intact data as harmless: the data after the damage has
     /// shown that no needed entry was lost.
     fn confirm(&mut self) {
-        self.doubt = None;
+        self.uncertain_above = None;
         let passed = std::mem::take(&mut self.passed);
         self.spare.extend(passed);
     }
@@ -278,14 +278,14 @@ impl Sequence {
                 self.cut(head.index, read_again)?;
                 self.confirm();
             }
-            Known::InGap if self.doubt.is_none() => {
+            Known::InGap if self.uncertain_above.is_none() => {
                 self.cut(head.index, read_again)?;
                 if let Some(Piece::Gap(gap)) = self.pieces.last_mut() {
                     gap.last = Some(head.index - 1);
                     gap.after = Some(After::Entry(*head));
                 }
             }
-            _ if self.doubt.is_none() => return Err(wrong()),
+            _ if self.uncertain_above.is_none() => return Err(wrong()),
             _ => self.open_gap(head.index - 1, head.term, After::Entry(*head), read_again, &wrong)?,
         }
         self.pieces.push(Piece::Run(run.clone()));
@@ -314,7 +314,7 @@ impl Sequence {
             return Ok(());
         }
 
-        if self.doubt.is_none() {
+        if self.uncertain_above.is_none() {
             return Err(wrong());
         }
         self.open_gap(base.index, base.term, After::Base(base), read_again, &wrong)
@@ -330,17 +330,17 @@ impl Sequence {
         read_again: &ReadAgain<'_>,
         wrong: &dyn Fn() -> OpenError,
     ) -> Result<(), OpenError> {
-        let certain = self.doubt.unwrap_or(self.base.index).max(self.base.index);
+        let certain = self.uncertain_above.unwrap_or(self.base.index).max(self.base.index);
         let only_above = self.last_known_index();
         self.cut(last + 1, read_again)?;
-        let floor = match self.tail() {
+        let lower_bound = match self.tail() {
             Some(tail) if tail.term == term && tail.index < last => tail.index,
             _ => certain,
         };
-        if floor >= last || last <= self.base.index {
+        if lower_bound >= last || last <= self.base.index {
             return Err(wrong());
         }
-        self.cut(floor + 1, read_again)?;
+        self.cut(lower_bound + 1, read_again)?;
 
         let mut places = Vec::new();
         let mut above = only_above;
@@ -357,7 +357,7 @@ impl Sequence {
         places.append(&mut self.passed);
 
         let before = self.tail().ok_or_else(wrong)?;
-        self.doubt = None;
+        self.uncertain_above = None;
         let gap =
             Gap { before, first: before.index + 1, last: Some(last), after: Some(after), places, only_above: above };
         self.pieces.push(Piece::Gap(gap));

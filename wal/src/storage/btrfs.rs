@@ -57,7 +57,7 @@ pub(crate) fn with_slack(file: &File, len: u64, allocate: impl FnOnce() -> io::R
 
     let allocated = allocate();
     // Truncating a file to its own length frees the space beyond its end.
-    let freed = outlast_quota(|| file.set_len(file.metadata()?.len()));
+    let freed = retry_on_quota(|| file.set_len(file.metadata()?.len()));
     allocated.and(freed)
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn with_slack(file: &File, len: u64, allocate: impl FnOnce() -> io::R
 /// btrfs also counts pending writes and other threads' slack against a quota, so it may refuse a
 /// change that fits a moment later. `change` must not sync, because a failed sync is never
 /// repeated.
-pub(crate) fn outlast_quota<T>(change: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_on_quota<T>(change: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..QUOTA_RETRIES {
         match change() {
             Err(error) if is_quota(&error) => std::thread::sleep(QUOTA_PAUSE),

@@ -465,7 +465,7 @@ impl Disk for RealDisk {
     #[cfg(target_os = "linux")]
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         // A refused rename has changed nothing, so it can be repeated on any file system.
-        btrfs::outlast_quota(|| std::fs::rename(self.absolute.join(from), self.absolute.join(to)))
+        btrfs::retry_on_quota(|| std::fs::rename(self.absolute.join(from), self.absolute.join(to)))
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -651,7 +651,7 @@ impl RealFile {
         // Only on btrfs: a network file system may report the failure of an earlier write here.
         #[cfg(target_os = "linux")]
         if written.as_ref().is_err_and(btrfs::is_quota) && self.mode != WriteMode::Durable && btrfs::holds(&self.file) {
-            return btrfs::outlast_quota(write);
+            return btrfs::retry_on_quota(write);
         }
         written
     }

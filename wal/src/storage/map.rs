@@ -64,7 +64,7 @@ pub(crate) struct FileMap {
 /// After this many bytes were faulted in, a map's pages are released with `MADV_DONTNEED`. This
 /// keeps the resident memory small when a node reads its whole log. The pages stay in the page
 /// cache.
-const GIVE_BACK_BYTES: u64 = 8 << 20;
+const EVICT_AFTER_BYTES: u64 = 8 << 20;
 
 /// In-memory copy of the active segment under direct I/O ([`crate::WriteMode::Direct`]). Readers
 /// use the copy until the segment is sealed, and the writer writes whole aligned blocks from the
@@ -202,9 +202,9 @@ impl FileMap {
     }
 
     /// Adds the byte count `loads` to the number of bytes faulted in. Releases the map's pages once
-    /// that number has reached [`GIVE_BACK_BYTES`].
-    fn maybe_give_back(&self, loads: u64) {
-        if self.loaded.fetch_add(loads, Ordering::Relaxed) < GIVE_BACK_BYTES {
+    /// that number has reached [`EVICT_AFTER_BYTES`].
+    fn maybe_evict_pages(&self, loads: u64) {
+        if self.loaded.fetch_add(loads, Ordering::Relaxed) < EVICT_AFTER_BYTES {
             return;
         }
         self.loaded.store(loads, Ordering::Relaxed);
@@ -301,7 +301,7 @@ impl DiskMap for FileMap {
             return Ok(());
         }
 
-        self.maybe_give_back(to - from);
+        self.maybe_evict_pages(to - from);
         self.read_in(file, from, to)?;
         for (pages, loaded) in self.bits(from, to) {
             pages.fetch_or(loaded, Ordering::Relaxed);

@@ -13,22 +13,22 @@ use tokio::sync::watch;
 
 use super::super::{Global, context};
 
-/// A task that renews a session until [`Hold::end`].
+/// A task that renews a session until [`SessionKeepAlive::end`].
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct SessionKeepAlive {
     ending: watch::Sender<bool>,
     is_over: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-impl Hold {
-    pub(super) fn begin(global: &Global, session: u64, ttl: Duration) -> Hold {
+impl SessionKeepAlive {
+    pub(super) fn begin(global: &Global, session: u64, ttl: Duration) -> SessionKeepAlive {
         let (ending, wants_end) = watch::channel(false);
         let is_over = Arc::new(AtomicBool::new(false));
         let mut global = global.clone();
         global.timeout = global.timeout.min(ttl.max(MIN_TIMEOUT));
         let task = task::spawn(keep_renewing(global, session, ttl, wants_end, Arc::clone(&is_over)));
-        Hold { ending, is_over, task }
+        SessionKeepAlive { ending, is_over, task }
     }
 
     /// Whether the cluster has ended the session, so that other clients may have acquired the

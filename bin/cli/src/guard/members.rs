@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 
 /// Finds and kills the processes of one command.
 #[derive(Debug)]
-pub(super) struct Members {
+pub(super) struct ProcessSet {
     /// The id of the command's process group, which equals the process id of the guard process (the
     /// group leader).
     group: i32,
@@ -45,9 +45,9 @@ pub(super) struct Process {
     group: i32,
 }
 
-impl Members {
-    pub(super) fn of(group: Pid) -> Members {
-        Members { group: group.as_raw_nonzero().get(), found: BTreeSet::new(), killed: BTreeSet::new() }
+impl ProcessSet {
+    pub(super) fn of(group: Pid) -> ProcessSet {
+        ProcessSet { group: group.as_raw_nonzero().get(), found: BTreeSet::new(), killed: BTreeSet::new() }
     }
 
     /// Tracks `process` as belonging to the guarded command, even if the process leaves the
@@ -128,7 +128,7 @@ impl Members {
     }
 }
 
-/// Maximum number of scans of `/proc` in one call of [`Members::kill`]. Each scan finds the
+/// Maximum number of scans of `/proc` in one call of [`ProcessSet::kill`]. Each scan finds the
 /// processes that were forked during the previous scan. The caller repeats the call.
 const KILL_PASSES: usize = 16;
 

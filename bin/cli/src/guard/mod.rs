@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use graven_net::client::{Session, since_boot};
 use link::{Master, Notice, Report, Sent};
-use members::{Members, Scope};
+use members::{ProcessSet, Scope};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 pub(crate) use watch::Guard;
@@ -130,7 +130,7 @@ fn start_guard(
 /// Kills the user's command and its descendants after the guard process was killed. The caller
 /// keeps the session, and thus the lock, alive until those processes have exited.
 async fn end_unguarded(group: Pid, guard_started: u64, reports: &[Report]) {
-    let mut members = Members::of(group);
+    let mut members = ProcessSet::of(group);
     if reports.is_empty() {
         members.add_adopted(guard_started);
     }

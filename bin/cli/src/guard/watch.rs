@@ -18,9 +18,9 @@ use super::super::Global;
 use super::super::context::block_on_this_thread;
 use super::super::error::{CliResult, Failure};
 use super::super::out::printable;
-use super::hold::Hold;
+use super::hold::SessionKeepAlive;
 use super::link::{GuardEnd, Notice, Report, Sent};
-use super::members::{Members, Process, Scope, identity};
+use super::members::{Process, ProcessSet, Scope, identity};
 use super::relay::{Relay, WITNESS_WITHIN};
 use super::signals::{CaughtSignals, name_of};
 
@@ -82,11 +82,11 @@ impl Guard {
             link,
             signals,
             relay: Relay::default(),
-            members: Members::of(getpid()),
+            members: ProcessSet::of(getpid()),
             is_lost: false,
             warning: LockWarning::default(),
         };
-        let (status, hold) = watch.run(&mut command, || Hold::begin(global, self.session, ttl)).await;
+        let (status, hold) = watch.run(&mut command, || SessionKeepAlive::begin(global, self.session, ttl)).await;
         watch.link.report(Report::Ended(status));
         if let Some(hold) = hold {
             hold.end().await;
@@ -110,7 +110,7 @@ struct Watch {
     link: GuardEnd,
     signals: CaughtSignals,
     relay: Relay,
-    members: Members,
+    members: ProcessSet,
     /// Whether the command was told to end because its lock is about to be lost.
     is_lost: bool,
     warning: LockWarning,
@@ -119,7 +119,11 @@ struct Watch {
 impl Watch {
     /// Supervises the command until none of its processes is left. Returns its exit status, and the
     /// task that renews the session if the guard process had to start such a task.
-    async fn run(&mut self, command: &mut Child, hold: impl Fn() -> Hold) -> (u8, Option<Hold>) {
+    async fn run(
+        &mut self,
+        command: &mut Child,
+        hold: impl Fn() -> SessionKeepAlive,
+    ) -> (u8, Option<SessionKeepAlive>) {
         let mut status = None;
         let mut held = None;
         loop {
@@ -161,7 +165,9 @@ impl Watch {
                     (None, None) => end_group(Signal::KILL),
                     (None, Some(status)) => return (status, held),
                     (Some(rest), Some(status)) if rest.is_empty() => return (status, held),
-                    (Some(rest), _) => self.warning.about(&rest, held.as_ref().is_some_and(Hold::is_over), now),
+                    (Some(rest), _) => {
+                        self.warning.about(&rest, held.as_ref().is_some_and(SessionKeepAlive::is_over), now)
+                    }
                 }
             }
         }

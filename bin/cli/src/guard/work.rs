@@ -20,7 +20,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::members::{Members, Scope};
+use super::members::{ProcessSet, Scope};
 use super::own_program;
 use super::signals::CaughtSignals;
 use super::watch::POLL_INTERVAL;
@@ -80,7 +80,7 @@ impl WorkGuard {
 /// processes that are left after `grace`.
 pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Duration) {
     let deadline = Instant::now() + grace;
-    let mut left: Vec<_> = groups.into_iter().map(|group| (group, Members::of(group))).collect();
+    let mut left: Vec<_> = groups.into_iter().map(|group| (group, ProcessSet::of(group))).collect();
     for (group, members) in &mut left {
         members.signal_outside(Signal::TERM);
         let _ = kill_process_group(*group, Signal::TERM);

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::session::{Session, Verdict};
 use crate::backoff::Backoff;
 use crate::client::connection::leader::SILENT_LEADER_TIMEOUT;
-use crate::client::connection::link::{Link, Need};
+use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::connection::pool::ConnectionPool;
 use crate::client::connection::standby;
 use crate::client::unexpected;
@@ -170,7 +170,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             sessions.abort(&failure);
             continue;
         }
-        let Ok(link) = pool.leader_link_for(Need::Appends).await else {
+        let Ok(link) = pool.leader_link_for(TransportChoice::Appends).await else {
             // No leader is known yet. That is normal when a client starts.
             pool.pause().await;
             if pool.view().borrow().leader.is_some() {
@@ -398,7 +398,7 @@ async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
 /// leader and finds the new one. Never resolves.
 async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Progress, link: &Link) {
     let mut since = Instant::now();
-    let mut doubts_left = standby::doubts_allowed();
+    let mut suspicions_left = standby::suspicions_allowed();
     loop {
         if !sessions.has_sent() {
             progress.sent.notified().await;
@@ -409,16 +409,16 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
         let answered_at = progress.answered_at();
         if answered_at > since {
             since = answered_at;
-            doubts_left = standby::doubts_allowed();
+            suspicions_left = standby::suspicions_allowed();
             continue;
         }
 
         // After several inconclusive liveness probes, dial a standby connection to another node.
         // Any answer to an append resets the count, so a slow but responsive leader is not
         // abandoned.
-        if sessions.has_sent() && pool.is_in_doubt(link).await {
-            doubts_left = doubts_left.saturating_sub(1);
-            if doubts_left == 0 {
+        if sessions.has_sent() && pool.is_suspect(link).await {
+            suspicions_left = suspicions_left.saturating_sub(1);
+            if suspicions_left == 0 {
                 pool.want_standby();
             }
         }

@@ -12,7 +12,7 @@ use graven_protocol::Failure;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use super::link::{Link, Need};
+use super::link::{Link, TransportChoice};
 
 #[derive(Debug, Default)]
 pub(crate) struct KnownNodes {
@@ -183,7 +183,7 @@ impl Node {
     /// The address that the next dial will use. If the node is already connected over the other
     /// transport, that connection's address is tried first.
     pub(crate) fn next_address(&self) -> String {
-        if let Some(link) = self.live(Need::Any).filter(|_| self.failure.is_none()) {
+        if let Some(link) = self.live(TransportChoice::Any).filter(|_| self.failure.is_none()) {
             return link.address.clone();
         }
         let alternative = self.alternative.as_ref().filter(|_| self.attempts % 2 == 1);
@@ -197,12 +197,12 @@ impl Node {
         address
     }
 
-    pub(crate) fn live(&self, need: Need) -> Option<Arc<Link>> {
+    pub(crate) fn live(&self, need: TransportChoice) -> Option<Arc<Link>> {
         let live = |link: &Option<Arc<Link>>| link.clone().filter(|link| link.is_live());
         match need {
-            Need::Quic => live(&self.quic),
-            Need::Any => live(&self.quic).or_else(|| live(&self.tcp)),
-            Need::Appends => live(&self.tcp).or_else(|| live(&self.quic)),
+            TransportChoice::Quic => live(&self.quic),
+            TransportChoice::Any => live(&self.quic).or_else(|| live(&self.tcp)),
+            TransportChoice::Appends => live(&self.tcp).or_else(|| live(&self.quic)),
         }
     }
 

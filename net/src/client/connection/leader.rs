@@ -8,7 +8,7 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView};
 use tokio::time::Instant;
 
-use super::link::{Link, Need};
+use super::link::{Link, TransportChoice};
 use super::pool::ConnectionPool;
 use crate::lock::lock;
 use crate::task;
@@ -16,13 +16,16 @@ use crate::task;
 impl ConnectionPool {
     /// Returns a QUIC connection that reaches the leader: see [`ConnectionPool::leader_link_for`].
     pub(crate) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
-        self.leader_link_for(Need::Quic)
+        self.leader_link_for(TransportChoice::Quic)
     }
 
     /// Returns a connection to the leader, or to a follower that forwards if the leader cannot be
     /// reached directly. If a new leader is announced during the dial, connects to the new leader
     /// instead.
-    pub(crate) fn leader_link_for(self: &Arc<Self>, need: Need) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+    pub(crate) fn leader_link_for(
+        self: &Arc<Self>,
+        need: TransportChoice,
+    ) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             self.expect(need);
             let mut views = self.view();
@@ -63,7 +66,7 @@ impl ConnectionPool {
 
     /// Whether no connection to the named node meets `need`, and the last attempt to dial one
     /// failed.
-    fn is_failing(&self, name: &str, need: Need) -> bool {
+    fn is_failing(&self, name: &str, need: TransportChoice) -> bool {
         let nodes = lock(&self.nodes);
         nodes.get(name).is_some_and(|node| node.live(need).is_none() && self.failure_for(node, need).is_some())
     }
@@ -86,8 +89,8 @@ impl ConnectionPool {
     async fn watch_while_dialling(&self, leader: &str) {
         loop {
             tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
-            if let Some(link) = self.live(leader, Need::Any) {
-                self.is_in_doubt(&link).await;
+            if let Some(link) = self.live(leader, TransportChoice::Any) {
+                self.is_suspect(&link).await;
             }
         }
     }
@@ -114,7 +117,7 @@ impl ConnectionPool {
         if !link.is_forwarded {
             std::future::pending::<()>().await;
         }
-        while self.is_failing(&link.name, Need::Appends) {
+        while self.is_failing(&link.name, TransportChoice::Appends) {
             tokio::time::sleep(DIRECT_INTERVAL).await;
         }
     }
@@ -163,7 +166,7 @@ impl ConnectionPool {
     /// Awaits `answer` from the node of `link`. Gives up if that node fails to announce a leader
     /// change that other nodes announced. Such a node is probably dead, although its connection
     /// looks open for seconds. Never gives up if the user selected the node (`chosen`).
-    pub(crate) async fn unless_left_behind<T>(
+    pub(crate) async fn unless_node_is_stale<T>(
         &self,
         link: &Link,
         chosen: Option<&str>,

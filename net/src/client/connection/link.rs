@@ -60,7 +60,7 @@ impl Link {
         }
     }
 
-    /// The link's QUIC connection. Fails for a TCP link, so request the link with [`Need::Quic`].
+    /// The link's QUIC connection. Fails for a TCP link, so request the link with [`TransportChoice::Quic`].
     pub(crate) fn quic(&self) -> Result<&quinn::Connection, String> {
         match &self.connection {
             Connection::Quic(quic) => Ok(quic),
@@ -177,7 +177,7 @@ pub(crate) enum Connection {
 
 /// Which of a node's connections a caller can use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum TransportChoice {
     Quic,
     /// Either transport. Prefers QUIC, where a request does not queue behind appends.
     Any,
@@ -185,21 +185,25 @@ pub(crate) enum Need {
     Appends,
 }
 
-impl Need {
+impl TransportChoice {
     /// The transport that `request` needs. The requests that a client makes before it appends may
     /// use TCP, because they are short and safe to repeat. All others need QUIC.
-    pub(crate) fn of_request(request: &Request) -> Need {
+    pub(crate) fn of_request(request: &Request) -> TransportChoice {
         match request {
-            Request::OpenSession | Request::CreateStream { .. } | Request::NodeStatus => Need::Any,
-            _ => Need::Quic,
+            Request::OpenSession | Request::CreateStream { .. } | Request::NodeStatus => TransportChoice::Any,
+            _ => TransportChoice::Quic,
         }
     }
 
-    /// Like [`Need::of_request`], for an encoded operation.
-    pub(crate) fn of_operation(envelope: &[u8]) -> Need {
+    /// Like [`TransportChoice::of_request`], for an encoded operation.
+    pub(crate) fn of_operation(envelope: &[u8]) -> TransportChoice {
         let names = [CreateStream::NAME, CreateForAppend::NAME, FindPartitions::NAME];
         let precedes_appends = operation::open(envelope).is_some_and(|(name, _)| names.contains(&name));
-        if precedes_appends && envelope.len() <= MAX_REQUEST_BYTES { Need::Any } else { Need::Quic }
+        if precedes_appends && envelope.len() <= MAX_REQUEST_BYTES {
+            TransportChoice::Any
+        } else {
+            TransportChoice::Quic
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::known_nodes::Node;
-use super::link::{Connection, Link, Need};
+use super::link::{Connection, Link, TransportChoice};
 use super::pool::ConnectionPool;
 use crate::lock::lock;
 use crate::tls::Reload;
@@ -86,7 +86,7 @@ impl ConnectionPool {
 
         disconnected.sort_by_key(|name| leader.as_ref() != Some(name));
         // One new connection is enough for now: the caller tries again if more are needed.
-        let _ = self.link_to_first(disconnected, Need::Any).await;
+        let _ = self.link_to_first(disconnected, TransportChoice::Any).await;
         false
     }
 

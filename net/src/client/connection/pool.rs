@@ -7,7 +7,7 @@
 //! A handshake costs a node as much as fifty appends, so the client dials one node at a time
 //! ([`super::search`]), and opens the second connection late ([`super::standby`]).
 //!
-//! A node can have one TCP and one QUIC connection. Each caller states its [`Need`], and a node is
+//! A node can have one TCP and one QUIC connection. Each caller states its [`TransportChoice`], and a node is
 //! dialled only if no connection meets that need. The dial prefers TCP, except in two cases: the
 //! caller needs QUIC, or the client has needed QUIC before and has never appended.
 
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::dial::{CONNECTION_WINDOW_BYTES, Route, Transports, dial, tls_failure};
 use super::known_nodes::{CertificateFailures, KnownNodes, Node, TcpBackoff};
-use super::link::{Link, Need};
+use super::link::{Link, TransportChoice};
 use super::maintenance::follow;
 use super::renewal::keep_renewed;
 use super::standby::Standby;
@@ -146,32 +146,32 @@ impl ConnectionPool {
 
     /// Remembers that the client has needed QUIC, or has appended. That decides whether later dials
     /// prefer TCP.
-    pub(crate) fn expect(&self, need: Need) {
+    pub(crate) fn expect(&self, need: TransportChoice) {
         match need {
-            Need::Quic => self.has_needed_quic.store(true, Ordering::Relaxed),
-            Need::Appends => self.has_appended.store(true, Ordering::Relaxed),
-            Need::Any => {}
+            TransportChoice::Quic => self.has_needed_quic.store(true, Ordering::Relaxed),
+            TransportChoice::Appends => self.has_appended.store(true, Ordering::Relaxed),
+            TransportChoice::Any => {}
         }
     }
 
-    fn prefers_tcp(&self, need: Need) -> bool {
+    fn prefers_tcp(&self, need: TransportChoice) -> bool {
         let may_append = self.has_appended.load(Ordering::Relaxed) || !self.has_needed_quic.load(Ordering::Relaxed);
-        need != Need::Quic && may_append && self.route.is_network()
+        need != TransportChoice::Quic && may_append && self.route.is_network()
     }
 
     /// Why the last dial of `node` failed. `need` says which transports the caller can use. Returns
     /// `None` if only QUIC has failed so far and this caller would dial TCP, which may still work.
-    pub(crate) fn failure_for<'a>(&self, node: &'a Node, need: Need) -> Option<&'a Failure> {
+    pub(crate) fn failure_for<'a>(&self, node: &'a Node, need: TransportChoice) -> Option<&'a Failure> {
         node.failure.as_ref().filter(|_| node.has_tcp_failed_too || !self.prefers_tcp(need))
     }
 
-    pub(crate) fn live(&self, name: &str, need: Need) -> Option<Arc<Link>> {
+    pub(crate) fn live(&self, name: &str, need: TransportChoice) -> Option<Arc<Link>> {
         lock(&self.nodes).get(name)?.live(need)
     }
 
     /// Returns a QUIC connection to the named node: see [`ConnectionPool::link_for`].
     pub(crate) fn link_to<'a>(self: &'a Arc<Self>, name: &'a str) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
-        self.link_for(name, Need::Quic)
+        self.link_for(name, TransportChoice::Quic)
     }
 
     /// Returns a connection to the named node, and dials if none meets `need`. During the backoff
@@ -179,7 +179,7 @@ impl ConnectionPool {
     pub(crate) fn link_for<'a>(
         self: &'a Arc<Self>,
         name: &'a str,
-        need: Need,
+        need: TransportChoice,
     ) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             self.expect(need);
@@ -339,14 +339,14 @@ impl ConnectionPool {
     /// A QUIC connection to any node, preferably to one that knows the newest term. The node named
     /// `avoid` is used only if no other is available.
     pub(crate) async fn any_link(self: &Arc<Self>, avoid: Option<&str>) -> Result<Arc<Link>, Failure> {
-        self.any_link_for(Need::Quic, |name| avoid == Some(name)).await
+        self.any_link_for(TransportChoice::Quic, |name| avoid == Some(name)).await
     }
 
     /// Like [`ConnectionPool::any_link`], but the caller chooses the transport with `need`, and can
     /// avoid several nodes.
     pub(crate) async fn any_link_for(
         self: &Arc<Self>,
-        need: Need,
+        need: TransportChoice,
         avoid: impl Fn(&str) -> bool,
     ) -> Result<Arc<Link>, Failure> {
         self.expect(need);

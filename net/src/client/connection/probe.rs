@@ -126,7 +126,7 @@ const HEADER: [u8; 6] = [0xC0, 0x1A, 0x2A, 0x3A, 0x4A, 8];
 const PACKET_BYTES: usize = 1200;
 /// How long to wait for the answer to a probe. A nearby node answers within this time even if it is
 /// busy.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(80);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(80);
 /// How long to wait for other nodes to answer a probe. Longer than the longest supported round
 /// trip.
 const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(800);
@@ -159,6 +159,6 @@ mod tests {
 
         let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
         let silent = silent.local_addr().expect("bound").to_string();
-        assert_eq!(survey(&silent, PATIENCE, &[]).await, Finding::Silent);
+        assert_eq!(survey(&silent, PROBE_TIMEOUT, &[]).await, Finding::Silent);
     }
 }

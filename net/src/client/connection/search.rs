@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::known_nodes::Node;
-use super::link::{Link, Need};
+use super::link::{Link, TransportChoice};
 use super::pool::ConnectionPool;
 use super::probe::{self, Finding};
 use crate::backoff::Backoff;
@@ -24,7 +24,7 @@ impl ConnectionPool {
     pub(crate) fn link_to_first(
         self: &Arc<Self>,
         mut names: Vec<String>,
-        need: Need,
+        need: TransportChoice,
     ) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
@@ -76,14 +76,14 @@ impl ConnectionPool {
     /// dialled does not. Returns the answering node's index.
     async fn better_node(&self, name: &str, address: &str, others: &[String]) -> usize {
         sleep(PROBE_DELAY).await;
-        let mut patience = if self.is_announced(name) { LONG_PATIENCE } else { probe::PATIENCE };
+        let mut patience = if self.is_announced(name) { LONG_PROBE_TIMEOUT } else { probe::PROBE_TIMEOUT };
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let addresses: Vec<String> = others.iter().map(|name| self.next_address(name)).collect();
             match probe::survey(address, patience, &addresses).await {
                 Finding::Alive => {
-                    patience = LONG_PATIENCE;
-                    sleep(LONG_PATIENCE).await;
+                    patience = LONG_PROBE_TIMEOUT;
+                    sleep(LONG_PROBE_TIMEOUT).await;
                 }
                 Finding::Alternative(at) => {
                     self.mark_silent(name);
@@ -121,7 +121,7 @@ impl ConnectionPool {
 const PROBE_DELAY: Duration = Duration::from_millis(20);
 /// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
 /// node names it as leader. Also the interval between such probes.
-const LONG_PATIENCE: Duration = Duration::from_secs(1);
+const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum delay between liveness probes while no node answers.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum delay between liveness probes while no node answers.

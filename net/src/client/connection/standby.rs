@@ -4,17 +4,17 @@
 //! Without a standby connection, the client is connected to only one node. It sends liveness probes
 //! to that node while it waits for an answer. A probe costs a fiftieth of a handshake.
 //!
-//! A *doubt* is a wait or a retry for which the client finds no cause. For example, the node
+//! A *suspicion* is a wait or a retry for which the client finds no cause. For example, the node
 //! answers a probe, but has not answered the request.
 //!
 //! | observation | the standby is dialled |
 //! |---|---|
 //! | none | after about [`DELAY`] |
 //! | the node does not answer a probe, and another node does | at once |
-//! | doubts | after [`doubts_allowed`] of them |
+//! | suspicions | after [`suspicions_allowed`] of them |
 //! | the node's port is closed, and no other node answers | after the usual delay |
 //!
-//! Counting doubts detects a hung leader whose port still answers probes. It also stops an idle
+//! Counting suspicions detects a hung leader whose port still answers probes. It also stops an idle
 //! reader from probing forever.
 
 use std::sync::Mutex;
@@ -37,7 +37,7 @@ pub(crate) struct Standby {
 struct State {
     /// When to dial the standby connection. `None` unless exactly one node is connected.
     due: Option<Instant>,
-    doubts_left: u32,
+    suspicions_left: u32,
     /// When the last liveness probe was sent. Concurrent requests share one probe instead of each
     /// sending their own.
     probed_at: Option<Instant>,
@@ -54,7 +54,7 @@ impl Standby {
             state.due = None;
         } else if state.due.is_none() {
             state.due = Some(now + DELAY.mul_f32(rand::random_range(0.5..1.5)));
-            state.doubts_left = doubts_allowed();
+            state.suspicions_left = suspicions_allowed();
         }
         state.due.is_some_and(|due| due <= now)
     }
@@ -95,8 +95,8 @@ impl ConnectionPool {
         }
         loop {
             sleep(link.slack()).await;
-            if self.is_in_doubt(link).await {
-                self.count_doubt();
+            if self.is_suspect(link).await {
+                self.count_suspicion();
             }
             // Polls less often if the standby connection is already open, so that an idle client
             // rarely wakes up.
@@ -110,7 +110,7 @@ impl ConnectionPool {
     ///
     /// Probes only if no other node is connected. If that node does not answer its probe, the other
     /// nodes are probed too. If one of them answers, the standby connection is dialled.
-    pub(crate) async fn is_in_doubt(&self, link: &Link) -> bool {
+    pub(crate) async fn is_suspect(&self, link: &Link) -> bool {
         if link.is_forwarded || !self.route.is_network() || !self.standby.begin_probe() {
             return false;
         }
@@ -119,7 +119,7 @@ impl ConnectionPool {
             return false;
         }
 
-        let patience = probe::PATIENCE + 2 * link.slack();
+        let patience = probe::PROBE_TIMEOUT + 2 * link.slack();
         match Box::pin(probe::survey(&link.remote().to_string(), patience, &others)).await {
             Finding::Alive | Finding::Silent => true,
             Finding::Closed => false,
@@ -130,10 +130,10 @@ impl ConnectionPool {
         }
     }
 
-    pub(crate) fn count_doubt(&self) {
+    pub(crate) fn count_suspicion(&self) {
         let mut state = lock(&self.standby.state);
-        let was_last = state.doubts_left == 1;
-        state.doubts_left = state.doubts_left.saturating_sub(1);
+        let was_last = state.suspicions_left == 1;
+        state.suspicions_left = state.suspicions_left.saturating_sub(1);
         drop(state);
         if was_last {
             self.want_standby();
@@ -146,11 +146,11 @@ impl ConnectionPool {
     }
 }
 
-/// How many waits and retries without a known cause (*doubts*) the client tolerates before it dials
+/// How many waits and retries without a known cause (*suspicions*) the client tolerates before it dials
 /// a second node. The client reaches this number in 1 to 3 s if its node is idle and nearby, and
 /// later if the node is busy. The number is random, so that a node's clients do not all dial at
 /// once.
-pub(crate) fn doubts_allowed() -> u32 {
+pub(crate) fn suspicions_allowed() -> u32 {
     rand::random_range(10..30)
 }
 

@@ -38,7 +38,7 @@ struct Shared {
     request_permits: Arc<Semaphore>,
     /// The shortest time that the node has taken to reply.
     round_trip: Mutex<Duration>,
-    /// Whether a frame has arrived from the node since [`Shared::fallen_silent`] last checked.
+    /// Whether a frame has arrived from the node since [`Shared::idle_timed_out`] last checked.
     has_heard: AtomicBool,
     /// Whether appends or requests were sent since the node's last frame.
     is_awaiting: AtomicBool,
@@ -164,7 +164,7 @@ impl Shared {
         let reason = tokio::select! {
             biased;
             reason = self.receive(recv) => reason,
-            () = self.fallen_silent() => "it has fallen silent over TCP".to_owned(),
+            () = self.idle_timed_out() => "it has fallen silent over TCP".to_owned(),
             ending = self.ended() => ending.reason,
         };
         self.end(Ending { reason, is_voluntary: false });
@@ -223,7 +223,7 @@ impl Shared {
 
     /// Resolves when the node has sent nothing for too long. Counts ticks instead of reading the
     /// clock, so that a pause of this process is not held against the connection.
-    async fn fallen_silent(self: &Arc<Self>) {
+    async fn idle_timed_out(self: &Arc<Self>) {
         let mut silent = Duration::ZERO;
         let mut awaited = Duration::ZERO;
         loop {

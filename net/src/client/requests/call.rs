@@ -13,7 +13,7 @@ use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
 use tokio::time::Instant;
 
 use super::send_once::{Reply, send_once};
-use crate::client::connection::link::{Link, Need};
+use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::{Ack, Client, Inner, RequestError};
 use crate::framing::replies;
 use crate::framing::tcp_frames::Kind;
@@ -93,7 +93,7 @@ impl Client {
         };
         let deadline = Instant::now() + self.inner.pool.timeout;
         let attempt = |link| exchange(link, StreamKind::Call, request.clone());
-        Ok(send_once(&self.inner.pool, Need::Quic, deadline, attempt, unknown).await?)
+        Ok(send_once(&self.inner.pool, TransportChoice::Quic, deadline, attempt, unknown).await?)
     }
 }
 
@@ -128,7 +128,9 @@ impl Inner {
             let mut outcome = Outcome::Refused;
             loop {
                 let failure =
-                    match send_once(&self.pool, Need::of_operation(&envelope), deadline, attempt, unknown).await {
+                    match send_once(&self.pool, TransportChoice::of_operation(&envelope), deadline, attempt, unknown)
+                        .await
+                    {
                         Ok(reply) => {
                             self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
                             return Ok(reply);

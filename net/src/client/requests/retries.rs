@@ -8,7 +8,7 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::time::Instant;
 
-use crate::client::connection::link::{Link, Need};
+use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::connection::pool::{ConnectionPool, client_closed};
 use crate::lock::lock;
 
@@ -37,7 +37,7 @@ impl ConnectionPool {
 
                 let asked_before = asked;
                 let attempt = async {
-                    let link = self.leader_link_for(Need::of_request(request)).await.ok()?;
+                    let link = self.leader_link_for(TransportChoice::of_request(request)).await.ok()?;
                     asked = true;
                     tokio::select! {
                         response = link.unary(request) => response.ok(),
@@ -78,7 +78,7 @@ impl ConnectionPool {
     pub(crate) async fn pause(&self) {
         let leader = self.view.borrow().leader.clone();
         if leader.is_some_and(|leader| self.announces_itself(&leader)) {
-            self.count_doubt();
+            self.count_suspicion();
         }
         let mut views = self.view();
         views.borrow_and_update();
@@ -120,7 +120,8 @@ impl ConnectionPool {
     /// [`ConnectionPool::fatal_failure`], this includes repeated certificate errors from the leader
     /// while no follower can forward.
     pub(crate) fn fatal_leader_failure(&self) -> Option<Failure> {
-        let refused = || self.leader_refused(Need::Any, LEADER_REFUSED).filter(|_| !self.has_forwarding_node());
+        let refused =
+            || self.leader_refused(TransportChoice::Any, LEADER_REFUSED).filter(|_| !self.has_forwarding_node());
         self.fatal_failure().or_else(refused)
     }
 
@@ -128,12 +129,12 @@ impl ConnectionPool {
     /// asked yet is assumed to support forwarding.
     fn has_forwarding_node(&self) -> bool {
         let forwards = |link: Arc<Link>| link.can_forward.get().copied().unwrap_or(true);
-        lock(&self.nodes).values().filter_map(|node| node.live(Need::Any)).any(forwards)
+        lock(&self.nodes).values().filter_map(|node| node.live(TransportChoice::Any)).any(forwards)
     }
 
     /// Returns the last error from dialling the leader, if all of the leader's addresses have
     /// failed with certificate errors for at least `min_duration`, and no connection meets `need`.
-    fn leader_refused(&self, need: Need, min_duration: Duration) -> Option<Failure> {
+    fn leader_refused(&self, need: TransportChoice, min_duration: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
         let node = nodes.get(&leader).filter(|node| node.live(need).is_none())?;
@@ -151,7 +152,7 @@ impl ConnectionPool {
     /// failure of each disconnected node, and the leader that each connected node announces.
     pub(crate) fn connection_errors(&self) -> String {
         let nodes = lock(&self.nodes);
-        let reasons = nodes.iter().filter_map(|(name, node)| match node.live(Need::Any) {
+        let reasons = nodes.iter().filter_map(|(name, node)| match node.live(TransportChoice::Any) {
             None if node.failure.is_none() && node.is_silent => {
                 Some(format!("node {name} at {} cannot be reached: no answer", node.address))
             }
@@ -185,7 +186,7 @@ impl ConnectionPool {
         if asked {
             return Failure::unknown(ErrorCode::Timeout, format!("no answer within {waited} s; see `graven status`"));
         }
-        if let Some(failure) = self.leader_refused(Need::Quic, Duration::ZERO) {
+        if let Some(failure) = self.leader_refused(TransportChoice::Quic, Duration::ZERO) {
             return failure;
         }
         let last_error = self.connection_errors();

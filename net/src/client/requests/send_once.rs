@@ -8,7 +8,7 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::connection::link::{Link, Need, exchange};
+use crate::client::connection::link::{Link, TransportChoice, exchange};
 use crate::client::connection::pool::ConnectionPool;
 use crate::wire;
 
@@ -60,7 +60,7 @@ impl ConnectionPool {
                     format!("the request may or may not have been executed, check before you retry it: {cause}");
                 Failure::unknown(ErrorCode::Unavailable, message)
             };
-            send_once(self, Need::Quic, Instant::now() + self.timeout, ask, unknown).await
+            send_once(self, TransportChoice::Quic, Instant::now() + self.timeout, ask, unknown).await
         })
     }
 }
@@ -73,7 +73,7 @@ impl ConnectionPool {
 /// that `unknown` returns.
 pub(crate) async fn send_once<T, F>(
     pool: &Arc<ConnectionPool>,
-    need: Need,
+    need: TransportChoice,
     deadline: Instant,
     exchange: impl Fn(Arc<Link>) -> F,
     unknown: impl Fn(&str) -> Failure,

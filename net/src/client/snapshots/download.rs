@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::connection::link::Need;
+use crate::client::connection::link::TransportChoice;
 use crate::lock::lock;
 use crate::task;
 
@@ -183,7 +183,7 @@ impl Download {
 
             let silent = incoming.link.lost("it stopped sending the snapshot");
             let link = incoming.link.clone();
-            let block = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), incoming.next());
+            let block = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), incoming.next());
             let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
             let block = block.unwrap_or(Err(silent));
 
@@ -285,7 +285,9 @@ fn connect<'a>(
             let attempt = async {
                 let link = match node {
                     Some(node) => pool.link_to(node).await?,
-                    None => pool.any_link_for(Need::Quic, |name| avoid.iter().any(|other| other == name)).await?,
+                    None => {
+                        pool.any_link_for(TransportChoice::Quic, |name| avoid.iter().any(|other| other == name)).await?
+                    }
                 };
                 asked = Some(link.name.clone());
 

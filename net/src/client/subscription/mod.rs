@@ -40,7 +40,7 @@ use self::entry_records::Records;
 use self::position::Position;
 use self::reader::{End, Reader, SILENCE_TIMEOUT};
 use self::replay::{AtEnd, Replay};
-use super::connection::link::{Link, Need};
+use super::connection::link::{Link, TransportChoice};
 use super::snapshots::{Download, SnapshotItem};
 use super::streams::{start_in, stream_start};
 use super::{Client, Inner, RequestError, StreamError, SubscribeOptions};
@@ -431,7 +431,7 @@ impl SubscriptionTask {
             Some(node) => pool.link_to(node).await,
             None => {
                 let avoid = |name: &str| self.avoid.as_deref() == Some(name) || self.damaged.contains(name);
-                pool.any_link_for(Need::Quic, avoid).await
+                pool.any_link_for(TransportChoice::Quic, avoid).await
             }
         };
         let link = link.map_err(|failure| match failure.code {
@@ -449,7 +449,7 @@ impl SubscriptionTask {
 
         let pool = pool.clone();
         let node = self.options.node.clone();
-        let opening = pool.unless_left_behind(&link, node.as_deref(), self.open_reader(link.clone()));
+        let opening = pool.unless_node_is_stale(&link, node.as_deref(), self.open_reader(link.clone()));
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT, opening).await;
         let opened = opened.unwrap_or_else(|_| Err("the subscription was not answered".to_owned()));
         let (reader, from) = opened.map_err(End::Lost)??;
@@ -594,19 +594,19 @@ impl SubscriptionTask {
         let link = reader.link.clone();
         tokio::select! {
             biased;
-            head = self.unless_left_behind(&link, reader.head()) => head,
+            head = self.unless_node_is_stale(&link, reader.head()) => head,
             () = tokio::time::sleep(SILENCE_TIMEOUT) => Err(End::Lost(format!("silent for {} s", SILENCE_TIMEOUT.as_secs()))),
         }
     }
 
-    async fn unless_left_behind<T>(&self, link: &Link, read: impl Future<Output = Result<T, End>>) -> Result<T, End> {
-        self.inner.pool.unless_left_behind(link, self.options.node.as_deref(), read).await.map_err(End::Lost)?
+    async fn unless_node_is_stale<T>(&self, link: &Link, read: impl Future<Output = Result<T, End>>) -> Result<T, End> {
+        self.inner.pool.unless_node_is_stale(link, self.options.node.as_deref(), read).await.map_err(End::Lost)?
     }
 
     /// Reads and verifies a frame; `None` if it contains no requested record.
     async fn frame(&mut self, reader: &mut Reader, len: usize) -> Result<Option<Item>, End> {
         let link = reader.link.clone();
-        let (head, body) = self.unless_left_behind(&link, reader.frame(len)).await?;
+        let (head, body) = self.unless_node_is_stale(&link, reader.frame(len)).await?;
         let next = self.next_offset();
         let damage = |what: &str| End::Failed(reader.damage(next, what));
 

@@ -146,10 +146,11 @@ impl FinalRefusal {
     /// Records that a peer has refused this process for running on a copied or replaced data
     /// directory. `peer` tracks that peer's refusals. Returns `true`, at most once, when the
     /// refusals have continued for [`FINAL_AFTER`].
-    pub(super) fn add(&self, peer: &mut Option<Disowned>) -> bool {
+    pub(super) fn add(&self, peer: &mut Option<IncarnationRefusals>) -> bool {
         let now = Instant::now();
         let known = peer.filter(|known| now.duration_since(known.last) < FINAL_AFTER);
-        let disowned = Disowned { last: now, ..known.unwrap_or(Disowned { since: now, last: now }) };
+        let disowned =
+            IncarnationRefusals { last: now, ..known.unwrap_or(IncarnationRefusals { since: now, last: now }) };
         *peer = Some(disowned);
         now.duration_since(disowned.since) >= FINAL_AFTER && !self.reported.swap(true, Ordering::Relaxed)
     }
@@ -158,7 +159,7 @@ impl FinalRefusal {
 /// The first and the latest time at which a peer refused this process for running on a copied or
 /// replaced data directory. Dials that failed for other reasons in between are ignored.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Disowned {
+pub(super) struct IncarnationRefusals {
     since: Instant,
     last: Instant,
 }
@@ -223,7 +224,7 @@ mod tests {
         let refusal = FinalRefusal::default();
         let ago = |since: u64, last: u64| {
             let before = |seconds| Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap();
-            Some(Disowned { since: before(since), last: before(last) })
+            Some(IncarnationRefusals { since: before(since), last: before(last) })
         };
         assert!(!refusal.add(&mut None));
         assert!(!refusal.add(&mut ago(5, 1)));

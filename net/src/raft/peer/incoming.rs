@@ -44,7 +44,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
                 handshakes.spawn(boxed(async move {
                     let handshake = async {
                         slot.wait_in_queue().await;
-                        shake_hands(&context, incoming).await;
+                        run_handshake(&context, incoming).await;
                     };
                     tokio::select! {
                         () = handshake => {}
@@ -72,7 +72,7 @@ pub(super) async fn follow_roster(context: Arc<PeerContext>) {
     }
 }
 
-async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
+async fn run_handshake(context: &Arc<PeerContext>, incoming: Incoming) {
     let address = incoming.remote_address();
     // Pin the credentials for this handshake. Both sides must agree on when the connection
     // expires, even if the certificate is renewed during the handshake.

@@ -23,7 +23,7 @@ use super::close::{
 use super::context::PeerContext;
 use super::events::PeerEvent;
 use super::hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome};
-use super::incarnations::{Disowned, ProcessConnection, check_incarnation};
+use super::incarnations::{IncarnationRefusals, ProcessConnection, check_incarnation};
 use super::links::{AddressSource, MOVED_AFTER, OtherAddress, PeerLinks};
 use super::refusals::{Refusal, RefusedBy};
 use super::roster::{Roster, RosterEntry};
@@ -128,7 +128,7 @@ async fn track_disowning(
     peer: &PeerLinks,
     by: RefusedBy,
     refusal: &Refusal,
-    disowned: &mut Option<Disowned>,
+    disowned: &mut Option<IncarnationRefusals>,
 ) {
     if by == RefusedBy::Them && refusal.disowns() {
         if context.final_refusal.add(disowned) {
@@ -412,7 +412,7 @@ async fn dial(
     };
     let connecting = connecting.map_err(|cause| DialError::Config(cause.to_string()))?;
 
-    let shake_hands = async {
+    let run_handshake = async {
         let connection = match timeout(DIAL_TIMEOUT, connecting).await? {
             Ok(connection) => connection,
             Err(cause) => return Ok(Err(cause.into())),
@@ -431,7 +431,7 @@ async fn dial(
         }
         Ok::<_, Elapsed>(welcome.map(|welcome| Dialled { address: name.clone(), connection, welcome, not_after }))
     };
-    let ended = shake_hands.await;
+    let ended = run_handshake.await;
     if let Some(other) = answered.get() {
         learn_address(context, peer.node, &name, other);
     }

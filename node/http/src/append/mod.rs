@@ -10,7 +10,7 @@ pub(crate) mod target;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use graven_net::text_file;
-use graven_node::handle::{Admitted, Again, client_error};
+use graven_node::handle::{Admitted, RetryPolicy, client_error};
 use graven_node::render::input::InputFormat;
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::group_header::Dedup;
@@ -288,7 +288,8 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
 /// headers: the leader then detects duplicates, so a retry is safe.
 pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
     let dedup = Dedup::of(group.header());
-    let again = if matches!(dedup, Dedup::Key { .. }) || is_numbered { Again::Always } else { Again::IfRefused };
+    let again =
+        if matches!(dedup, Dedup::Key { .. }) || is_numbered { RetryPolicy::Always } else { RetryPolicy::IfRefused };
     let has_session = matches!(dedup, Dedup::Session { .. });
     match by.append(group, again).await {
         Err(failure) if has_session && failure.code == ErrorCode::SessionExpired => Err(expired().into()),

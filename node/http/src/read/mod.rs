@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use self::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use self::positions::Position;
 use self::replay::{Removed, Replay, Streams};
-use self::source::{Found, Source, check_offsets, source_id};
+use self::source::{ResolvedSource, Source, check_offsets, source_id};
 use super::HttpPort;
 use super::body::{Body, BodyError, ChunkSource, LINES, empty, full, typed};
 use super::errors::HttpError;
@@ -220,7 +220,7 @@ impl Range {
 pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let node = &by.node;
     let range = Range::of(parts)?;
-    let Found { stream, set, next } = range.source.find(by).await?;
+    let ResolvedSource { stream, set, next } = range.source.find(by).await?;
     if let Some(position) = range.resumed {
         if let Some(stream) = &stream {
             position.check(by, stream).await?;

@@ -25,7 +25,7 @@ pub(crate) enum Source {
 
 /// A [`Source`] after its lookup in the cluster's state. If `stream` and `set` are both `None`, the
 /// source is the whole log.
-pub(crate) struct Found {
+pub(crate) struct ResolvedSource {
     /// The stream, if the request reads a single stream. Offsets are then stream offsets instead of
     /// log offsets.
     pub(crate) stream: Option<StreamInfo>,
@@ -66,10 +66,10 @@ impl Source {
     }
 
     /// Checks the caller's rights, and looks up the requested streams with a linearizable read.
-    pub(crate) async fn find(&self, by: &Admitted) -> Result<Found, HttpError> {
-        let one = |stream: StreamInfo| Found { next: stream.next_offset, stream: Some(stream), set: None };
+    pub(crate) async fn find(&self, by: &Admitted) -> Result<ResolvedSource, HttpError> {
+        let one = |stream: StreamInfo| ResolvedSource { next: stream.next_offset, stream: Some(stream), set: None };
         let set = match self {
-            Source::Log => return Ok(Found { stream: None, set: None, next: by.read_log().await?.0 }),
+            Source::Log => return Ok(ResolvedSource { stream: None, set: None, next: by.read_log().await?.0 }),
             Source::Stream(name) => return Ok(one(existing(by, name).await?)),
             Source::Partition(topic, number) => {
                 existing(by, topic).await?;
@@ -89,7 +89,7 @@ impl Source {
             }
         };
         let next = by.node.view().borrow().next_offset;
-        Ok(Found { stream: None, set: Some(set), next })
+        Ok(ResolvedSource { stream: None, set: Some(set), next })
     }
 }
 

@@ -33,7 +33,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Brokers {
     /// The result of asking each node for its Kafka address, by node id.
-    heard: Mutex<BTreeMap<u64, Heard>>,
+    heard: Mutex<BTreeMap<u64, BrokerProbe>>,
     /// When all nodes were last asked for their addresses.
     asked: watch::Sender<Option<Instant>>,
     wanted: Notify,
@@ -53,7 +53,7 @@ pub(crate) struct Broker {
 
 /// The results of asking one node for its Kafka address.
 #[derive(Debug, Default)]
-struct Heard {
+struct BrokerProbe {
     /// The node's broker address; `None` if the node has never answered, or has no Kafka port.
     broker: Option<Broker>,
     answered: Option<Instant>,
@@ -62,9 +62,9 @@ struct Heard {
     silent_since: Option<Instant>,
 }
 
-impl Heard {
+impl BrokerProbe {
     fn on_answer(&mut self, broker: Option<Broker>, now: Instant) {
-        *self = Heard { broker, answered: Some(now), silent_since: None };
+        *self = BrokerProbe { broker, answered: Some(now), silent_since: None };
     }
 
     fn on_silence(&mut self, now: Instant) {
@@ -97,7 +97,7 @@ pub(crate) struct Cluster {
 }
 
 impl Brokers {
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, BrokerProbe>> {
         lock(&self.heard)
     }
 
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn the_time_in_which_a_node_was_not_asked_does_not_count_as_silence() {
-        let (mut heard, start) = (Heard::default(), Instant::now());
+        let (mut heard, start) = (BrokerProbe::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         heard.on_answer(None, at(0));
         heard.on_silence(at(1));

@@ -24,41 +24,41 @@ pub(crate) const NO_OPERATIONS: i32 = i32::MIN;
 
 /// How a request names a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Asked<'a> {
+enum TopicRef<'a> {
     Name(&'a str),
     Id(TopicId),
 }
 
-impl<'a> Asked<'a> {
-    fn read(from: &mut Reader<'a>) -> Decoded<Asked<'a>> {
+impl<'a> TopicRef<'a> {
+    fn read(from: &mut Reader<'a>) -> Decoded<TopicRef<'a>> {
         let id = from.since(10, TopicId::read)?.unwrap_or_default();
         let name = if from.version >= 10 { from.nullable_string()? } else { Some(from.string()?) };
-        Ok(name.filter(|_| id == TopicId::NONE).map_or(Asked::Id(id), Asked::Name))
+        Ok(name.filter(|_| id == TopicId::NONE).map_or(TopicRef::Id(id), TopicRef::Name))
     }
 
     fn name(&self) -> Option<String> {
         match self {
-            Asked::Name(name) => Some((*name).to_owned()),
-            Asked::Id(_) => None,
+            TopicRef::Name(name) => Some((*name).to_owned()),
+            TopicRef::Id(_) => None,
         }
     }
 }
 
 /// One topic in a metadata response: either the topic's stream, or the requested name or id with an
 /// error code that says why the topic is missing.
-type Listed<'a> = Result<Arc<Stream>, (Asked<'a>, Code)>;
+type Listed<'a> = Result<Arc<Stream>, (TopicRef<'a>, Code)>;
 
 pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     // Version 0 of the request cannot encode a null list, so an empty list there asks for all
     // topics.
-    let asked = from.nullable_array(Asked::read)?.filter(|asked| from.version > 0 || !asked.is_empty());
+    let asked = from.nullable_array(TopicRef::read)?.filter(|asked| from.version > 0 || !asked.is_empty());
     let may_create = from.since(4, Reader::bool)?.unwrap_or(true);
 
     let node = &session.port.node;
     let mut lookup = session.lookup();
     let mut cluster = session.port.brokers.cluster(node).await;
     if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
-        let names = asked.as_ref().and_then(|asked| asked.iter().map(Asked::name).collect());
+        let names = asked.as_ref().and_then(|asked| asked.iter().map(TopicRef::name).collect());
         // A node that cannot catch up answers with the topics that it knows. A leader then names no
         // broker for them, because it would accept keys in their outdated partitions.
         if lookup.catch_up_on_routing(names).await.is_err() && node.confirm_leadership().await {
@@ -82,8 +82,8 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     to.array(&topics, |to, topic| {
         let (name, id) = match topic {
             Ok(topic) => (Some(&*topic.info.name), session.topic_id(&topic.info.name, topic.info.id)),
-            Err((Asked::Name(name), _)) => (Some(*name), TopicId::NONE),
-            Err((Asked::Id(id), _)) => ((to.version < 12).then_some(""), *id),
+            Err((TopicRef::Name(name), _)) => (Some(*name), TopicId::NONE),
+            Err((TopicRef::Id(id), _)) => ((to.version < 12).then_some(""), *id),
         };
         let partitions = topic.as_ref().map(|topic| topic.partitions()).map_err(|(_, code)| *code);
         to.code(&partitions).nullable_string(name).since(10, |to| id.write(to)).since(1, |to| to.bool(false));
@@ -99,7 +99,7 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
 async fn find_all<'a>(
     session: &Session,
     lookup: &mut Lookup<'_>,
-    mut asked: Vec<Asked<'a>>,
+    mut asked: Vec<TopicRef<'a>>,
     may_create: bool,
 ) -> Vec<Listed<'a>> {
     asked.sort_unstable();
@@ -109,14 +109,14 @@ async fn find_all<'a>(
     let mut ids = Vec::new();
     for asked in asked {
         match asked {
-            Asked::Name(name) => {
+            TopicRef::Name(name) => {
                 topics.push(find(session, lookup, name, may_create).await.map_err(|code| (asked, code)))
             }
-            Asked::Id(id) => ids.push(id),
+            TopicRef::Id(id) => ids.push(id),
         }
     }
     for (found, id) in session.topics_by_id(lookup, &ids).await.into_iter().zip(ids) {
-        topics.push(found.map_err(|code| (Asked::Id(id), topic_code(code))));
+        topics.push(found.map_err(|code| (TopicRef::Id(id), topic_code(code))));
     }
     topics
 }

@@ -76,7 +76,7 @@ pub(crate) struct Readers {
 #[derive(Debug)]
 struct Topic<'a> {
     key: Key<'a>,
-    partitions: Vec<(i32, Wanted)>,
+    partitions: Vec<(i32, FetchPartition)>,
     /// The error code if the topic's id could not be resolved.
     failed: Option<Code>,
 }
@@ -97,7 +97,7 @@ impl<'a> Topic<'a> {
             let offset = StreamOffset(from.i64()?.cast_unsigned());
             let _last_epoch = from.since(12, Reader::i32)?;
             let _start = from.since(5, Reader::i64)?;
-            Ok((number, Wanted { offset, max_bytes: size(from.i32()?) }))
+            Ok((number, FetchPartition { offset, max_bytes: size(from.i32()?) }))
         })?;
         Ok(Topic { key, partitions, failed: None })
     }
@@ -141,7 +141,7 @@ fn size(bytes: i32) -> usize {
 
 /// The part of a fetch request that concerns one partition.
 #[derive(Debug, Clone, Copy)]
-struct Wanted {
+struct FetchPartition {
     offset: StreamOffset,
     max_bytes: usize,
 }
@@ -152,7 +152,7 @@ struct Unopened {
     /// The partition's position in the request.
     index: usize,
     key: PartitionKey,
-    wanted: Wanted,
+    wanted: FetchPartition,
     partition: Partition,
 }
 

@@ -149,7 +149,7 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
         }
         if needs_id {
             group.check_protocols(&member, protocol_type)?;
-            group.promise(member, room, now)?;
+            group.add_pending_member(member, room, now)?;
             return Err(Code::MemberIdRequired);
         }
 

@@ -310,7 +310,7 @@ impl Group {
     }
 
     /// Reserves the id of `member`, so that the client can join the group with that id later.
-    pub(crate) fn promise(&mut self, member: Member, room: GrowthLimit, now: u64) -> Result<(), Code> {
+    pub(crate) fn add_pending_member(&mut self, member: Member, room: GrowthLimit, now: u64) -> Result<(), Code> {
         self.check_newcomer(member.bytes(), room)?;
         self.promised.insert(member.id, now + member.session_ms);
         Ok(())
@@ -457,13 +457,13 @@ impl Group {
                 self.writes.revision += 1;
                 self.state = State::Storing { revision: self.writes.revision };
             }
-            State::Stable => self.hand_out(now),
+            State::Stable => self.send_assignments(now),
             _ => {}
         }
         Ok(assigned)
     }
 
-    fn hand_out(&mut self, now: u64) {
+    fn send_assignments(&mut self, now: u64) {
         for member in self.members.iter_mut().filter(|member| member.session.syncing.is_some()) {
             member.session.heard = now;
             answer(&mut member.session.syncing, Ok(member.assignment.clone()));
@@ -471,7 +471,7 @@ impl Group {
     }
 
     pub(crate) fn heartbeat(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
-        self.hear(claim, now)?;
+        self.renew_session(claim, now)?;
         if matches!(self.state, State::Joining { .. }) { Err(Code::RebalanceInProgress) } else { Ok(()) }
     }
 
@@ -481,7 +481,7 @@ impl Group {
         if claim.generation < 0 && self.members.is_empty() {
             return Ok(());
         }
-        self.hear(claim, now)?;
+        self.renew_session(claim, now)?;
         if matches!(self.state, State::Syncing { .. } | State::Storing { .. }) {
             Err(Code::RebalanceInProgress)
         } else {
@@ -493,10 +493,10 @@ impl Group {
     /// member, and never gets `REBALANCE_IN_PROGRESS`, which is fatal for Java's producer.
     pub(crate) fn check_transactional_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         let is_anonymous = claim.generation < 0 && (claim.member.is_empty() || self.members.is_empty());
-        if is_anonymous { Ok(()) } else { self.hear(claim, now) }
+        if is_anonymous { Ok(()) } else { self.renew_session(claim, now) }
     }
 
-    fn hear(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
+    fn renew_session(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         let at = self.find(claim)?;
         if claim.generation != self.generation {
             return Err(Code::IllegalGeneration);
@@ -691,7 +691,7 @@ impl Group {
         }
         if matches!(self.state, State::Storing { revision: needed } if needed <= revision) {
             self.state = State::Stable;
-            self.hand_out(now);
+            self.send_assignments(now);
         }
     }
 

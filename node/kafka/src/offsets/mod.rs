@@ -29,7 +29,7 @@ const CHANGELOG_SUFFIX: &str = "-changelog";
 
 /// The `ListOffsets` result for one partition.
 #[derive(Debug, Clone, Copy)]
-enum Found {
+enum OffsetResult {
     At(TimedOffset),
     /// The end offset of the stream with this id, once its open transactions have finished. In
     /// Kafka, the end offset includes the records of open transactions. An application that
@@ -59,9 +59,9 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
                     let restores_state =
                         name.ends_with(CHANGELOG_SUFFIX) && !session.port.coordinator.is_assigning_for(name);
                     awaited.insert(partition.stream.info.id, restores_state);
-                    return Ok(Found::End(partition.stream.info.id));
+                    return Ok(OffsetResult::End(partition.stream.info.id));
                 }
-                offset_at(session, &partition, timestamp, deadline).await.map(Found::At)
+                offset_at(session, &partition, timestamp, deadline).await.map(OffsetResult::At)
             };
             found.push((number, find.await));
         }
@@ -82,8 +82,8 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
 
     to.throttle_since(2).topics(topics, |to, found| {
         let found = found.and_then(|found| match found {
-            Found::At(found) => Ok(found),
-            Found::End(id) => end(id),
+            OffsetResult::At(found) => Ok(found),
+            OffsetResult::End(id) => end(id),
         });
         let TimedOffset { timestamp_ms, offset } = found.unwrap_or(TimedOffset::NONE);
         to.code(&found).i64(timestamp_ms).i64(offset).since(4, |to| to.i32(-1))

@@ -67,7 +67,7 @@ impl<'a> Downloads<'a> {
     /// bucket has succeeded. Until then the timeout passed to `new` applies, so that a wrong
     /// endpoint is reported early.
     #[must_use]
-    pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
+    pub fn with_retry_timeout(self, outage_max: Duration) -> Downloads<'a> {
         Downloads { outage_max, ..self }
     }
 

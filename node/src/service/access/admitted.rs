@@ -22,8 +22,8 @@ use graven_protocol::{Action, operation, role_needed};
 use graven_replica::{LogOffset, Replica};
 
 use crate::handle::NodeHandle;
-use crate::requests::ask::{check_level, look, read_index, until_led};
-use crate::service::leader::{Again, LEADER_WAIT, Leader, at_leader};
+use crate::requests::ask::{check_level, inspect, read_index, retry_until_leader};
+use crate::service::leader::{LEADER_WAIT, Leader, RetryPolicy, at_leader};
 use crate::service::read::client_feed::ClientFeed;
 use crate::service::read::positions::{self, ReadPosition};
 use crate::service::streams::feed::StreamFeed;
@@ -48,7 +48,7 @@ impl Admitted {
     }
 
     /// Appends a batch of records through the leader. `again` says which failures are retried.
-    pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
+    pub async fn append(&self, group: &Group, again: RetryPolicy) -> Result<Ack, Failure> {
         let Admitted { node: NodeHandle { context: node, forwarder, rounds, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
@@ -75,7 +75,7 @@ impl Admitted {
                     response => Ok(response),
                 }
             };
-            at_leader(&node.log, Again::Always, attempt).await
+            at_leader(&node.log, RetryPolicy::Always, attempt).await
         })
     }
 
@@ -90,7 +90,7 @@ impl Admitted {
                     Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
                 }
             };
-            at_leader(&node.log, Again::IfRefused, attempt).await
+            at_leader(&node.log, RetryPolicy::IfRefused, attempt).await
         })
     }
 
@@ -123,8 +123,8 @@ impl Admitted {
             let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
             let again = match semantics {
                 Semantics::Read => return self.read_here(here).await,
-                Semantics::Idempotent => Again::Always,
-                Semantics::AtMostOnce => Again::IfRefused,
+                Semantics::Idempotent => RetryPolicy::Always,
+                Semantics::AtMostOnce => RetryPolicy::IfRefused,
             };
 
             // Refuse early if the leader may be too old for this request. An old leader would close
@@ -183,7 +183,7 @@ impl Admitted {
                 let (epoch, sequence) = replica.streams().get(id)?.producer(&producer)?;
                 Some(Producer { id: producer, epoch, sequence })
             };
-            look(&self.node.context.log, last).await
+            inspect(&self.node.context.log, last).await
         })
     }
 
@@ -282,6 +282,6 @@ impl Admitted {
             let _turn = self.node.context.clients.limits.turn(&self.caller).await;
             read().await
         };
-        until_led(self.node.context.log.leader.clone(), LEADER_WAIT, in_turn).await
+        retry_until_leader(self.node.context.log.leader.clone(), LEADER_WAIT, in_turn).await
     }
 }

@@ -3,7 +3,7 @@
 //! An event is committed after its change, and before the caller gets the answer. While the event
 //! cannot be committed, for example on a full disk, the node keeps trying in the background. So an
 //! event is missing only if its node dies between the change and the event;
-//! `replica/src/journal.rs` logs the change itself on every node.
+//! `replica/src/operator_log.rs` logs the change itself on every node.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -27,9 +27,9 @@ use tracing::{info, warn};
 use crate::context::pending_events::{PendingEvent, PendingEvents};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::receipts::hex;
-use crate::requests::ask::{look, look_linearizable, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
-use crate::service::leader::{Again, Leader, at_leader};
+use crate::service::leader::{Leader, RetryPolicy, at_leader};
 use crate::service::operations::execute::{Change, Execute, Target};
 
 /// The caller name under which nodes record their own audit events. No certificate or token can
@@ -159,7 +159,7 @@ async fn is_just_recorded(log: &ReplicatedLog, asked: &AuditEvent) -> bool {
         let mut recent = replica.audit().after(0).rev().take_while(|event| event.time_ms > since);
         recent.any(|event| event.target == asked.target && event.fingerprint == asked.fingerprint)
     };
-    look(log, has_same).await.unwrap_or(false)
+    inspect(log, has_same).await.unwrap_or(false)
 }
 
 /// Whether `target` is a repeated stream trim: the trim has no effect, and the audit event of the
@@ -174,7 +174,7 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
             may_be_pending || replica.audit().after(0).rev().any(|event| event.removed == removed)
         })
     };
-    look(&context.log, is_repeated).await
+    inspect(&context.log, is_repeated).await
 }
 
 /// Reserves a slot in which the audit event of `change` waits to be written. If no slot is free,
@@ -205,7 +205,7 @@ async fn event_of(log: &ReplicatedLog, by: &str, Change { what, target }: Change
         Target::Other(text) => (text, None),
         Target::Stream { id, before, suffix } => {
             let name =
-                look(log, move |replica| replica.streams().get(id).map(|stream| stream.info.name.clone())).await?;
+                inspect(log, move |replica| replica.streams().get(id).map(|stream| stream.info.name.clone())).await?;
             let name = name.unwrap_or_else(|| id.to_string());
             (format!("stream {name}{suffix}"), before.map(|before| Removed::new(Some(&name), before.0)))
         }
@@ -257,7 +257,7 @@ async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> 
             Leader::There(streams, leader) => operation_at(streams, leader, caller, envelope.clone()).await.map(drop),
         }
     };
-    at_leader(log, Again::Never, attempt).await
+    at_leader(log, RetryPolicy::Never, attempt).await
 }
 
 /// Adds an audit event for the trims made by retention, at most once an hour. `seen` is the log's
@@ -286,7 +286,7 @@ pub(crate) async fn record_retention(
         let mut last_hour = events().take_while(|event| event.time_ms > hour_ago);
         (is_known, last_hour.any(|event| event.by == AUTOMATIC && event.credential == "none"))
     };
-    let Ok((is_known, has_recent_event)) = look(log, known).await else { return false };
+    let Ok((is_known, has_recent_event)) = inspect(log, known).await else { return false };
     if is_known && !has_trimmed_streams {
         return true;
     }
@@ -346,7 +346,7 @@ impl Execute for RecordEvent {
 
 impl Execute for ReadAudit {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<AuditEvent>, Refused> {
-        Ok(look_linearizable(&context.log, move |replica| {
+        Ok(inspect_linearizable(&context.log, move |replica| {
             replica.audit().after(self.0).take(PAGE_EVENTS).cloned().collect()
         })
         .await?)

@@ -20,7 +20,7 @@ use graven_replica::{LogOffset, Replica};
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::{Waiter, with_permit};
-use crate::requests::ask::{look, look_linearizable, report};
+use crate::requests::ask::{inspect, inspect_linearizable, report};
 use crate::service::append::embedded::PROGRAM;
 use crate::service::streams::feed::gone;
 
@@ -82,9 +82,9 @@ pub(crate) async fn check_stream_id(
         return Ok(());
     }
     let find = move |replica: &Replica| replica.streams().get(id).cloned();
-    let stream = match look(log, find).await? {
+    let stream = match inspect(log, find).await? {
         Some(stream) => stream,
-        None => look_linearizable(log, find).await?.ok_or_else(gone)?,
+        None => inspect_linearizable(log, find).await?.ok_or_else(gone)?,
     };
     // Put only the stream's id in the error message, so that the stream's name is not revealed.
     caller

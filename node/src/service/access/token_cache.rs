@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::handle::NodeHandle;
-use crate::requests::ask::{BEHIND_MAX, confirm_commits, look};
+use crate::requests::ask::{BEHIND_MAX, confirm_commits, inspect};
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ impl TokenCache {
                     })
                     .collect()
             };
-            let callers = Arc::new(look(&node.context.log, all).await?);
+            let callers = Arc::new(inspect(&node.context.log, all).await?);
 
             // Only an election has a grace period. Beside a node that lags, revocations go on.
             let lags = began.elapsed() >= BEHIND_MAX && node.view().borrow().leader.is_some();

@@ -11,7 +11,7 @@ use graven_replica::{Answer, Replica};
 
 use super::audit::token_added;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{ask, look_linearizable};
+use crate::requests::ask::{ask, inspect_linearizable};
 use crate::requests::refused::Refused;
 use crate::service::operations::execute::{Change, Execute};
 
@@ -37,7 +37,7 @@ pub(crate) async fn list(log: &ReplicatedLog) -> Result<Response, Refused> {
         };
         replica.tokens().iter().map(info).collect()
     };
-    Ok(Response::Tokens(look_linearizable(log, found).await?))
+    Ok(Response::Tokens(inspect_linearizable(log, found).await?))
 }
 
 impl Execute for AddRestrictedToken {
@@ -54,6 +54,7 @@ impl Execute for AddRestrictedToken {
 impl Execute for TokenScopes {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<(String, Scope)>, Refused> {
         let scope = |(name, token): (&str, &Token)| Some((name.to_owned(), Scope::clone(token.scope.as_ref()?)));
-        Ok(look_linearizable(&context.log, move |replica| replica.tokens().iter().filter_map(scope).collect()).await?)
+        Ok(inspect_linearizable(&context.log, move |replica| replica.tokens().iter().filter_map(scope).collect())
+            .await?)
     }
 }

@@ -12,8 +12,8 @@ use graven_replica::membership::{Member, MemberRole};
 use graven_replica::{Answer, Rejection, Replica};
 
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::disk::roll_calls::DELETION_NOTICED;
-use crate::requests::ask::{ask, look};
+use crate::disk::file_checks::DELETION_NOTICED;
+use crate::requests::ask::{ask, inspect};
 use crate::requests::refused::Refused;
 use crate::service::access::audit::describe_members;
 use crate::service::operations::execute::{Change, Execute, Target};
@@ -54,16 +54,16 @@ pub(crate) async fn change_members(log: &ReplicatedLog, change: MemberChange) ->
 
 /// Changes the membership and waits for the commit. Fails unless this node is the leader.
 pub(crate) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<Answer, Refused> {
-    await_roll_calls(log, &change).await;
+    await_file_checks(log, &change).await;
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
 /// Waits before a change of voters, so that members can report snapshot or archive files that were
 /// just deleted. The leader uses these reports to check that the change loses no such file.
-async fn await_roll_calls(log: &ReplicatedLog, change: &MemberChange) {
+async fn await_file_checks(log: &ReplicatedLog, change: &MemberChange) {
     let changes_voters =
         matches!(change, MemberChange::Promote { .. } | MemberChange::Remove { .. } | MemberChange::Replace { .. });
-    if changes_voters && look(log, Replica::has_inventory).await.is_ok_and(|has_inventory| has_inventory) {
+    if changes_voters && inspect(log, Replica::has_inventory).await.is_ok_and(|has_inventory| has_inventory) {
         tokio::time::sleep(DELETION_NOTICED).await;
     }
 }
@@ -75,7 +75,7 @@ impl Execute for ChangeAllowingLoss {
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
         let ChangeAllowingLoss(change) = self;
-        await_roll_calls(&context.log, &change).await;
+        await_file_checks(&context.log, &change).await;
         ask(&context.log, move |replica, now, request| replica.change_members_allowing_loss(now, request, &change))
             .await
             .map(drop)
@@ -101,7 +101,7 @@ impl Execute for ListShortfalls {
 /// The snapshots that have too few copies; `None` unless this node leads.
 pub(crate) async fn list_shortfalls(context: &NodeContext) -> Result<Option<Vec<Shortfall>>, Failure> {
     let started = context.local.started;
-    look(&context.log, move |replica: &Replica| replica.shortfalls(Tick(started.elapsed().as_micros() as u64))).await
+    inspect(&context.log, move |replica: &Replica| replica.shortfalls(Tick(started.elapsed().as_micros() as u64))).await
 }
 
 /// Lists the cluster's members. Only the leader answers, because a partitioned node may have an

@@ -12,7 +12,7 @@
 //! | answer, and have no more | continue, because no node has newer records |
 //!
 //! A client that reconnects during the same outage has found no better node. If another member has
-//! more records, such a client may stay for [`CAME_BACK_FOR`]. If no member answers, it may stay
+//! more records, such a client may stay for [`RECONNECT_GRACE`]. If no member answers, it may stay
 //! until the outage ends. This keeps clients from switching between nodes endlessly.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a lagging node keeps serving a subscriber that reconnected after the node had
 /// disconnected it. Such a client has found no better node.
-const CAME_BACK_FOR: Duration = Duration::from_secs(15);
+const RECONNECT_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lag {
@@ -166,7 +166,7 @@ impl Client {
         }
         let came_back = self.came_back_in == Some(checked.outage);
         match checked.lag {
-            Lag::Behind if came_back => Some(self.began + CAME_BACK_FOR),
+            Lag::Behind if came_back => Some(self.began + RECONNECT_GRACE),
             Lag::Isolated if came_back => None,
             Lag::Behind | Lag::Isolated => Some(self.began),
             Lag::None => None,
@@ -228,7 +228,7 @@ mod tests {
         let (new, back) = (Client { began, came_back_in: None }, Client { began, came_back_in: Some(1) });
         assert!(!checked.update(Lag::None), "nobody is woken while all is well");
         assert_eq!(new.ends(&checked), None);
-        for (lag, stays) in [(Lag::Behind, Some(began + CAME_BACK_FOR)), (Lag::Isolated, None)] {
+        for (lag, stays) in [(Lag::Behind, Some(began + RECONNECT_GRACE)), (Lag::Isolated, None)] {
             assert!(checked.update(lag));
             assert_eq!((new.ends(&checked), back.ends(&checked)), (Some(began), stays), "{lag:?}");
         }

@@ -51,7 +51,7 @@ struct Log {
 }
 
 #[derive(Debug)]
-struct Found {
+struct ReadBatch {
     frames: Vec<Frame>,
     /// Index of the damaged entry after `frames`, if any.
     broken: Option<Index>,
@@ -71,7 +71,7 @@ struct Broken {
 struct OldRead {
     /// The log offset at which this read starts.
     from: LogOffset,
-    reading: Reading<Result<Found, RecordReadError>>,
+    reading: Reading<Result<ReadBatch, RecordReadError>>,
 }
 
 /// Reads the next frames at `cursor` and verifies them, which also brings all their bytes into
@@ -81,9 +81,9 @@ fn read(
     mut cursor: ReadCursor,
     view: &View,
     max_bytes: usize,
-) -> Result<Found, RecordReadError> {
+) -> Result<ReadBatch, RecordReadError> {
     let (frames, broken) = intact(cursor.read(reader, view, max_bytes)?);
-    Ok(Found { frames, broken, cursor })
+    Ok(ReadBatch { frames, broken, cursor })
 }
 
 pub(crate) async fn open(
@@ -240,7 +240,7 @@ impl NodeFeed {
         };
 
         let damage_reports = &self.log.damage_reports;
-        let Found { frames, broken, cursor } = found.map_err(|cause| match cause {
+        let ReadBatch { frames, broken, cursor } = found.map_err(|cause| match cause {
             RecordReadError::Log(cause @ ReadError::Trimmed { .. }) => {
                 Failure::refused(ErrorCode::Trimmed, cause.to_string())
             }
@@ -264,13 +264,13 @@ impl NodeFeed {
     }
 
     /// Reads the next frames without blocking. `None` unless they are intact and in the page cache.
-    fn read_in_memory(&self, view: &View, max_bytes: usize) -> Option<Found> {
+    fn read_in_memory(&self, view: &View, max_bytes: usize) -> Option<ReadBatch> {
         if self.old.is_some() {
             return None;
         }
         let mut cursor = self.cursor.clone();
         let (frames, broken) = intact(cursor.read_in_memory(&self.log.reader, view, max_bytes));
-        (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, cursor })
+        (broken.is_none() && !frames.is_empty()).then_some(ReadBatch { frames, broken, cursor })
     }
 
     /// Reads the next frames on the blocking pool, or resumes such a read. The outer error means
@@ -280,7 +280,7 @@ impl NodeFeed {
         age: Age,
         view: &View,
         max_bytes: usize,
-    ) -> Result<Result<Found, RecordReadError>, Failure> {
+    ) -> Result<Result<ReadBatch, RecordReadError>, Failure> {
         let from = self.cursor.next_offset();
         let begun = self.old.take().filter(|old| old.from == from);
         let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, view, max_bytes)));

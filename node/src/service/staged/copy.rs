@@ -24,7 +24,7 @@ use super::POLL_EVERY;
 use crate::context::staged_state::StagedState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::with_permit;
-use crate::requests::ask::{ask, look};
+use crate::requests::ask::{ask, inspect};
 
 use crate::requests::refused::client_error;
 use crate::service::Admitted;
@@ -55,7 +55,7 @@ impl Admitted {
             let deadline = Instant::now() + WAIT_MAX;
             let progress = || {
                 let id = id.to_owned();
-                look(&context.log, move |replica| replica.progress_of(&id))
+                inspect(&context.log, move |replica| replica.progress_of(&id))
             };
             let from = unconstrained(progress()).await?.for_client();
             let begun = from.begun;
@@ -77,7 +77,7 @@ impl Admitted {
             while Instant::now() < deadline {
                 sleep(POLL_EVERY).await;
                 let id = id.to_owned();
-                if look(&context.log, move |replica| replica.transactional_ids().has_finished(&id, begun)).await? {
+                if inspect(&context.log, move |replica| replica.transactional_ids().has_finished(&id, begun)).await? {
                     return Ok(());
                 }
             }
@@ -173,7 +173,7 @@ async fn survey(log: &ReplicatedLog, staged: &StagedState) -> Result<Vec<Progres
         let copies = Vec::from_iter(replica.copies().take(COPIES_MAX));
         (replica.transactional_ids().summary(now_ms()), copies)
     };
-    let (open, copies) = look(log, survey).await?;
+    let (open, copies) = inspect(log, survey).await?;
     staged.set_open(open);
     Ok(copies)
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::Admitted;
 use crate::handle::budget::BudgetCharge;
 use crate::requests::append_unit::{AppendResults, Appending, UnitReply};
-use crate::requests::ask::{ask, look, report};
+use crate::requests::ask::{ask, inspect, report};
 
 use crate::handle::NodeHandle;
 use crate::requests::input::Input;
@@ -170,7 +170,8 @@ impl NodeHandle {
             loop {
                 let streams = streams.clone();
                 let before = awaited.take();
-                let (left, ends) = look(&self.context.log, move |replica| unsettled(replica, &streams, before)).await?;
+                let (left, ends) =
+                    inspect(&self.context.log, move |replica| unsettled(replica, &streams, before)).await?;
                 if left.is_empty() || Instant::now() >= deadline {
                     return Ok(ends);
                 }

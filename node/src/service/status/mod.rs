@@ -102,9 +102,9 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
 /// Health data for `graven doctor`.
 pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     let for_disk = Arc::clone(context);
-    let look = move || (health::place(&for_disk.local.config), health::expires(&for_disk.local.config.tls.ca));
-    let looked = tokio::time::timeout(DISK_TIMEOUT, task::spawn_blocking(look)).await;
-    let (place, ca_expires) = match looked {
+    let check_disk = move || (health::place(&for_disk.local.config), health::expires(&for_disk.local.config.tls.ca));
+    let checked = tokio::time::timeout(DISK_TIMEOUT, task::spawn_blocking(check_disk)).await;
+    let (place, ca_expires) = match checked {
         Ok(Ok((place, ca_expires))) => (Some(place), ca_expires),
         _ => (None, None),
     };

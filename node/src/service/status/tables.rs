@@ -9,7 +9,7 @@ use graven_protocol::tables::{DescribeTables, TableUsage};
 
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::handle::NodeHandle;
-use crate::requests::ask::look;
+use crate::requests::ask::inspect;
 use crate::requests::refused::Refused;
 use crate::service::operations::execute::Execute;
 
@@ -27,5 +27,5 @@ impl NodeHandle {
 }
 
 async fn usage(log: &ReplicatedLog) -> Result<Vec<TableUsage>, Failure> {
-    look(log, |replica| replica.table_usage(now_ms())).await
+    inspect(log, |replica| replica.table_usage(now_ms())).await
 }

@@ -18,7 +18,7 @@ use graven_replica::{LogOffset, Rejection, Replica};
 
 use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
-use crate::requests::ask::{check_level, look, look_linearizable, read_index, report, submit};
+use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, report, submit};
 use crate::requests::refused::Refused;
 use crate::service::operations::execute::{Change, Execute, Target};
 use crate::service::work::named;
@@ -37,14 +37,15 @@ impl Execute for ArchiveNow {
             return Err(Failure::refused(ErrorCode::Usage, message).into());
         }
 
-        look(&context.log, Replica::check_machine_runs).await??;
+        inspect(&context.log, Replica::check_machine_runs).await??;
 
         let goal = match self.0 {
             Some(goal) => goal,
             None => ArchiveGoal { until: read_index(&context.log).await?.0, since_ms: now_ms() },
         };
         let wanted = LogOffset(goal.until);
-        let waits_for = look(&context.log, move |replica| replica.leads().then(|| obstacle(replica, wanted))).await?;
+        let waits_for =
+            inspect(&context.log, move |replica| replica.leads().then(|| obstacle(replica, wanted))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
 
         // Cap the requested archive offset at the log's end. The requests of all callers are
@@ -122,7 +123,7 @@ impl Execute for IsCompacted {
                 .filter(|stream| !stream.info.is_dropped)
                 .map(|stream| stream.is_compacted())
         };
-        Ok(look_linearizable(&context.log, find).await?)
+        Ok(inspect_linearizable(&context.log, find).await?)
     }
 }
 

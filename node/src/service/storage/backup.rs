@@ -20,7 +20,7 @@ use crate::context::NodeContext;
 use crate::disk::calls::with_permit;
 use crate::disk::damage::intact;
 use crate::handle::NodeHandle;
-use crate::requests::ask::{look, read_index};
+use crate::requests::ask::{inspect, read_index};
 use crate::requests::refused::{Refused, unreadable};
 use crate::service::operations::execute::Execute;
 use crate::transfer::bulk::read_archive;
@@ -125,7 +125,7 @@ impl Front {
             archived: replica.archive().front(),
             first_staged: replica.transactional_ids().first_needed(),
         };
-        let front = look(&context.log, read).await?;
+        let front = inspect(&context.log, read).await?;
         check(&front.view)?;
         Ok(front)
     }

@@ -28,7 +28,7 @@ use crate::context::state_requests::Requested;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk::background_io::BackgroundPace;
 use crate::disk::calls::with_permit;
-use crate::requests::ask::{ask, look, read_index};
+use crate::requests::ask::{ask, inspect, read_index};
 use crate::requests::refused::{Refused, client_error};
 use crate::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::transfer::snapshot_files::set_damaged_aside;
@@ -90,7 +90,7 @@ pub(crate) async fn put(
     // rejected as beyond the log's end.
     read_index(&context.log).await?;
     let offered = name.clone();
-    look(&context.log, move |replica| replica.may_offer(&offered, offset)).await??;
+    inspect(&context.log, move |replica| replica.may_offer(&offered, offset)).await??;
     let slot = uploads.take(&name)?;
 
     let header = Header {
@@ -274,7 +274,7 @@ pub(crate) async fn holders(log: &ReplicatedLog) -> Result<Response, Refused> {
     if log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
-    Ok(Response::SnapshotHolders(look(log, Replica::snapshot_holders).await?))
+    Ok(Response::SnapshotHolders(inspect(log, Replica::snapshot_holders).await?))
 }
 
 pub(crate) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Result<OpenedSnapshot, Failure> {

@@ -22,7 +22,7 @@ use graven_replica::{LogOffset, Rejection, Replica};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk::calls::{Waiter, free_bytes, with_permit};
 use crate::handle::NodeHandle;
-use crate::requests::ask::{look, report};
+use crate::requests::ask::{inspect, report};
 use crate::requests::refused::Refused;
 use crate::service::operations::execute::Execute;
 
@@ -43,7 +43,7 @@ impl Execute for DescribeSpace {
 /// Measures the holds, that is, whatever keeps old data on the disk. Publishes the largest hold, so
 /// that the error of a refused append can name it. Fails unless this node is the leader.
 async fn survey_holds(log: &ReplicatedLog, storage: &Storage, local_bytes: u64) -> Result<Vec<Hold>, Refused> {
-    let survey = look(log, |replica| replica.leads().then(|| replica.deferred_hold_survey())).await?;
+    let survey = inspect(log, |replica| replica.leads().then(|| replica.deferred_hold_survey())).await?;
     let survey = survey.ok_or(Rejection::NotLeader { leader: None })?;
 
     let records = storage.records.clone();
@@ -120,7 +120,7 @@ impl NodeHandle {
 pub(crate) async fn waives_share(context: &NodeContext, caller: &Caller, group: &Group) -> bool {
     let Some(id) = stream_of(group.header().fence).filter(|_| has_only_tombstones(group)) else { return false };
     let is_compacted = move |replica: &Replica| replica.streams().get(id).is_some_and(|stream| stream.is_compacted());
-    look(&context.log, is_compacted).await.unwrap_or(false)
+    inspect(&context.log, is_compacted).await.unwrap_or(false)
         && context.storage.space.try_charge_tombstones(&caller.name, group.body().len() as u64)
 }
 
@@ -159,16 +159,16 @@ pub(crate) fn check_compaction_lag(
     old: &Settings,
     new: &Settings,
 ) -> Result<(), Failure> {
-    let Some(floor) = local.config.archive.compaction_floor.filter(|_| caller.scope.is_some()) else { return Ok(()) };
+    let Some(min_lag) = local.config.archive.compaction_floor.filter(|_| caller.scope.is_some()) else { return Ok(()) };
     let lag = compaction_lag(new);
-    if lag == compaction_lag(old) || lag.is_none_or(|lag| lag >= floor) {
+    if lag == compaction_lag(old) || lag.is_none_or(|lag| lag >= min_lag) {
         return Ok(());
     }
 
     let message = format!(
         "{MAX_LAG} must be at least {} for restricted callers (archive.compaction_floor), because it limits how far \
         back the whole cluster can be restored",
-        floor.as_millis()
+        min_lag.as_millis()
     );
     Err(Failure::refused(ErrorCode::Forbidden, message))
 }

@@ -15,7 +15,7 @@ use graven_replica::features::reports::view::TableView;
 use graven_replica::features::streams::table::Stream;
 
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{look, read_index, report};
+use crate::requests::ask::{inspect, read_index, report};
 use crate::requests::refused::Refused;
 use crate::service::Admitted;
 use crate::service::access::rights::streams_of;
@@ -78,7 +78,7 @@ impl Admitted {
     pub fn wait_for_compacted_files(&self, source: DescribeCompacted, from: u64) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.node.context;
-            let listed_as_of = look(&context.log, |replica| replica.archive().as_of()).await?;
+            let listed_as_of = inspect(&context.log, |replica| replica.archive().as_of()).await?;
             if files_as_of(context) >= listed_as_of {
                 return Ok(());
             }

@@ -18,7 +18,7 @@ use super::compacted::ArchiveWatch;
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, Storage};
 use crate::disk::calls::{DiskReads, Waiter, with_permit};
-use crate::requests::ask::{look, read_index};
+use crate::requests::ask::{inspect, read_index};
 use crate::service::access::rights::check_stream_id;
 use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
 use crate::service::read::subscriptions::read_failure;
@@ -135,7 +135,7 @@ async fn find_first(
 
 pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
     let followers = Arc::clone(&context.streams.followers);
-    look(&context.log, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
+    inspect(&context.log, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }
 
 /// Whether a new subscription must first wait for a read index. This is needed if a lagging node

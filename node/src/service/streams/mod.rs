@@ -27,7 +27,7 @@ use super::access::audit::describe_retention;
 use super::access::rights::{check_create, check_stream_id, streams_of};
 use super::operations::execute::{Change, Execute, Target};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
+use crate::requests::ask::{check_level, inspect, inspect_linearizable, page_of, read_index, submit};
 use crate::requests::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
@@ -119,7 +119,7 @@ impl Execute for TrimStream {
         check_stream_id(&context.log, caller, id, Access::Write).await?;
         submit(&context.log, caller, StreamCommand::Trim { id, before }).await?;
         let first =
-            look(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
+            inspect(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
         // The trim is committed, so report success even if the lookup of the new first offset
         // failed.
         Ok(first.ok().flatten().unwrap_or(StreamOffset::ZERO).max(before).0)
@@ -133,7 +133,7 @@ impl Execute for DescribeStream {
         caller.check_stream(&self.0, Access::Read)?;
         read_index(&context.log).await?;
 
-        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = inspect(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = feed::first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first.0, stream.retention())))
@@ -145,7 +145,7 @@ impl Execute for DescribeLocalStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = inspect(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         // Finding the exact first offset may need an archive file from the bucket. If the bucket is
         // down, accept a lower bound, so that readers still reach new records. Readers depend on
@@ -173,7 +173,7 @@ pub(super) async fn seen(log: &ReplicatedLog, name: String) -> Result<Option<Str
         check_level(replica.feature_level(), STREAMS_LEVEL)
             .map(|()| replica.streams().named(&name).map(|stream| stream.info.clone()))
     };
-    look(log, named).await?
+    inspect(log, named).await?
 }
 
 /// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
@@ -193,5 +193,5 @@ pub(super) async fn list(
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };
-    look_linearizable(log, page).await?
+    inspect_linearizable(log, page).await?
 }

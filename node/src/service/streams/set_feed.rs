@@ -23,7 +23,7 @@ use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
 use crate::disk::calls::{Waiter, stopping};
 use crate::handle::budget::BudgetCharge;
-use crate::requests::ask::{look, read_index};
+use crate::requests::ask::{inspect, read_index};
 use crate::service::access::rights::streams_of;
 use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged};
 use crate::service::read::subscriptions::{Expired, check_not_beyond, start_offset};
@@ -102,7 +102,7 @@ impl Members {
     /// not belong to the subscribed topic or prefix. Fails if the topic was dropped, or if the
     /// caller may not read this partition.
     fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
-        let floor = match &self.set {
+        let min_offset = match &self.set {
             StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
             StreamSet::Topic { id, offsets, .. } => {
                 let number = if stream.info.id == *id { 0 } else { split_partition(&stream.info.name).1 };
@@ -113,7 +113,7 @@ impl Members {
                 offsets.get(number as usize).copied().unwrap_or(0)
             }
         };
-        Ok(Some(Joined { stream: Arc::clone(stream), floor: StreamOffset(floor), misses }))
+        Ok(Some(Joined { stream: Arc::clone(stream), min_offset: StreamOffset(min_offset), misses }))
     }
 
     fn topic<'a>(&self, replica: &'a Replica) -> Result<&'a Arc<Stream>, Failure> {
@@ -145,7 +145,7 @@ impl Members {
         loop {
             let after = all.last().map(|last| last.stream.info.name.clone()).unwrap_or_default();
             let members = Arc::clone(self);
-            let (page, is_more) = look(&context.log, move |replica| members.page(replica, &after, misses)).await??;
+            let (page, is_more) = inspect(&context.log, move |replica| members.page(replica, &after, misses)).await??;
             all.extend(page);
             if !is_more {
                 return Ok(all);
@@ -170,7 +170,7 @@ pub(crate) fn open<'a>(
     Box::pin(async move {
         let misses = match (&set, start) {
             (_, StreamStart::Offset(_) | StreamStart::End) => Misses::FromPosition,
-            (StreamSet::Topic { offsets, .. }, StreamStart::Beginning) if !offsets.is_empty() => Misses::FromFloor,
+            (StreamSet::Topic { offsets, .. }, StreamStart::Beginning) if !offsets.is_empty() => Misses::FromMinOffset,
             // The client notes these earlier trims, so that it can ignore them when it resumes.
             _ if request.resume => Misses::FromPosition,
             _ => Misses::Nothing,
@@ -338,7 +338,7 @@ impl SetFeed {
             let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|stream| !stream.info.is_dropped);
             rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
         };
-        let streams = look(&self.context.log, find).await??;
+        let streams = inspect(&self.context.log, find).await??;
 
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             // A changed stream that the lookup above did not find has been dropped. Reduce
@@ -429,11 +429,11 @@ impl SetFeed {
             return Ok(());
         };
 
-        for Joined { stream, floor, .. } in self.members.list(&self.context, Misses::Nothing).await? {
+        for Joined { stream, min_offset, .. } in self.members.list(&self.context, Misses::Nothing).await? {
             let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of) else {
                 continue;
             };
-            if removals.in_log.tombstones_end > self.delivered.0 && removals.in_stream.tombstones_end > floor.0 {
+            if removals.in_log.tombstones_end > self.delivered.0 && removals.in_stream.tombstones_end > min_offset.0 {
                 return Err(removals.in_log.missed_tombstone());
             }
         }

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::context::NodeContext;
 use crate::disk::calls::with_permit;
-use crate::requests::ask::{look, read_index};
+use crate::requests::ask::{inspect, read_index};
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
 /// content types are immutable and stream ids are not reused.
@@ -62,7 +62,7 @@ impl StreamTypes {
     /// Looks up whether stream `id` has the JSON content type, and caches the answer.
     async fn find(&self, context: &NodeContext, id: u64) -> Result<bool, Failure> {
         let find = || {
-            look(&context.log, move |replica| {
+            inspect(&context.log, move |replica| {
                 replica.streams().get(id).map(|stream| is_json_type(&stream.info.attributes.content_type))
             })
         };

@@ -14,7 +14,7 @@ use graven_replica::features::groups::table::{GroupChange, GroupCommand};
 use graven_replica::features::producers::ProducerWindow;
 
 use crate::handle::NodeHandle;
-use crate::requests::ask::{look, look_linearizable, report, report_linearizable, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, report, report_linearizable, submit};
 use crate::service::access::audit::audited;
 use crate::service::operations::execute::{Change, Target};
 use crate::service::{Admitted, work};
@@ -23,7 +23,7 @@ impl NodeHandle {
     /// The range of log offsets in which this node still remembers the idempotent Kafka producer of
     /// every batch.
     pub fn kafka_producer_window(&self) -> BoxFuture<'_, Result<ProducerWindow, Failure>> {
-        Box::pin(look(&self.context.log, |replica| replica.kafka_producer_window()))
+        Box::pin(inspect(&self.context.log, |replica| replica.kafka_producer_window()))
     }
 
     /// The names and protocol types of all stored consumer groups, from this node's local state.
@@ -36,7 +36,7 @@ impl NodeHandle {
 
     /// The protocol type of a consumer group; `None` if this node has no such group.
     pub fn group_type(&self, name: String) -> BoxFuture<'_, Result<Option<String>, Failure>> {
-        Box::pin(look(&self.context.log, move |replica| {
+        Box::pin(inspect(&self.context.log, move |replica| {
             replica.stream_cursors().groups().get(&name).map(|group| group.protocol_type.clone())
         }))
     }
@@ -53,7 +53,7 @@ impl NodeHandle {
     /// The last generation of a group without members, from this node's local state; 0 if none is
     /// stored.
     pub fn last_generation(&self, name: String) -> BoxFuture<'_, Result<i32, Failure>> {
-        Box::pin(look(&self.context.log, move |replica| {
+        Box::pin(inspect(&self.context.log, move |replica| {
             let group = replica.stream_cursors().groups().get(&name);
             group.and_then(|group| decode_last_generation(&group.members)).unwrap_or(0)
         }))
@@ -76,7 +76,7 @@ impl NodeHandle {
         name: String,
         streams: Vec<u64>,
     ) -> BoxFuture<'_, Result<(GroupOffsets, BTreeSet<u64>), Failure>> {
-        Box::pin(look_linearizable(&self.context.log, move |replica| {
+        Box::pin(inspect_linearizable(&self.context.log, move |replica| {
             let offsets = streams.into_iter().filter_map(|id| Some((id, committed(replica, &name, id)?))).collect();
             (offsets, replica.transactional_ids().unstable_offsets(&name))
         }))

@@ -29,7 +29,7 @@ use super::streams::feed::{first_offset, follow};
 use super::streams::{check, new_stream};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::requests::ask::{confirm_commits, look, look_linearizable, read_index, submit};
+use crate::requests::ask::{confirm_commits, inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
@@ -85,7 +85,7 @@ impl Execute for CreateOnce {
         // The creation is committed, but may not be readable on this node yet.
         read_index(log).await?;
         let is_own = move |replica: &Replica| replica.streams().get(id).is_some_and(|found| found.is_created_by(nonce));
-        Ok(look(log, is_own).await?)
+        Ok(inspect(log, is_own).await?)
     }
 }
 
@@ -102,9 +102,9 @@ impl Execute for ChangeTopic {
         let StreamChanges { keep, keep_bytes, ttl_seconds } = self.changes;
         check_stream_id(&context.log, caller, id, Access::Write).await?;
         let find = move |replica: &Replica| replica.streams().get(id).cloned();
-        let found = match look(&context.log, find).await? {
+        let found = match inspect(&context.log, find).await? {
             Some(stream) => Some(stream),
-            None => look_linearizable(&context.log, find).await?,
+            None => inspect_linearizable(&context.log, find).await?,
         };
         if let Some(stream) = found {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
@@ -133,7 +133,7 @@ impl Execute for FindPartitions {
             let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
             Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
         };
-        Ok(look(&context.log, find).await?)
+        Ok(inspect(&context.log, find).await?)
     }
 }
 
@@ -148,7 +148,7 @@ async fn catch_up_on_routing(log: &ReplicatedLog, topics: Option<Vec<String>>) -
         topics.is_some_and(|names| names.iter().all(|name| streams.is_routing_settled(name)))
             || streams.is_all_routing_settled()
     };
-    if !look(log, is_settled).await? {
+    if !inspect(log, is_settled).await? {
         read_index(log).await?;
     }
     Ok(())
@@ -186,7 +186,7 @@ impl Admitted {
     pub fn keyed_digest(&self, key: u64) -> BoxFuture<'_, Result<Option<u64>, Failure>> {
         Box::pin(async move {
             self.catch_up().await?;
-            look(&self.node.context.log, move |replica| replica.keyed_digest(key)).await
+            inspect(&self.node.context.log, move |replica| replica.keyed_digest(key)).await
         })
     }
 
@@ -203,7 +203,7 @@ impl Admitted {
         };
         let missing =
             || Failure::refused(ErrorCode::NotFound, format!("there is no partition {number} of a topic {topic:?}"));
-        look(&self.node.context.log, find).await?.ok_or_else(missing)
+        inspect(&self.node.context.log, find).await?.ok_or_else(missing)
     }
 
     /// All partitions of a topic, from this node's local state, which may be outdated. The result
@@ -220,7 +220,7 @@ impl Admitted {
                 let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
                 (0..).map_while(|number| replica.streams().partition(topic, number).cloned()).collect()
             };
-            look(&self.node.context.log, find).await
+            inspect(&self.node.context.log, find).await
         })
     }
 
@@ -243,7 +243,7 @@ impl Admitted {
         };
         Box::pin(async move {
             self.caller.check_stream(topic, access)?;
-            look(&self.node.context.log, find).await
+            inspect(&self.node.context.log, find).await
         })
     }
 
@@ -258,7 +258,7 @@ impl Admitted {
                 let follow = move |replica: &Replica| -> Vec<Following> {
                     ids.into_iter().map(|id| followers.follow(id, replica.streams().get(id).cloned())).collect()
                 };
-                all.extend(look(&self.node.context.log, follow).await?);
+                all.extend(inspect(&self.node.context.log, follow).await?);
             }
             Ok(all)
         })
@@ -287,7 +287,9 @@ impl Admitted {
                 let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
                     page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
                 };
-                all.extend(look(&self.node.context.log, find).await?.into_iter().map(|found| found.filter(is_visible)));
+                all.extend(
+                    inspect(&self.node.context.log, find).await?.into_iter().map(|found| found.filter(is_visible)),
+                );
             }
             Ok(all)
         })
@@ -307,7 +309,7 @@ impl Admitted {
                         .cloned()
                         .collect()
                 };
-                let page = look(&self.node.context.log, page).await?;
+                let page = inspect(&self.node.context.log, page).await?;
                 let Some(last) = page.last() else { return Ok(found) };
                 after = last.info.name.clone();
                 found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));

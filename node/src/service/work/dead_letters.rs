@@ -33,7 +33,7 @@ use super::reads::read;
 use crate::context::archive_state::ArchiveState;
 use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
-use crate::requests::ask::{ask, look, report};
+use crate::requests::ask::{ask, inspect, report};
 use crate::service::access::rights::check_dead_letters;
 use crate::service::append::embedded::send_here;
 
@@ -116,7 +116,7 @@ async fn move_letters(
         let letters: Vec<_> = replica.stream_cursors().get(&owned)?.unfinished.iter().filter_map(dead).collect();
         Some((Arc::clone(replica.streams().get(owned.0)?), letters))
     };
-    let Some((stream, mut letters)) = look(log, find).await? else { return Ok(None) };
+    let Some((stream, mut letters)) = inspect(log, find).await? else { return Ok(None) };
     letters.sort_unstable_by_key(|failed| failed.number);
     if letters.is_empty() {
         return Ok(None);
@@ -283,7 +283,7 @@ async fn append_once(
             };
             epoch.is_some_and(has) || !has(number)
         };
-        if look(log, is_stored).await? {
+        if inspect(log, is_stored).await? {
             return Ok(());
         }
     }

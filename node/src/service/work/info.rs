@@ -25,7 +25,7 @@ use crate::service::operations::execute::Execute;
 /// find the age of its oldest record.
 const PAGE: usize = 256;
 
-pub(super) type Found = Vec<(Arc<Stream>, CursorInfo)>;
+pub(super) type CursorRows = Vec<(Arc<Stream>, CursorInfo)>;
 
 impl Execute for DescribeCursors {
     const CHECKS_SCOPE: bool = true;
@@ -66,7 +66,7 @@ impl Execute for DescribeCursors {
 /// Lists the cursors that sort after `after`, by stream name and then by cursor name.
 /// `only` limits the list to one stream. Returns up to `PAGE + 1` cursors, so that the caller can
 /// tell whether more follow.
-fn list(tables: &TableView, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> Found {
+fn list(tables: &TableView, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> CursorRows {
     let current = tables.streams().named(only.unwrap_or(&after.stream));
     let later = streams_of(tables.streams(), scope, Access::Read, "", &after.stream).take_while(|_| only.is_none());
     let streams =
@@ -80,7 +80,7 @@ fn list(tables: &TableView, scope: Option<&Scope>, only: Option<&str>, after: &C
 
 /// Returns one page of the cursors with the largest lag, from this node's local state.
 pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
-    let find = move |tables: &TableView| -> Found {
+    let find = move |tables: &TableView| -> CursorRows {
         let all = tables
             .stream_cursors()
             .iter()
@@ -155,7 +155,7 @@ pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, off
 }
 
 /// Fills in the age of each cursor's oldest unacknowledged record.
-pub(super) async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
+pub(super) async fn with_ages(context: &NodeContext, found: CursorRows) -> Result<Vec<CursorInfo>, Failure> {
     // Cursors that point at the same record share one read of that record's timestamp.
     let mut infos = Vec::new();
     let mut timestamps = HashMap::new();

@@ -34,7 +34,7 @@ use super::operations::execute::{Change, Execute, Target};
 use super::streams::feed::{follow, unread};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::calls::with_permit;
-use crate::requests::ask::{look, look_linearizable, submit};
+use crate::requests::ask::{inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
@@ -75,11 +75,11 @@ pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>
     let owned = name.to_owned();
     let find =
         move |replica: &Replica| replica.streams().named(&owned).filter(|stream| !stream.info.is_dropped).cloned();
-    if let Some(stream) = look(log, find.clone()).await? {
+    if let Some(stream) = inspect(log, find.clone()).await? {
         return Ok(stream);
     }
 
-    let found = look_linearizable(log, find).await?;
+    let found = inspect_linearizable(log, find).await?;
     found.ok_or_else(|| {
         Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
     })
@@ -102,7 +102,7 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
         return Ok(StreamOffset(offset));
     }
 
-    look_linearizable(&context.log, |_| ()).await?;
+    inspect_linearizable(&context.log, |_| ()).await?;
     let stream = named(&context.log, name).await?;
     let reader = context.storage.records.clone();
     let first = LogOffset(context.log.view.borrow().first_offset);
@@ -149,7 +149,7 @@ impl Execute for MoveCursorOf {
             let is_same = has_id(&name) || has_id(split_partition(&name).0);
             live(&name).filter(|_| is_same).cloned().ok_or_else(|| dropped_during_read(&name))
         };
-        let stream = look_linearizable(&context.log, find).await??;
+        let stream = inspect_linearizable(&context.log, find).await??;
 
         // The command names the stream by its id, so the replica refuses it after a later drop.
         move_cursor(context, caller, &stream, &request).await
@@ -229,7 +229,7 @@ async fn skip(
     let end = stream.next_offset();
     let next = {
         let key = key.clone();
-        look_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
+        inspect_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
             .await?
     };
 
@@ -276,7 +276,7 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
         let owned = key.clone();
         let is_blocked =
             move |replica: &Replica| replica.stream_cursors().get(&owned).is_some_and(WorkQueue::awaits_dead_letter);
-        if look(&context.log, is_blocked).await? {
+        if inspect(&context.log, is_blocked).await? {
             dead_letters::move_all(context, &key).await?;
         }
         Ok(())
@@ -296,7 +296,7 @@ pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, unt
             let queue = replica.stream_cursors().get(&key).filter(|queue| !queue.has_work(end, now_ms()))?;
             Some(if queue.offset() >= end { CHECK_DRAINED_EVERY } else { CHECK_EVERY })
         };
-        let Some(pause) = look(&context.log, pause_without_work).await? else { return Ok(true) };
+        let Some(pause) = inspect(&context.log, pause_without_work).await? else { return Ok(true) };
         let _ = timeout_at(until.min(Instant::now() + pause), followed.stream.changed()).await;
     }
     Ok(false)
@@ -305,7 +305,7 @@ pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, unt
 /// Whether the work queue has reached its limit of unfinished records, and so delivers no new
 /// records. The answer comes from this node's local state.
 pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool, Failure> {
-    look(log, move |replica| {
+    inspect(log, move |replica| {
         replica.stream_cursors().get(&key).is_some_and(|queue| replica.stream_cursors().is_full(queue))
     })
     .await
@@ -346,7 +346,7 @@ fn deliver<'a>(
         let has_more = move |replica: &Replica| {
             replica.stream_cursors().get(&key).is_some_and(|queue| queue.has_work(end, now_ms()))
         };
-        let delay_ms = if look(&context.log, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+        let delay_ms = if inspect(&context.log, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
 
         // No worker has seen the records, so release them without counting an attempt. If the
         // release fails too, the cluster has an outage, and a lease that expires in an outage
@@ -376,7 +376,7 @@ impl Drop for Undelivered<'_> {
 }
 
 async fn current(log: &ReplicatedLog, id: u64) -> Result<Arc<Stream>, Failure> {
-    look(log, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
+    inspect(log, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
 }
 
 /// Reads the records `taken`, which are leased under the lease id `hold`. Releases records that do

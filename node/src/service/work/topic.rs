@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::topic_start::{include_losses, resolve};
 use super::{CHECK_EVERY, check_not_future, named, stream_of};
 use crate::context::NodeContext;
-use crate::context::topic_waiters::Line;
-use crate::requests::ask::{look, look_linearizable, read_index, submit};
+use crate::context::topic_waiters::WaitQueue;
+use crate::requests::ask::{inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 use crate::service::Admitted;
 use crate::service::operations::execute::{Change, Execute, Target};
@@ -96,7 +96,7 @@ impl<'a> TopicCursor<'a> {
 
     /// Waits until any partition has records for workers, and returns the number of available
     /// records.
-    async fn available(&self, line: &mut Line) -> Result<u64, Failure> {
+    async fn available(&self, line: &mut WaitQueue) -> Result<u64, Failure> {
         loop {
             for partition in &mut line.followed {
                 partition.stream.mark_unchanged();
@@ -113,7 +113,7 @@ impl<'a> TopicCursor<'a> {
                     .map(|stream| followers.follow(stream.info.id, Some(Arc::clone(stream))));
                 (added.collect::<Vec<_>>(), replica.stream_cursors().available(&partitions, &name, now_ms()))
             };
-            let (added, records) = look(&self.context.log, search).await?;
+            let (added, records) = inspect(&self.context.log, search).await?;
             line.followed.extend(added);
             match records {
                 Some(0) => {}
@@ -134,7 +134,7 @@ impl<'a> TopicCursor<'a> {
 /// for the same records.
 #[derive(Debug, Default)]
 pub struct WorkTurn {
-    _line: Option<OwnedMutexGuard<Line>>,
+    _line: Option<OwnedMutexGuard<WaitQueue>>,
 }
 
 impl Execute for CountPartitions {
@@ -170,7 +170,7 @@ impl TopicCursor<'_> {
     async fn resolve(&self, start: StreamStart) -> Result<Vec<StreamOffset>, Failure> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
-        let partitions: Vec<Arc<Stream>> = look_linearizable(&self.context.log, list).await?;
+        let partitions: Vec<Arc<Stream>> = inspect_linearizable(&self.context.log, list).await?;
 
         let mut offsets = resolve(self.context, &partitions, start).await?;
         if let StreamStart::Offset(from @ 1..) = start {
@@ -250,7 +250,7 @@ impl Admitted {
                 };
                 Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
             };
-            look_linearizable(&context.log, find).await?
+            inspect_linearizable(&context.log, find).await?
         }))
     }
 }

@@ -12,7 +12,7 @@ use graven_replica::features::streams::table::Stream;
 use graven_replica::features::work::queue::{UNFINISHED_MAX, WorkQueue};
 use graven_replica::features::work::topic::partitions_of;
 
-use super::info::{Found, describe, holders, unfinished, with_ages};
+use super::info::{CursorRows, describe, holders, unfinished, with_ages};
 use super::topic::{TopicCursor, partitions_max};
 use super::{allows, named};
 use crate::context::NodeContext;
@@ -64,7 +64,7 @@ fn after(tables: &TableView, scope: Option<&Scope>, id: u64, name: &str) -> Opti
 /// Describes a topic's cursor from the replicated state alone: a summary with up to `listed`
 /// unfinished records, and the cursor's state in each partition. Returns `None` if no partition has
 /// the cursor.
-fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
+fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, CursorRows)> {
     let partitions = partitions_of(tables.streams(), id);
     let queues = tables.stream_cursors().in_each(&partitions, &name);
     let numbered = || (0..).zip(&queues).filter_map(|(number, queue)| Some((number, (*queue)?)));
@@ -74,7 +74,7 @@ fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(
         Some(queue) => describe(tables, stream, &name, queue),
         None => (Arc::clone(stream), CursorInfo::default()),
     };
-    let found: Found = partitions.iter().zip(&queues).map(describe).collect();
+    let found: CursorRows = partitions.iter().zip(&queues).map(describe).collect();
     let row = |(partition, queue): (u32, &Option<&WorkQueue>)| {
         let CursorInfo { offset, failed, .. } = found[partition as usize].1;
         PartitionCursor { partition, offset: queue.map(|_| offset), failed, ..PartitionCursor::default() }
@@ -100,7 +100,7 @@ fn summary(tables: &TableView, id: u64, name: String, listed: usize) -> Option<(
 async fn with_lag(
     context: &NodeContext,
     mut info: TopicCursorInfo,
-    mut found: Found,
+    mut found: CursorRows,
 ) -> Result<TopicCursorInfo, Failure> {
     for ((stream, cursor), _) in found.iter_mut().zip(&info.partitions).filter(|(_, row)| row.offset.is_none()) {
         // Ignore a read error here, so that one unreadable partition does not fail the whole

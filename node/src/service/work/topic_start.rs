@@ -34,8 +34,11 @@ pub(super) fn resolve<'a>(
             StreamStart::Last(count) if partitions.iter().any(|stream| stream.may_have_gaps()) => {
                 // Count the actual records. Subtracting offsets would also count the gaps that
                 // compaction has left.
-                let join =
-                    |stream| Joined { stream: Arc::clone(stream), floor: StreamOffset::ZERO, misses: Misses::Nothing };
+                let join = |stream| Joined {
+                    stream: Arc::clone(stream),
+                    min_offset: StreamOffset::ZERO,
+                    misses: Misses::Nothing,
+                };
                 let search = LastRecords::new(partitions.iter().map(join).collect(), count, log_end);
                 let from = find_last(&StreamReads::new(context), search).await?;
                 resolve(context, partitions, StreamStart::Offset(from.0)).await
@@ -61,7 +64,8 @@ pub(super) async fn include_losses(
     offsets: &mut [StreamOffset],
 ) -> Result<(), Failure> {
     let horizon = LogOffset(context.log.view.borrow().next_offset);
-    let join = |stream| Joined { stream: Arc::clone(stream), floor: StreamOffset::ZERO, misses: Misses::FromPosition };
+    let join =
+        |stream| Joined { stream: Arc::clone(stream), min_offset: StreamOffset::ZERO, misses: Misses::FromPosition };
     let mut cursor = SetCursor::new(from);
     cursor.update(partitions.iter().map(join).collect(), horizon);
 

@@ -37,7 +37,7 @@ pub(crate) struct OtherEnds {
     pub(crate) reports: mpsc::Sender<LogReport>,
     pub(crate) jobs: Receiver<LogInput>,
     /// A second sender to `jobs`, for the scrubber.
-    pub(crate) errands: Sender<LogInput>,
+    pub(crate) calls: Sender<LogInput>,
     pub(crate) loads: Receiver<Load>,
     pub(crate) fetches: mpsc::Receiver<Wanted>,
     pub(crate) snapshot_files: mpsc::Receiver<SnapshotFileTask>,
@@ -70,7 +70,7 @@ impl Channels {
             peers: peers_end,
             reports: reports_end,
             jobs: jobs_end,
-            errands: jobs.clone(),
+            calls: jobs.clone(),
             loads: loads_end,
             fetches: fetches_end,
             snapshot_files: snapshot_files_end,

@@ -20,7 +20,7 @@ use crate::transfer::snapshot_files::SnapshotFileTask;
 impl Protocol {
     /// Carries out all pending effects, including those that follow from a failed effect.
     pub(super) fn carry_out_effects(&mut self, now: Now) {
-        let mut undone = Undone::default();
+        let mut undone = FailedEffects::default();
         loop {
             self.start_jobs(now);
             // Publishes snapshots, keys, locks and streams before any answer is sent. A client that
@@ -45,7 +45,7 @@ impl Protocol {
         }
     }
 
-    fn carry_out(&mut self, effect: Effect, undone: &mut Undone) {
+    fn carry_out(&mut self, effect: Effect, undone: &mut FailedEffects) {
         match effect {
             Effect::Send { to, message } => {
                 // Best effort: the protocol repeats important control messages.
@@ -129,7 +129,7 @@ impl Protocol {
 
     /// Queues a disk read for a lagging follower, without blocking. If the queue is full, the read
     /// is reported as failed and the replica retries it.
-    fn load(&mut self, load: Load, undone: &mut Undone) {
+    fn load(&mut self, load: Load, undone: &mut FailedEffects) {
         self.metrics.cold_loads.add(1);
         if let Err(TrySendError::Full(load)) = self.channels.loads.try_send(load) {
             undone.loads.push(load.token);
@@ -161,7 +161,7 @@ impl Protocol {
 /// The sends and disk reads that the replica requested, but that could not be started. They are
 /// reported back to the replica as failures.
 #[derive(Default)]
-struct Undone {
+struct FailedEffects {
     /// Peers to which an append could not be sent.
     lost: Vec<NodeId>,
     /// Ids of the disk reads that were dropped because the load thread's queue was full.

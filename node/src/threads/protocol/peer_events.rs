@@ -84,7 +84,7 @@ impl Protocol {
             self.replica.announced(now, node, level);
         }
         self.replica.reachable(now, node);
-        // Make `look_at_peers` run at the end of this loop iteration, so that the replica learns
+        // Make `publish_peers` run at the end of this loop iteration, so that the replica learns
         // the new connection's round-trip time at once.
         self.looked = None;
     }

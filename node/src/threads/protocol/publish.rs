@@ -170,7 +170,7 @@ impl Protocol {
             seen.unreachable.retain(|id, _| members.by_id(*id).is_some());
         });
         self.plane.set_roster(roster_of(&self.replica.all_members()));
-        if let Some((in_force, known)) = self.replica.outgrown() {
+        if let Some((in_force, known)) = self.replica.unsupported_feature_level() {
             let _ = self.channels.fatal.try_send(Fatal::FeatureLevel { in_force, known });
         }
 
@@ -180,21 +180,21 @@ impl Protocol {
         publisher.members.send_replace(members);
     }
 
-    /// Every [`LOOK_EVERY`], publishes the state of the peers. Also tells the leader if this node
+    /// Every [`PUBLISH_EVERY`], publishes the state of the peers. Also tells the leader if this node
     /// is serving subscribers or other readers, so that the leader sends commits without delay.
-    pub(super) fn look_at_peers(&mut self) {
-        if self.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
+    pub(super) fn publish_peers(&mut self) {
+        if self.looked.is_some_and(|at| at.elapsed() < PUBLISH_EVERY) {
             return;
         }
         self.looked = Some(Instant::now());
         let now = self.now();
 
         if self.channels.publisher.has_readers() {
-            self.replica.tell_of_readers(now);
+            self.replica.report_readers(now);
         }
 
         self.space.publish(&self.replica);
-        self.peer_watch.look(&mut self.replica, &self.plane.stats(), now.tick);
+        self.peer_watch.sample(&mut self.replica, &self.plane.stats(), now.tick);
     }
 }
 
@@ -215,4 +215,4 @@ fn send_if_changed(channel: &watch::Sender<u64>, number: u64) {
 /// How often the protocol thread publishes the peers' state for `graven status`. At the same
 /// interval, a follower that is serving subscribers asks the leader again to send new commits
 /// without delay.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PUBLISH_EVERY: Duration = Duration::from_millis(250);

@@ -2,7 +2,7 @@
 //!
 //! # Where the code is
 //!
-//! - **Audit log**: `table.rs`; the lines in each node's log: `journal.rs`. Elsewhere:
+//! - **Audit log**: `table.rs`; the lines in each node's log: `operator_log.rs`. Elsewhere:
 //!   `node/src/service/access/audit.rs`.
 
 pub mod commands;

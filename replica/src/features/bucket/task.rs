@@ -5,7 +5,7 @@
 //!
 //! - each round gets a copy of the committed state, as a [`BucketTask`] or a [`RepairTask`];
 //! - the uploader changes replicated state by a [`BucketCommand`], which becomes a log entry;
-//! - a `LogHold` keeps the replica from deleting entries that still await their upload.
+//! - a `UploadPin` keeps the replica from deleting entries that still await their upload.
 
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
@@ -13,7 +13,7 @@ use graven_protocol::levels::FINDINGS_LEVEL;
 use graven_raft::Index;
 
 use crate::context::{Context, ControlEntry};
-use crate::disk::found::Kept;
+use crate::disk::restored::DurableCheckpoint;
 use crate::effect::values::SnapshotMeta;
 use crate::features::archive::table::{Archive, ArchiveCommand};
 use crate::features::bucket::findings::Findings;
@@ -47,7 +47,7 @@ pub struct BucketTask {
 
 impl BucketTask {
     /// Copies the committed state. `None` unless this node leads, and knows all committed entries.
-    pub(crate) fn of(ctx: &Context, tables: &Tables, checkpoints: &[Kept]) -> Option<BucketTask> {
+    pub(crate) fn of(ctx: &Context, tables: &Tables, checkpoints: &[DurableCheckpoint]) -> Option<BucketTask> {
         if ctx.not_serving().is_some() || !ctx.knows_its_term() || ctx.feature_level() < BUCKET_LEVEL {
             return None;
         }
@@ -76,7 +76,11 @@ impl BucketTask {
 
 /// The newest of `checkpoints` at which a restore can begin. The restore then replays the log up to
 /// the index `committed`.
-fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: Index) -> Option<&'a Kept> {
+fn newest_restorable<'a>(
+    checkpoints: &'a [DurableCheckpoint],
+    tables: &Tables,
+    committed: Index,
+) -> Option<&'a DurableCheckpoint> {
     // A cluster that is restored from a checkpoint has no log before that checkpoint. So a
     // checkpoint qualifies only if all earlier records are trimmed or archived, and no unfinished
     // transaction needs an earlier entry.

@@ -13,7 +13,7 @@ use crate::features::groups::table::{
     MEMBERS_BYTES_MAX,
 };
 use crate::features::list::Tables;
-use crate::features::work::commands::Room;
+use crate::features::work::commands::CursorBudget;
 use crate::features::work::slowest::check_consumer;
 use crate::features::work::table::CURSOR_BYTES;
 use crate::offsets::StreamOffset;
@@ -101,7 +101,7 @@ impl Queue for GroupQueue {
 
         let mut draft = Draft::default();
         let mut batch = GroupBatch { time_ms, commands: Vec::new() };
-        let mut room = Room::new(latest);
+        let mut room = CursorBudget::new(latest);
         let mut changed = HashSet::new();
         let mut bytes = 0;
 
@@ -149,7 +149,7 @@ impl Queue for GroupQueue {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
 
-        draft.sequel = leader.tables.transactional_ids.latest().overtake(&batch);
+        draft.sequel = leader.tables.transactional_ids.latest().supersede_offsets(&batch);
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }
@@ -169,12 +169,12 @@ pub(crate) fn check_commit(
 ) -> Result<(), Rejection> {
     let latest = tables.stream_cursors.latest();
     let growth = growth(tables, &mut GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
-    take_room(&mut Room::new(latest), by, latest.groups().get(name), growth.unwrap_or(0))
+    take_room(&mut CursorBudget::new(latest), by, latest.groups().get(name), growth.unwrap_or(0))
 }
 
 /// Reserves `bytes` in the share of the caller that has first used the group's name.
 fn take_room(
-    room: &mut Room<'_>,
+    room: &mut CursorBudget<'_>,
     by: &Submitter,
     group: Option<&ConsumerGroup>,
     bytes: usize,

@@ -20,7 +20,7 @@ use crate::replica::Replica;
 impl Replica {
     #[inline]
     pub(crate) fn on_tick(&mut self, now: Tick) {
-        self.features.leases.look(now);
+        self.features.leases.on_tick(now);
 
         // Free some of the cursors of dropped streams on each tick, until none is left.
         let cursors = &mut self.tables.stream_cursors;
@@ -64,27 +64,27 @@ impl Replica {
     pub(crate) fn on_truncated(&mut self) {
         // Keep the snapshot files that the truncated entries refer to. Those entries can return to
         // this log: the new leader may fail, and a node that still has the entries may be elected.
-        self.features.snapshot_files.doubt();
+        self.features.snapshot_files.suspend_deletions();
     }
 
     /// A checkpoint that ends at `base` has replaced the tables.
     pub(crate) fn on_replaced(&mut self, base: Mark) {
-        self.features.retention = RetentionMarks::found(self.ctx.config.retention, &[], base);
-        self.features.snapshot_files.doubt();
+        self.features.retention = RetentionMarks::new(self.ctx.config.retention, &[], base);
+        self.features.snapshot_files.suspend_deletions();
     }
 
     /// Called just before the entries up to `index` become visible to readers. Their commands are
     /// not yet applied to the tables that readers see.
     #[inline]
     pub(crate) fn before_visible(&mut self, now: Tick, index: Index) {
-        self.journal.note_commands(&self.tables, index, now);
+        self.operator_log.note_commands(&self.tables, index, now);
     }
 
     /// Called once the entries announced by [`Replica::before_visible`] are visible to
     /// readers.
     #[inline]
     pub(crate) fn after_visible(&mut self, now: Tick) {
-        self.journal.note_streams(self.tables.streams.take_dropped(), self.ctx.log.last().timestamp_ms, now);
+        self.operator_log.note_streams(self.tables.streams.take_dropped(), self.ctx.log.last().timestamp_ms, now);
     }
 
     /// Starts fetching the snapshot files that the log refers to and this node lacks.
@@ -109,7 +109,7 @@ impl Replica {
     /// requests must be checked against the postponed times.
     /// Returns the size of the entries in bytes.
     #[inline]
-    pub(crate) fn propose_first(&mut self, now: Now, time_ms: u64) -> usize {
+    pub(crate) fn propose_outage_entries(&mut self, now: Now, time_ms: u64) -> usize {
         self.propose_outage_part(now, time_ms) + self.propose_time(now, time_ms) + self.propose_outage(now, time_ms)
     }
 
@@ -169,7 +169,7 @@ impl Replica {
     /// The log entries to write after the cluster is restarted from an older copy of its files.
     /// They revoke all access tokens unless `copy` keeps them, and remove the members of consumer
     /// groups.
-    pub(crate) fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
+    pub(crate) fn cold_copy_revocations(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
         let mut entries = Vec::new();
         if !copy.keeps_tokens {
             let revocation = |name: &str| TokenCommand::Revoke(name.to_owned()).encode();

@@ -6,11 +6,11 @@
 //! - `events.rs`: ticks, elections and other events of the replica that features react to.
 //! - `queries.rs`: the log's queries about the features' entries and tables.
 //! - `append_rules.rs`: the features' checks of appends.
-//! - `journal.rs`: the changes that are written to the node's log messages.
+//! - `operator_log.rs`: the changes that are written to the node's log messages.
 
 mod append_rules;
 mod events;
-mod journal;
+mod operator_log;
 mod queries;
 mod queues;
 mod state;

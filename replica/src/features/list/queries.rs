@@ -101,7 +101,7 @@ impl Tables {
 
     /// The approximate bytes that keys, streams and the list of archive files take in a checkpoint.
     /// These tables are usually the largest.
-    pub(crate) fn large_bytes(&self) -> u64 {
+    pub(crate) fn large_table_bytes(&self) -> u64 {
         let archive_bytes = ARCHIVE_FILE_BYTES * self.archive.visible().list().files.len();
         (self.keys.visible().bytes() + self.streams.summary.bytes + archive_bytes) as u64
     }

@@ -3,7 +3,7 @@
 use graven_raft::Index;
 
 use crate::config::ReplicaConfig;
-use crate::disk::found::Restored;
+use crate::disk::restored::Restored;
 use crate::features::idle_time::IdleTime;
 use crate::features::locks::leases::LeaseTimers;
 use crate::features::retention::marks::RetentionMarks;
@@ -29,13 +29,13 @@ pub(crate) struct FeatureState {
 
 impl FeatureState {
     /// Creates the state at startup. `start` is the entry after which the replay of the log begins.
-    pub(crate) fn found(config: &ReplicaConfig, restored: &Restored, start: Mark) -> FeatureState {
+    pub(crate) fn new(config: &ReplicaConfig, restored: &Restored, start: Mark) -> FeatureState {
         FeatureState {
             leases: LeaseTimers::default(),
             idle_time: IdleTime::default(),
             deadlines: Deadlines::default(),
-            retention: RetentionMarks::found(config.retention, &restored.waypoints, start),
-            snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
+            retention: RetentionMarks::new(config.retention, &restored.waypoints, start),
+            snapshot_files: SnapshotFiles::new(restored.snapshots.iter().copied(), restored.states),
             schedule_watermark: None,
             schedule_check: (0, 0),
         }

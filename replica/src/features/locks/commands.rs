@@ -246,7 +246,7 @@ impl LockQueue {
         for (request, answer) in answers {
             leader.ctx.replies.on_commit(index, request, answer);
         }
-        leader.ctx.hold(leader.now, index, gone);
+        leader.ctx.defer_answers(leader.now, index, gone);
     }
 
     /// Handles a retried lock request. Answers immediately if the claim already holds the lock or
@@ -254,7 +254,7 @@ impl LockQueue {
     fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: ClaimId) {
         match leader.tables.locks.latest().claim(claim.lease, claim.number) {
             Some(ClaimState::Holds { fence }) => {
-                leader.ctx.hold_one(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
+                leader.ctx.defer_answer(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
             }
             Some(ClaimState::Waits) => {
                 // This retry replaces an earlier request for the same lock claim. Answer the
@@ -263,7 +263,7 @@ impl LockQueue {
                     leader.ctx.answer(before, Ok(Answer::LockClaimed { fence: None }));
                 }
             }
-            None => leader.ctx.hold_one(leader.now, request, Err(Rejection::ClaimGivenUp)),
+            None => leader.ctx.defer_answer(leader.now, request, Err(Rejection::ClaimGivenUp)),
         }
     }
 }

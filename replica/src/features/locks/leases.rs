@@ -33,7 +33,7 @@ pub(crate) struct LeaseTimers {
     /// first.
     by_end: BTreeSet<(Tick, u64)>,
     renewals: BTreeMap<u64, Renewal>,
-    last_look: Tick,
+    last_check: Tick,
     /// The ended leases that may still have keys. The leader deletes such keys.
     pub(crate) ended_with_keys: BTreeSet<u64>,
 }
@@ -74,7 +74,7 @@ impl LeaseTimers {
             }
             first = id + 1;
         }
-        self.unstarted = Some(Unstarted { first, due: now.after(LOOK_AGAIN_US) });
+        self.unstarted = Some(Unstarted { first, due: now.after(RECHECK_US) });
     }
 
     /// Stops all lease timers after a loss of leadership. Each pending renewal is answered when the
@@ -115,16 +115,16 @@ impl LeaseTimers {
     }
 
     /// Records when the leases were last checked for expiry. The next check is at least
-    /// [`LOOK_AGAIN_US`] later. The delay avoids a busy loop while the leader cannot write the
+    /// [`RECHECK_US`] later. The delay avoids a busy loop while the leader cannot write the
     /// entry that ends an expired lease.
-    pub(crate) fn look(&mut self, now: Tick) {
-        self.last_look = now;
+    pub(crate) fn on_tick(&mut self, now: Tick) {
+        self.last_check = now;
     }
 
     pub(crate) fn deadline(&self) -> Option<Tick> {
         let end = self.by_end.first().map(|(end, _)| *end);
         let due = end.into_iter().chain(self.unstarted.map(|next| next.due)).min()?;
-        Some(due.max(self.last_look.after(LOOK_AGAIN_US)))
+        Some(due.max(self.last_check.after(RECHECK_US)))
     }
 
     /// Renews `leases` when heartbeat round `round` confirms this leader.
@@ -165,7 +165,7 @@ const ENDED_AT_ONCE: usize = 512;
 /// Maximum number of lease timers that a new leader starts at once. Starting this many takes about
 /// two milliseconds.
 const STARTED_AT_ONCE: usize = 2048;
-const LOOK_AGAIN_US: u64 = 10_000;
+const RECHECK_US: u64 = 10_000;
 
 impl Replica {
     /// Asks the leader to renew `leases` for the client `owner`; see `crate::features::locks::leases`.

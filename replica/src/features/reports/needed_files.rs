@@ -7,8 +7,8 @@
 use graven_raft::Index;
 use graven_snapshot::body;
 
-use crate::disk::queue::After;
-use crate::effect::{Chore, Now};
+use crate::disk::queue::OnCompletion;
+use crate::effect::{FileOp, Now};
 use crate::replica::Replica;
 
 /// A file in the data directory that the replica counts on.
@@ -56,7 +56,7 @@ impl Replica {
             // install in progress writes a higher index to it. Do not overwrite that with the old
             // index.
             NeededFile::Released if self.installs.is_installing() => {}
-            NeededFile::Released => self.ctx.chore(Chore::Release(self.checkpoints.released), After::Nothing),
+            NeededFile::Released => self.ctx.file_op(FileOp::Release(self.checkpoints.released), OnCompletion::Nothing),
         }
     }
 }

@@ -56,7 +56,7 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 /// Distance between possible trim positions if retention has an age limit but no size limit.
 const STEP_BYTES_AGE: u64 = 1 << 20;
 /// Interval at which the age of records is checked while nothing is appended.
-const LOOK_EVERY_US: u64 = 1_000_000;
+const CHECK_EVERY_US: u64 = 1_000_000;
 /// Retention by age pauses after a trim of the maximum allowed size, to leave time to notice a
 /// wrong clock or setting. The pause lasts the maximum record age divided by this number, but at
 /// most an hour.
@@ -103,7 +103,7 @@ struct AgeTrim {
 impl RetentionMarks {
     /// Creates the state from `places`, the sampled positions of the log up to the entry `start`.
     /// `None` if retention has no size or age limit.
-    pub(crate) fn found(retention: Retention, places: &[Waypoint], start: Mark) -> Option<RetentionMarks> {
+    pub(crate) fn new(retention: Retention, places: &[Waypoint], start: Mark) -> Option<RetentionMarks> {
         if !retention.is_set() {
             return None;
         }
@@ -215,7 +215,7 @@ impl RetentionMarks {
     /// The entries up to the index `released` are deleted, and do not count. An index is needed to
     /// identify them, because entries without records, such as key changes, all share one offset.
     /// So the offset at which the archive ends (`archive.front`) is not enough.
-    fn too_much(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
+    fn trim_offset_by_size(&self, archive: &FileList, released: Index) -> Option<LogOffset> {
         let keep = self.retention.bytes?;
         let is_in_log =
             |place: &&Waypoint| LogOffset(place.next_offset) >= archive.front() && Index(place.index) >= released;
@@ -239,7 +239,7 @@ impl RetentionMarks {
     /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
     /// because the log positions that are sampled after a restart do not cover the archived
     /// records.
-    fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<LogOffset> {
+    fn trim_offset_by_age(&self, archive: &FileList, time_ms: u64) -> Option<LogOffset> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
             Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset())
@@ -250,8 +250,8 @@ impl RetentionMarks {
 
     /// How far the next trim by age goes, in a log that begins at the offset `first`. One trim
     /// removes at most the configured share of the records.
-    fn too_old_within_share(&self, archive: &FileList, first: LogOffset, time_ms: u64) -> Option<AgeTrim> {
-        let before = self.too_old(archive, time_ms)?;
+    fn capped_age_trim(&self, archive: &FileList, first: LogOffset, time_ms: u64) -> Option<AgeTrim> {
+        let before = self.trim_offset_by_age(archive, time_ms)?;
         let records = u128::from(LogOffset(self.end.next_offset).since(first));
         let share = records * u128::from(self.retention.share_thousandths) / 1000;
         // Allow at least one record. Otherwise the share of a short log would round down to zero.
@@ -261,7 +261,7 @@ impl RetentionMarks {
 
     fn pause_us(&self) -> u64 {
         let part = self.age_ms().unwrap_or(0).saturating_mul(1000) / PAUSE_PARTS;
-        part.clamp(LOOK_EVERY_US, PAUSE_MAX_US)
+        part.clamp(CHECK_EVERY_US, PAUSE_MAX_US)
     }
 
     /// The next trim entry, if this leader has to propose one now. `released` is the index of the
@@ -294,9 +294,9 @@ impl RetentionMarks {
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
         let time_ms = trim_time(ctx, reports, now);
         let archive = tables.archive.visible().list();
-        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
+        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.capped_age_trim(archive, first, time_ms));
         let by_age = aged.map_or(first, |trim| trim.before.max(first));
-        let mut by_size = self.too_much(archive, released).unwrap_or(LogOffset::ZERO);
+        let mut by_size = self.trim_offset_by_size(archive, released).unwrap_or(LogOffset::ZERO);
         self.wanted = self.wanted.max(by_age).max(by_size);
         let mut overdue = by_size;
         if needs_survey(ctx, tables) {
@@ -306,8 +306,9 @@ impl RetentionMarks {
         }
 
         let slack_ms = self.age_ms().unwrap_or(0) / OVERDUE_PARTS;
-        let too_old = time_ms.and_then(|time_ms| self.too_old(archive, time_ms.saturating_sub(slack_ms)));
-        let overdue = overdue.max(too_old.unwrap_or(LogOffset::ZERO));
+        let trim_offset_by_age =
+            time_ms.and_then(|time_ms| self.trim_offset_by_age(archive, time_ms.saturating_sub(slack_ms)));
+        let overdue = overdue.max(trim_offset_by_age.unwrap_or(LogOffset::ZERO));
         self.stop = if overdue > first { reach(tables, overdue).stop } else { None };
 
         let before = reach(tables, by_size.max(by_age)).before;
@@ -349,7 +350,7 @@ impl RetentionMarks {
     /// When to check next for records that have become too old; `None` if this node makes no
     /// automatic trims.
     pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
-        self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(LOOK_EVERY_US)))
+        self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(CHECK_EVERY_US)))
     }
 }
 
@@ -374,7 +375,7 @@ impl Replica {
         }
 
         let first_offset = tables.trims.visible().first_offset.max(tables.expiry.visible().before);
-        let by_size = marks.too_much(tables.archive.visible().list(), self.checkpoints.released)?;
+        let by_size = marks.trim_offset_by_size(tables.archive.visible().list(), self.checkpoints.released)?;
         // Skip the measurement only if the log is within its size limit. If a snapshot or stream
         // blocks all trims, measure anyway, to find out whether retention is held up.
         if by_size <= first_offset {
@@ -440,7 +441,7 @@ mod tests {
 
     fn marks(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
         let retention = Retention { bytes, age: age_ms.map(Duration::from_millis), ..Retention::default() };
-        RetentionMarks::found(retention, &[], mark(0, 0)).expect("it is set")
+        RetentionMarks::new(retention, &[], mark(0, 0)).expect("it is set")
     }
 
     #[test]
@@ -451,7 +452,7 @@ mod tests {
             for index in 1..=20_000 {
                 marks.extend(mark(index, 0), entry);
                 let total = index * entry;
-                before = marks.too_much(&NO_ARCHIVE, Index::ZERO).unwrap_or(before).max(before);
+                before = marks.trim_offset_by_size(&NO_ARCHIVE, Index::ZERO).unwrap_or(before).max(before);
                 let stay = total - before.0 / 10 * entry;
                 assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
                 assert!(stay < keep + marks.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
@@ -469,11 +470,11 @@ mod tests {
             .map(|nth| Waypoint { index: nth, next_offset: nth * 10, bytes: nth << 16, timestamp_ms: nth })
             .collect();
         let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
-        let mut marks = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
+        let mut marks = RetentionMarks::new(retention, &places, mark(4_999, 4_999)).expect("it is set");
         assert!(marks.places.len() <= PLACES_MAX);
-        assert_eq!(marks.too_much(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((4_999 - 16) * 10)));
+        assert_eq!(marks.trim_offset_by_size(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((4_999 - 16) * 10)));
         marks.extend(mark(5_000, 5_000), 1 << 16);
-        assert_eq!(marks.too_much(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((5_000 - 16) * 10)));
+        assert_eq!(marks.trim_offset_by_size(&NO_ARCHIVE, Index::ZERO), Some(LogOffset((5_000 - 16) * 10)));
     }
 
     /// An archive of four files of 100 bytes each, the last of which ends at offset 40.
@@ -493,20 +494,20 @@ mod tests {
     #[test]
     fn archived_records_grow_old_after_a_restart_too() {
         let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
-        let marks = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
-        let too_old = [2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms));
-        assert_eq!(too_old, [None, Some(LogOffset(10)), Some(LogOffset(30))]);
-        assert_eq!(marks.too_much(&archive(90), Index::ZERO), Some(LogOffset(20)));
+        let marks = RetentionMarks::new(retention, &[], mark(9, 9_000)).expect("it is set");
+        let trim_offset_by_age = [2_000, 2_001, 4_001].map(|ms| marks.trim_offset_by_age(&archive(90), ms));
+        assert_eq!(trim_offset_by_age, [None, Some(LogOffset(10)), Some(LogOffset(30))]);
+        assert_eq!(marks.trim_offset_by_size(&archive(90), Index::ZERO), Some(LogOffset(20)));
     }
 
     #[test]
     fn bytes_that_the_archive_has_freed_do_not_count() {
         let mut marks = marks(Some((1 << 20) + 150), None);
         (1..=100).for_each(|index| marks.extend(mark(index, 0), 64 << 10));
-        let too_much = |front| marks.too_much(&archive(front), Index::ZERO);
-        assert_eq!(too_much(100), Some(LogOffset(830)), "the log after the front exceeds the limit");
-        assert_eq!(too_much(840), Some(LogOffset(20)), "the log and two files reach the limit");
-        assert_eq!(too_much(850), None);
+        let trim_offset_by_size = |front| marks.trim_offset_by_size(&archive(front), Index::ZERO);
+        assert_eq!(trim_offset_by_size(100), Some(LogOffset(830)), "the log after the front exceeds the limit");
+        assert_eq!(trim_offset_by_size(840), Some(LogOffset(20)), "the log and two files reach the limit");
+        assert_eq!(trim_offset_by_size(850), None);
     }
 
     #[test]
@@ -516,10 +517,10 @@ mod tests {
             marks.extend(Mark { next_offset: LogOffset(40), ..mark(index, 0) }, 64 << 10);
         }
 
-        let too_much = |released| marks.too_much(&archive(40), Index(released));
-        assert_eq!(too_much(83), Some(LogOffset(40)), "the remaining log exceeds the limit");
-        assert_eq!(too_much(84), Some(LogOffset(20)), "the log and two files reach the limit");
-        assert_eq!(too_much(85), None);
+        let trim_offset_by_size = |released| marks.trim_offset_by_size(&archive(40), Index(released));
+        assert_eq!(trim_offset_by_size(83), Some(LogOffset(40)), "the remaining log exceeds the limit");
+        assert_eq!(trim_offset_by_size(84), Some(LogOffset(20)), "the log and two files reach the limit");
+        assert_eq!(trim_offset_by_size(85), None);
     }
 
     #[test]
@@ -540,8 +541,9 @@ mod tests {
             (656_000, Some(40)),
             (656_001, Some(50)),
         ] {
-            let too_old = marks.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > LogOffset::ZERO);
-            assert_eq!(too_old, expected.map(LogOffset), "at {now_ms}");
+            let trim_offset_by_age =
+                marks.trim_offset_by_age(&NO_ARCHIVE, now_ms).filter(|before| *before > LogOffset::ZERO);
+            assert_eq!(trim_offset_by_age, expected.map(LogOffset), "at {now_ms}");
         }
     }
 
@@ -550,10 +552,10 @@ mod tests {
         let mut marks = marks(None, Some(1_000));
         (1..=100).for_each(|index| marks.extend(mark(index, index), 100));
         for (first, before, is_capped) in [(0, 250, true), (250, 437, true), (998, 999, true), (999, 1_000, false)] {
-            let trim = marks.too_old_within_share(&NO_ARCHIVE, LogOffset(first), NOW_MS);
+            let trim = marks.capped_age_trim(&NO_ARCHIVE, LogOffset(first), NOW_MS);
             assert_eq!(trim, Some(AgeTrim { before: LogOffset(before), is_capped }));
         }
-        assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, LogOffset(980), 500), None, "the time before the age");
+        assert_eq!(marks.capped_age_trim(&NO_ARCHIVE, LogOffset(980), 500), None, "the time before the age");
     }
 
     #[test]

@@ -28,15 +28,15 @@ impl Replica {
         let next_offset = self.ctx.log.last().next_offset;
         let first_offset = self.tables.trims.latest().first_offset;
         if before > next_offset {
-            self.ctx.hold_one(now, request, Err(Rejection::TrimBeyond { next_offset }));
+            self.ctx.defer_answer(now, request, Err(Rejection::TrimBeyond { next_offset }));
         } else if let Some((name, offset)) = needed_by_snapshot(&self.tables).filter(|(_, offset)| before > *offset) {
-            self.ctx.hold_one(now, request, Err(Rejection::NeededBySnapshot { name, offset }));
+            self.ctx.defer_answer(now, request, Err(Rejection::NeededBySnapshot { name, offset }));
         } else if before <= first_offset {
-            self.ctx.hold_one(now, request, Ok(Answer::Trimmed { first_offset }));
+            self.ctx.defer_answer(now, request, Ok(Answer::Trimmed { first_offset }));
         } else if let Err(rejection) = self.check_machine_runs() {
-            self.ctx.hold_one(now, request, Err(rejection));
+            self.ctx.defer_answer(now, request, Err(rejection));
         } else if let Some(rejection) = trim_refusal(&self.tables.streams, before) {
-            self.ctx.hold_one(now, request, Err(rejection));
+            self.ctx.defer_answer(now, request, Err(rejection));
         } else {
             let entry = ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before));
             self.propose_for(now, request, entry, Answer::Trimmed { first_offset: before });

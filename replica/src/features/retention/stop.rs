@@ -46,7 +46,7 @@ impl StopCause {
 
 /// How far the log's retention may delete, and what blocks it; the result of [`reach`].
 #[derive(Debug)]
-pub(crate) struct Reach {
+pub(crate) struct RetentionBound {
     /// Records before this offset may be deleted, if the log's retention applies to them.
     pub(crate) before: LogOffset,
     /// The snapshot or stream that blocks further deletion. `None` if there is none, or if the
@@ -56,21 +56,21 @@ pub(crate) struct Reach {
 
 /// Computes how far retention may delete, if its limits call for deleting the records before the
 /// offset `wanted`.
-pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> Reach {
+pub(crate) fn reach(tables: &Tables, wanted: LogOffset) -> RetentionBound {
     let snapshot = needed_by_snapshot(tables).filter(|(_, offset)| *offset < wanted);
     let limit = snapshot.as_ref().map_or(wanted, |(_, offset)| *offset);
 
     let Some((before, stream)) = tables.streams.kept_for_admin(limit).next() else {
         let stop = snapshot.map(|(name, _)| RetentionStop { cause: StopCause::Snapshot, name, wanted });
-        return Reach { before: limit, stop };
+        return RetentionBound { before: limit, stop };
     };
 
-    let stop = (!is_passing(stream)).then(|| RetentionStop {
+    let stop = (!is_transient_blocker(stream)).then(|| RetentionStop {
         cause: StopCause::Stream,
         name: topic_of(&tables.streams, stream).to_owned(),
         wanted,
     });
-    Reach { before, stop }
+    RetentionBound { before, stop }
 }
 
 /// The log offset at which retention would be blocked next, if the snapshot or stream that `stop`
@@ -80,7 +80,7 @@ pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffs
     let mut offsets = Vec::new();
 
     for (offset, stream) in tables.streams.kept_for_admin(stop.wanted) {
-        if !is_passing(stream) && !is_cause(StopCause::Stream, topic_of(&tables.streams, stream)) {
+        if !is_transient_blocker(stream) && !is_cause(StopCause::Stream, topic_of(&tables.streams, stream)) {
             offsets.push(offset);
             break;
         }
@@ -98,6 +98,6 @@ pub(crate) fn next_stop(tables: &Tables, stop: &RetentionStop) -> Option<LogOffs
 /// itself. There are two cases. If the stream holds scheduled records, the leader copies them to
 /// the end of the log. If a client has just trimmed the stream, the leader soon looks up its new
 /// first record, and stops keeping the log before that record.
-fn is_passing(stream: &Stream) -> bool {
+fn is_transient_blocker(stream: &Stream) -> bool {
     stream.is_hidden() || stream.mark().offset < stream.first_offset()
 }

@@ -130,7 +130,7 @@ impl Replica {
         self.features.schedule_watermark = Some(*watermark);
         let end = self.ctx.log.last();
         let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, streams, tasks };
-        self.ctx.hold_one(now, request, Ok(Answer::of(input)));
+        self.ctx.defer_answer(now, request, Ok(Answer::of(input)));
         self.settle(now);
     }
 

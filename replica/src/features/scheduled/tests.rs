@@ -212,7 +212,7 @@ fn a_distant_record_does_not_hold_back_the_retention_of_the_log() {
     let mut office = Office::new();
     let retention = Retention { bytes: Some(64 << 10), ..Retention::default() };
     office.node.replica.features.retention =
-        RetentionMarks::found(retention, &[], office.node.replica.ctx.log.readable());
+        RetentionMarks::new(retention, &[], office.node.replica.ctx.log.readable());
     office.schedule(Due::InMs(DAY_MS), &["distant"]);
     assert!((0..40).all(|_| office.node.append()));
     assert_eq!(office.node.replica.view().first_offset, 0);

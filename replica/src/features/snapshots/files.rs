@@ -20,7 +20,7 @@ use graven_raft::{Index, NodeId, Tick, quorum};
 
 use super::table::SnapshotCommand;
 use crate::context::{Context, ControlEntry};
-use crate::disk::found::StatesKept;
+use crate::disk::restored::StatesKept;
 use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Rejection, RequestId};
 use crate::features::list::Tables;
@@ -66,7 +66,7 @@ pub(crate) struct SnapshotFiles {
 
 impl SnapshotFiles {
     /// Creates the state at startup. `held` are the ids of the snapshot files found on disk.
-    pub(crate) fn found(held: impl IntoIterator<Item = u64>, states: StatesKept) -> SnapshotFiles {
+    pub(crate) fn new(held: impl IntoIterator<Item = u64>, states: StatesKept) -> SnapshotFiles {
         let held = held.into_iter().collect();
         SnapshotFiles { held, unsure: true, state_needs: states.oldest, ..SnapshotFiles::default() }
     }
@@ -308,7 +308,7 @@ impl SnapshotFiles {
 
     /// Suspends the deletion of snapshot files after a truncation or a checkpoint install, because
     /// entries that arrive later may refer to those files.
-    pub(crate) fn doubt(&mut self) {
+    pub(crate) fn suspend_deletions(&mut self) {
         self.unsure = true;
         self.seen = None;
     }

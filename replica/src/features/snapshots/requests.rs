@@ -7,7 +7,7 @@ use graven_raft::NodeId;
 
 use super::table::{SnapshotCatalogue, SnapshotCommand};
 use crate::context::ControlEntry;
-use crate::disk::found::StatesKept;
+use crate::disk::restored::StatesKept;
 use crate::effect::values::SnapshotMeta;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, Members};
@@ -52,7 +52,7 @@ impl Replica {
             return self.ctx.answer(request, Err(rejection));
         }
         if self.tables.snapshots.latest().get(name).is_none() {
-            self.ctx.hold_one(now, request, Err(Rejection::NoSuchSnapshot));
+            self.ctx.defer_answer(now, request, Err(Rejection::NoSuchSnapshot));
         } else {
             let entry = ControlEntry::new(Kind::Snapshot, SnapshotCommand::Drop(name.to_owned()).encode());
             self.propose_for(now, request, entry, Answer::SnapshotDropped);

@@ -151,7 +151,7 @@ impl TransactionalIds {
     /// Builds the entry that overwrites staged consumer offsets with the offsets that `batch`
     /// commits; `None` if no staged offset is affected. As in Kafka, the offset that was sent last
     /// wins, even if the transaction commits later.
-    pub(crate) fn overtake(&self, batch: &GroupBatch) -> Option<Vec<u8>> {
+    pub(crate) fn supersede_offsets(&self, batch: &GroupBatch) -> Option<Vec<u8>> {
         if self.open.is_empty() {
             return None;
         }

@@ -86,7 +86,7 @@ impl Replica {
         } else {
             Demand::Bookkeeping(HEADER_BYTES + queued.len_bytes())
         };
-        let invalid = invalid.or_else(|| self.ctx.space.ration(&queued.claim.by, demand, now.tick).err());
+        let invalid = invalid.or_else(|| self.ctx.space.throttle(&queued.claim.by, demand, now.tick).err());
 
         match (self.ctx.refusal(), invalid) {
             (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
@@ -140,7 +140,7 @@ impl Replica {
                 (kind, (Body::from_chunks(vec![body.into()]), crc), answer)
             }
             unlogged => {
-                self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
+                self.ctx.defer_answer(now, request, unlogged.map(|(_, answer)| answer));
                 return 0;
             }
         };

@@ -275,7 +275,7 @@ impl StreamQueue {
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
             tables.streams.latest(id).is_some_and(|row| {
                 row.retention() == retention
-                    && (read == StreamOffset::ZERO || row.reading(slowest.of(id), replay_ms).floor >= read)
+                    && (read == StreamOffset::ZERO || row.reading(slowest.of(id), replay_ms).trim_bound >= read)
             })
         });
         if draft.uses_reserve {
@@ -402,7 +402,7 @@ impl Queue for StreamQueue {
                 None => refused.push((request, Err(Rejection::StreamGone))),
             }
         }
-        leader.ctx.hold(leader.now, index, refused);
+        leader.ctx.defer_answers(leader.now, index, refused);
     }
 }
 

@@ -38,7 +38,7 @@ impl Replica {
             && self.ctx.refusal().is_none()
             && let Err(rejection) = self.check_first_append(now, &creation)
         {
-            self.ctx.hold_one(now, request, Err(rejection));
+            self.ctx.defer_answer(now, request, Err(rejection));
             return self.settle(now);
         }
         self.submit(now, request, creation.by, StreamCommand::Create(creation.stream));

@@ -78,7 +78,7 @@ struct Sample {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Reading {
     /// The records before this offset may be trimmed.
-    pub(crate) floor: StreamOffset,
+    pub(crate) trim_bound: StreamOffset,
     /// Whether the leader should write the slowest cursor's current offset to the log. The stream
     /// uses these samples to tell how long ago its records were read.
     pub(crate) needs_sample: bool,
@@ -101,7 +101,7 @@ impl Front {
     /// offset of the slowest cursor.
     pub(super) fn reading(&self, slowest: StreamOffset, time_ms: u64) -> Reading {
         let age = match self.retention.keep {
-            Keep::UntilRead => return Reading { floor: slowest, needs_sample: false },
+            Keep::UntilRead => return Reading { trim_bound: slowest, needs_sample: false },
             Keep::AfterRead(age) => millis(age),
             _ => return Reading::default(),
         };
@@ -112,7 +112,7 @@ impl Front {
             self.samples.len() < SAMPLES_MAX && last.time_ms.saturating_add(age / SAMPLES_PER_AGE) <= time_ms;
         let has_gone_back = slowest < last.offset && !self.samples.is_empty();
         Reading {
-            floor: aged.map_or(StreamOffset::ZERO, |sample| slowest.min(sample.offset)),
+            trim_bound: aged.map_or(StreamOffset::ZERO, |sample| slowest.min(sample.offset)),
             needs_sample: has_gone_back || (slowest > last.offset && is_next_due),
         }
     }

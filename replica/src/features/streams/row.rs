@@ -481,7 +481,7 @@ impl Stream {
 
     /// An upper bound on the stream's timestamps so far. The next append's header must not state a
     /// lower maximum, because searches by time need these maxima to be sorted.
-    pub(super) fn timestamp_floor(&self) -> i64 {
+    pub(super) fn timestamp_bound(&self) -> i64 {
         if self.first_offset() == self.next_offset() {
             return NO_TIMESTAMP;
         }

@@ -419,7 +419,7 @@ impl Streams {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| {
             let reading = self.latest(*id).map(|row| row.reading(slowest(*id), time_ms)).unwrap_or_default();
-            reading.floor > *first || reading.needs_sample
+            reading.trim_bound > *first || reading.needs_sample
         });
         let old = due.iter().take_while(|(due_ms, _)| *due_ms <= time_ms);
         let overtaken = pins.iter().take_while(|(place, _)| *place < LogPosition::of(log_first));
@@ -736,7 +736,7 @@ impl LogTable for Streams {
         self.version
     }
 
-    fn go_on_from(&mut self, before: &dyn LogTable) {
+    fn advance_version_past(&mut self, before: &dyn LogTable) {
         self.version = self.version.max(before.version()) + 1;
         self.changed = None;
     }

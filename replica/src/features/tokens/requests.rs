@@ -27,7 +27,7 @@ impl Replica {
         let rejection = match tokens.get(&name) {
             // The same token exists already, so this is a retry of a request whose answer was lost.
             Some(found) if *found == token && self.ctx.leads() => {
-                self.ctx.hold_one(now, request, Ok(Answer::TokenChanged));
+                self.ctx.defer_answer(now, request, Ok(Answer::TokenChanged));
                 return self.settle(now);
             }
             Some(_) => Some(
@@ -62,7 +62,7 @@ impl Replica {
         if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
-            self.ctx.hold_one(now, request, Err(rejection));
+            self.ctx.defer_answer(now, request, Err(rejection));
         } else {
             self.propose_for(now, request, ControlEntry::new(Kind::Session, command.encode()), Answer::TokenChanged);
         }

@@ -96,7 +96,7 @@ impl Replica {
             unlogged => {
                 self.tables.streams.undo_from(index);
                 assert!(self.tables.streams.ends_before(index), "a refused transaction has changed a stream");
-                self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
+                self.ctx.defer_answer(now, request, unlogged.map(|(_, answer)| answer));
                 return 0;
             }
         };
@@ -162,7 +162,7 @@ impl Replica {
         if bytes > MAX_BODY_BYTES {
             return Err(Rejection::refused(ErrorCode::TooLarge, "the transaction does not fit into a log entry"));
         }
-        self.ctx.space.ration(&by, demand, now.tick)?;
+        self.ctx.space.throttle(&by, demand, now.tick)?;
         self.ctx.admit(demand, HEADER_BYTES + bytes)?;
 
         let frame = self.seal_transaction(spec, appends, section, &mut effects)?;

@@ -229,7 +229,7 @@ impl<'a> Trial<'a> {
         Trial {
             validator: Validator {
                 tables: leader.tables,
-                room: Room::new(latest),
+                room: CursorBudget::new(latest),
                 isolates: level >= ISOLATION_LEVEL,
                 orders: level >= ORDERED_LEVEL,
             },
@@ -311,7 +311,7 @@ impl StreamCursors {
     pub fn is_full(&self, queue: &WorkQueue) -> bool {
         let by = Submitter::for_owner("".into(), queue.owner);
         queue.unfinished.len() >= UNFINISHED_MAX
-            || !queue.unfinished.is_empty() && Room::new(self).take(&by, queue.owner, DELIVERY_BYTES).is_err()
+            || !queue.unfinished.is_empty() && CursorBudget::new(self).take(&by, queue.owner, DELIVERY_BYTES).is_err()
     }
 }
 
@@ -319,7 +319,7 @@ impl StreamCursors {
 /// cursor table.
 pub(super) struct Validator<'a> {
     pub(super) tables: &'a Tables,
-    room: Room<'a>,
+    room: CursorBudget<'a>,
     /// Whether the feature level allows [`CursorChange::TakeIsolating`].
     pub(super) isolates: bool,
     /// Whether the feature level allows [`CursorChange::Decide`].
@@ -401,16 +401,16 @@ impl Validator<'_> {
 }
 
 /// The space in the cursor table that the log entry being built may still use.
-pub(crate) struct Room<'a> {
+pub(crate) struct CursorBudget<'a> {
     latest: &'a StreamCursors,
     /// Upper bound of the bytes that the log entry adds to the cursor table so far.
     growth: usize,
     growth_by_owner: Usage,
 }
 
-impl Room<'_> {
-    pub(crate) fn new(latest: &StreamCursors) -> Room<'_> {
-        Room { latest, growth: 0, growth_by_owner: Usage::default() }
+impl CursorBudget<'_> {
+    pub(crate) fn new(latest: &StreamCursors) -> CursorBudget<'_> {
+        CursorBudget { latest, growth: 0, growth_by_owner: Usage::default() }
     }
 
     /// Reserves `bytes` in the cursor table for a cursor or group that belongs to `owner`.

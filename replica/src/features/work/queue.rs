@@ -117,7 +117,7 @@ pub enum State {
 /// leased too. The record may not be at fault: processing one of the others may have crashed the
 /// worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blame {
+pub(crate) enum LastAttemptPolicy {
     /// The expired attempt counts, even if another record was at fault, so its record becomes a
     /// dead letter. This policy is used only below feature level 9.
     Shared,
@@ -364,7 +364,7 @@ impl WorkQueue {
         &mut self,
         terms: &Terms,
         stored: Range<StreamOffset>,
-        blame: Blame,
+        blame: LastAttemptPolicy,
         clock: &mut Clock<'_>,
     ) -> (u64, Vec<(StreamOffset, u32)>) {
         let now_ms = clock.now_ms;
@@ -375,14 +375,14 @@ impl WorkQueue {
             return (hold, self.held_by(hold).map(|(offset, delivery)| (offset, delivery.failures + 1)).collect());
         }
 
-        if blame == Blame::Isolated
+        if blame == LastAttemptPolicy::Isolated
             && let Some(span) = shared_span(self.unfinished.values(), now_ms)
         {
             self.excuse_last_attempts(span);
         }
         self.notice_losses(stored.start, clock);
 
-        let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
+        let turn = if blame == LastAttemptPolicy::Isolated { self.turn(now_ms) } else { Turn::Any };
         let offsets = match turn {
             Turn::Any | Turn::Only(_) if self.is_ordered() => {
                 self.choose_in_order(terms.max as usize, stored.end, clock)
@@ -406,7 +406,7 @@ impl WorkQueue {
             delivery.is_in_batch = offsets.len() > 1;
             if turn != Turn::Any {
                 RUNS_ALONE.clone_into(&mut delivery.error);
-            } else if blame == Blame::Isolated && delivery.error == RUNS_ALONE {
+            } else if blame == LastAttemptPolicy::Isolated && delivery.error == RUNS_ALONE {
                 // The record was being retried alone, but its worker released it. This is an
                 // ordinary lease, so replace the error text `RUNS_ALONE`, which would pause the
                 // queue.
@@ -586,7 +586,9 @@ mod tests {
     }
 
     fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(StreamOffset, u32)>) {
-        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, stored(0, 3), Blame::Isolated, clock))
+        at(now_ms, |clock| {
+            queue.take(&Terms { max, ..Terms::default() }, stored(0, 3), LastAttemptPolicy::Isolated, clock)
+        })
     }
 
     #[test]
@@ -620,17 +622,20 @@ mod tests {
     fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
         let mut queue = WorkQueue::default();
         let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
-        let first = at(1, |clock| queue.take(&terms, stored(5, 9), Blame::Isolated, clock));
+        let first = at(1, |clock| queue.take(&terms, stored(5, 9), LastAttemptPolicy::Isolated, clock));
         assert_eq!(
             (&first.1, &first),
-            (&vec![(StreamOffset(5), 1)], &at(2, |clock| queue.take(&terms, stored(5, 9), Blame::Isolated, clock)))
+            (
+                &vec![(StreamOffset(5), 1)],
+                &at(2, |clock| queue.take(&terms, stored(5, 9), LastAttemptPolicy::Isolated, clock))
+            )
         );
         assert!(matches!(queue.unfinished[&StreamOffset(0)].state, State::Failed { records: 5, .. }));
     }
 
     /// Runs a worker that has up to four leases at once, and that crashes on every seventh record.
     /// Returns the dead letters.
-    fn dead_letters_of_poison(terms: &Terms, blame: Blame) -> Vec<u64> {
+    fn dead_letters_of_poison(terms: &Terms, blame: LastAttemptPolicy) -> Vec<u64> {
         let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());
         for now_ms in (1..3000).map(|step| step * 300) {
             let clock = &mut Clock { now_ms, counter: &mut counter };
@@ -652,10 +657,13 @@ mod tests {
     fn only_the_records_that_kill_their_worker_become_dead_letters() {
         for (max, attempts, retry_ms) in [(1, 1, 0), (1, 2, 1000), (1, 3, 200), (1, 5, 0), (3, 1, 0), (3, 3, 200)] {
             let terms = Terms { max, attempts, retry_ms, lease_ms: 2000, ..Terms::default() };
-            assert_eq!(dead_letters_of_poison(&terms, Blame::Isolated), [3, 10, 17, 24], "{terms:?}");
+            assert_eq!(dead_letters_of_poison(&terms, LastAttemptPolicy::Isolated), [3, 10, 17, 24], "{terms:?}");
         }
         let terms = Terms { attempts: 1, lease_ms: 2000, ..Terms::default() };
-        assert!(dead_letters_of_poison(&terms, Blame::Shared).contains(&2), "old entries keep their effect");
+        assert!(
+            dead_letters_of_poison(&terms, LastAttemptPolicy::Shared).contains(&2),
+            "old entries keep their effect"
+        );
     }
 
     #[test]
@@ -664,7 +672,7 @@ mod tests {
         let mut take = |lease_ms, now_ms| {
             let has_work = queue.has_work(StreamOffset(9), now_ms);
             let terms = Terms { lease_ms, ..terms.clone() };
-            (has_work, at(now_ms, |clock| queue.take(&terms, stored(0, 9), Blame::Isolated, clock)).1)
+            (has_work, at(now_ms, |clock| queue.take(&terms, stored(0, 9), LastAttemptPolicy::Isolated, clock)).1)
         };
         assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(StreamOffset(0), 1)], vec![(StreamOffset(1), 1)]));
         assert_eq!((take(1000, 2000).1, take(1000, 3000)), (vec![], (false, vec![])));

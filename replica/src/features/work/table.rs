@@ -18,7 +18,7 @@ use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
 use super::order::Order;
-use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
+use super::queue::{Clock, LastAttemptPolicy, TimeSpan, WorkQueue};
 use crate::codec::TableError::{self, Invalid, Malformed};
 use crate::codec::{Fields, Values};
 use crate::features::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
@@ -177,10 +177,10 @@ impl CursorCommand {
                 return Some(Applied { offset: before, ..applied });
             }
             CursorChange::Take { terms, first, end } => {
-                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Shared, clock)
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, LastAttemptPolicy::Shared, clock)
             }
             CursorChange::TakeIsolating { terms, first, end } => {
-                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Isolated, clock)
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, LastAttemptPolicy::Isolated, clock)
             }
             CursorChange::Report { hold, offsets, report } => {
                 applied.finished = queue.report(*hold, offsets, report, clock)

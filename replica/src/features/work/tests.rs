@@ -123,10 +123,10 @@ impl Cluster {
     }
 
     /// The offset up to which retention would trim a stream now.
-    fn floor(&mut self, id: u64) -> u64 {
+    fn trim_bound(&mut self, id: u64) -> u64 {
         let due = self.due();
         let stream = due.streams.iter().find(|stream| stream.info.id == id);
-        stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).floor.0)
+        stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).trim_bound.0)
     }
 
     fn has_cursor(&self, stream: u64, name: &str) -> bool {
@@ -153,12 +153,12 @@ fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_
         let mut cluster = Cluster::new(Keep::UntilRead);
         cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
         cluster.commit(1, "billing", 2);
-        assert_eq!(cluster.floor(1), 5, "a group without members does not count");
+        assert_eq!(cluster.trim_bound(1), 5, "a group without members does not count");
         cluster.cursor(1, "billing", change.clone());
-        assert_eq!(cluster.floor(1), 2, "{change:?}");
+        assert_eq!(cluster.trim_bound(1), 2, "{change:?}");
         cluster.pass_days(8);
         assert!(cluster.node.replica.stream_cursors().groups().get("billing").is_none());
-        assert_eq!(cluster.floor(1), 2, "{change:?}");
+        assert_eq!(cluster.trim_bound(1), 2, "{change:?}");
     }
 }
 
@@ -176,11 +176,11 @@ fn a_read_only_caller_cannot_become_the_first_consumer() {
 
     cluster.commit(1, "billing", 2);
     assert!(!try_to_consume(&mut cluster), "beside a group without members");
-    assert_eq!(cluster.floor(1), 0);
+    assert_eq!(cluster.trim_bound(1), 0);
 
     cluster.join("billing", false);
     assert!(try_to_consume(&mut cluster), "beside a consumer");
-    assert_eq!(cluster.floor(1), 2);
+    assert_eq!(cluster.trim_bound(1), 2);
 }
 
 #[test]
@@ -189,14 +189,14 @@ fn a_cursor_that_an_operator_has_set_back_counts_until_its_group_commits() {
     cluster.cursor(1, "audit", CursorChange::Create(StreamOffset(5)));
     cluster.commit(1, "billing", 4);
     cluster.cursor(1, "billing", CursorChange::Set(StreamOffset(1)));
-    assert_eq!(cluster.floor(1), 1);
+    assert_eq!(cluster.trim_bound(1), 1);
     cluster.commit(1, "billing", 2);
-    assert_eq!(cluster.floor(1), 5);
+    assert_eq!(cluster.trim_bound(1), 5);
 }
 
 #[test]
 fn a_group_with_members_holds_back_the_partitions_in_which_it_has_not_committed() {
-    for (is_restricted, has_committed, floor) in [(false, false, 0), (true, true, 0), (true, false, 5)] {
+    for (is_restricted, has_committed, trim_bound) in [(false, false, 0), (true, true, 0), (true, false, 5)] {
         let mut cluster = Cluster::new(Keep::UntilRead);
         cluster.join("usual", is_restricted);
         if has_committed {
@@ -204,9 +204,9 @@ fn a_group_with_members_holds_back_the_partitions_in_which_it_has_not_committed(
         }
         cluster.grow(2);
         cluster.cursor(2, "quick", CursorChange::Create(StreamOffset(5)));
-        assert_eq!(cluster.floor(2), floor, "{is_restricted} {has_committed}");
+        assert_eq!(cluster.trim_bound(2), trim_bound, "{is_restricted} {has_committed}");
         cluster.commit(2, "usual", 3);
-        assert_eq!(cluster.floor(2), 3);
+        assert_eq!(cluster.trim_bound(2), 3);
     }
 }
 
@@ -220,7 +220,7 @@ fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
     cluster.grow(3);
     assert_eq!(["billing", "group", "partial"].map(|name| cluster.has_cursor(3, name)), [true, false, false]);
     cluster.cursor(3, "quick", CursorChange::Create(StreamOffset(5)));
-    assert_eq!(cluster.floor(3), 0);
+    assert_eq!(cluster.trim_bound(3), 0);
 }
 
 #[test]
@@ -235,9 +235,9 @@ fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
             .expect("accepted");
     }
     cluster.cursor(2, "billing", CursorChange::Create(StreamOffset(7)));
-    assert_eq!(cluster.floor(2), 0);
+    assert_eq!(cluster.trim_bound(2), 0);
     cluster.cursor(2, "shipping", CursorChange::Create(StreamOffset(4)));
-    assert_eq!(cluster.floor(2), 4);
+    assert_eq!(cluster.trim_bound(2), 4);
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn a_group_expires_by_the_time_in_which_the_cluster_ran_and_is_named_in_the_log(
     assert!(cluster.has_cursor(1, "billing"));
     cluster.pass_days(3);
     assert!(!cluster.has_cursor(1, "billing"));
-    let lines = cluster.node.replica.take_journal();
+    let lines = cluster.node.replica.take_log_lines();
     assert!(lines.iter().any(|line| line.contains("\"billing\"") && line.contains("expired")), "{lines:?}");
 }
 
@@ -314,9 +314,9 @@ fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
     cluster.submit(PlannedTrims(vec![trim]));
     cluster.take("billing");
     let mut cluster = cluster.stop_for(8 * DAY_MS);
-    assert_eq!((cluster.floor(1), cluster.take("billing").taken), (0, vec![(StreamOffset(3), 1)]));
+    assert_eq!((cluster.trim_bound(1), cluster.take("billing").taken), (0, vec![(StreamOffset(3), 1)]));
     cluster.pass_days(2);
-    assert_eq!(cluster.floor(1), 3);
+    assert_eq!(cluster.trim_bound(1), 3);
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn records_for_replays_stay_while_the_disk_is_full() {
     cluster.disk.full(Some(cluster.disk.used_bytes()));
     while cluster.node.append() {}
     cluster.pass_days(2);
-    assert_eq!(cluster.floor(1), 0);
+    assert_eq!(cluster.trim_bound(1), 0);
 }
 
 #[test]
@@ -338,5 +338,5 @@ fn a_dropped_cursor_is_named_in_the_log() {
     let mut cluster = Cluster::new(Keep::Forever);
     cluster.cursor(1, "billing", CursorChange::Create(StreamOffset(0)));
     cluster.cursor(1, "billing", CursorChange::Drop);
-    assert_eq!(cluster.node.replica.take_journal(), [r#"the cursor "billing" of the stream "orders" was deleted"#]);
+    assert_eq!(cluster.node.replica.take_log_lines(), [r#"the cursor "billing" of the stream "orders" was deleted"#]);
 }

@@ -75,7 +75,7 @@ pub struct Round {
     pub is_busy: bool,
     /// Whether the log is too large for the free disk space of some node. The next round should
     /// then neither wait nor yield to appends.
-    pub is_pressed: bool,
+    pub has_disk_pressure: bool,
     /// The last `graven archive now` request that this node has completed as leader.
     pub served: Option<Demand>,
     /// Commands that update the streams' sizes after compaction. The caller must submit them.
@@ -129,7 +129,7 @@ struct Sampling {
 struct SampledState {
     as_of: Index,
     until: LogOffset,
-    is_pressed: bool,
+    has_disk_pressure: bool,
 }
 
 impl Sampling {
@@ -146,14 +146,14 @@ impl Sampling {
     ) -> Result<Option<Built>, RecordReadError> {
         let files = &planner.list.files;
         let until = input.until.min(input.keeps_from);
-        let state = SampledState { as_of: input.as_of, until, is_pressed: planner.is_pressed };
+        let state = SampledState { as_of: input.as_of, until, has_disk_pressure: planner.has_disk_pressure };
 
         // Taking `state` and `sampled` resets them. So if this function returns early, the next
         // call starts checking the files afresh.
         let last = std::mem::take(&mut self.state);
         let sampled = std::mem::take(&mut self.sampled);
         let sampled = if last == state { sampled } else { 0 };
-        let at_once = if planner.is_pressed { SAMPLED_PRESSED_MAX } else { SAMPLED_MAX };
+        let at_once = if planner.has_disk_pressure { SAMPLED_PRESSED_MAX } else { SAMPLED_MAX };
 
         if sampled < files.len().max(1) {
             for _ in 0..files.len().min(at_once) {
@@ -581,9 +581,9 @@ impl<D: Disk> Archiver<D> {
     ) -> Result<Option<Built>, RecordReadError> {
         let list = task.archive.list();
         let timing = &self.fit(task.timing);
-        round.is_pressed = self.records.log().stats().bytes > log_bytes_max(input);
+        round.has_disk_pressure = self.records.log().stats().bytes > log_bytes_max(input);
         let planner = &Planner {
-            is_pressed: round.is_pressed,
+            has_disk_pressure: round.has_disk_pressure,
             disk: &self.disk,
             records: &self.records,
             list,
@@ -602,7 +602,7 @@ impl<D: Disk> Archiver<D> {
         let packer = Packer { planner, compacted: compacted.collect(), omits_before, copied: Default::default() };
         let packs = input.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
 
-        if (input.has_dead_records || round.is_pressed)
+        if (input.has_dead_records || round.has_disk_pressure)
             && let Some(built) = self.sampling.next(planner, packs.then_some(&packer), &mut self.steps, input, pace)?
         {
             return Ok(Some(built));

@@ -13,7 +13,7 @@ use graven_frame::{Frame, Kind};
 use graven_raft::Index;
 use graven_wal::LogReader;
 
-use super::live::{Keeper, LiveRecords};
+use super::live::{LiveReason, LiveRecords};
 use super::packed::{PLAIN, plain_offset};
 use super::plan::positions;
 use super::reader::RecordReader;
@@ -33,7 +33,7 @@ const FILE_SAMPLES: u64 = 16;
 pub(crate) struct Piece {
     /// Why these records are still needed. `None` if they are not, for example after a trim, or if
     /// the bytes belong to an entry without records.
-    pub(crate) keeper: Option<Keeper>,
+    pub(crate) keeper: Option<LiveReason>,
     pub(crate) place: Place,
     /// The stream offset after the last of these records.
     pub(crate) stream_end: StreamOffset,
@@ -155,15 +155,15 @@ fn pieces_in(records: &RecordReader, file: &ArchiveFile, live: &LiveRecords) -> 
         let dead = live.dead_bytes(&row);
         dead_bytes += dead;
 
-        let dead_share = dead as f64 / row.stored_bytes.max(1) as f64;
+        let dead_fraction = dead as f64 / row.stored_bytes.max(1) as f64;
         let piece = Piece {
             keeper: live.keeper(row.stream, row.offsets.clone(), row.log_end),
             place: Place::Archive,
             stream_end: row.offsets.end,
             log_end: row.log_end,
-            bytes: row.compressed_bytes() * (1.0 - dead_share),
+            bytes: row.compressed_bytes() * (1.0 - dead_fraction),
         };
-        pieces.extend([piece, Piece { keeper: None, bytes: row.compressed_bytes() * dead_share, ..piece }]);
+        pieces.extend([piece, Piece { keeper: None, bytes: row.compressed_bytes() * dead_fraction, ..piece }]);
     }
     Some((pieces, dead_bytes))
 }

@@ -36,7 +36,7 @@ pub(crate) struct LiveRecords {
 
 /// The reason why records are live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Keeper {
+pub(crate) enum LiveReason {
     /// The records belong to no stream, and the log has neither trimmed nor expired them.
     Log,
     /// The records can be read from their own stream, which has this id.
@@ -171,12 +171,12 @@ impl LiveRecords {
     }
 
     /// The reason to keep the records of `stream` in `offsets`; `None` if none of them is needed.
-    pub(super) fn keeper(&self, stream: u64, offsets: Range<StreamOffset>, log_end: LogOffset) -> Option<Keeper> {
+    pub(super) fn keeper(&self, stream: u64, offsets: Range<StreamOffset>, log_end: LogOffset) -> Option<LiveReason> {
         if log_end <= self.first_offset {
             return None;
         }
         if stream == PLAIN && log_end > self.expired_before {
-            return Some(Keeper::Log);
+            return Some(LiveReason::Log);
         }
 
         let overlaps = |live: &Range<StreamOffset>| live.start.max(offsets.start) < live.end.min(offsets.end);
@@ -184,11 +184,11 @@ impl LiveRecords {
         // A range without an end can be read from the stream itself. A range with an end is
         // inherited by a fork.
         if ranges.iter().any(|live| live.end == StreamOffset::MAX && overlaps(live)) {
-            Some(Keeper::Stream(stream))
+            Some(LiveReason::Stream(stream))
         } else if ranges.iter().any(overlaps) {
-            Some(Keeper::Forks(stream))
+            Some(LiveReason::Forks(stream))
         } else {
-            (log_end > self.keeps_from).then_some(Keeper::Snapshot)
+            (log_end > self.keeps_from).then_some(LiveReason::Snapshot)
         }
     }
 
@@ -226,7 +226,7 @@ impl LiveRecords {
     }
 
     /// The fraction of an entry's bytes that belong to dead records, from 0 to 1.
-    pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
+    pub(super) fn dead_fraction(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
 
         // Compute the fraction from the appends alone, ignoring the entry's commands. So if half of

@@ -16,7 +16,7 @@ const FILE_SAMPLES: u64 = 32;
 /// A prefix of the log is archived if at least this fraction of it is dead (trimmed, expired or
 /// dropped). A margin for the sampling error comes on top: about 10 percentage points if the prefix
 /// is the whole log, so that about 50 % of the samples must be dead.
-const DEAD_SHARE: f64 = 0.4;
+const DEAD_FRACTION_MIN: f64 = 0.4;
 /// A prefix of the log is archived to free space only if that is expected to free at least this
 /// many segments.
 const GAIN_SEGMENTS: u64 = 2;
@@ -41,7 +41,7 @@ pub(super) struct Planner<'a, D> {
     pub(super) first_offset: LogOffset,
     pub(super) segment_bytes: u64,
     /// Whether the log is too large for the free disk space of some node.
-    pub(super) is_pressed: bool,
+    pub(super) has_disk_pressure: bool,
     /// Limit on the total size of the frames in one archive file. A file may exceed the limit only
     /// if it holds a single entry.
     pub(super) file_bytes: u64,
@@ -106,14 +106,14 @@ impl<D: Disk> Planner<'_, D> {
             if next_offset > offsets.end {
                 break;
             }
-            if !self.is_pressed && self.live.is_housekeeping(&entry) {
+            if !self.has_disk_pressure && self.live.is_housekeeping(&entry) {
                 continue;
             }
 
             count += 1.0;
-            dead += self.live.dead_share(&entry);
+            dead += self.live.dead_fraction(&entry);
             last = next_offset;
-            let gain = dead - DEAD_SHARE * count;
+            let gain = dead - DEAD_FRACTION_MIN * count;
             if dead >= min_dead && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
                 best = Some((gain, last));
             }
@@ -130,7 +130,7 @@ impl<D: Disk> Planner<'_, D> {
                 .records
                 .frame_in(file, position)?
                 .as_ref()
-                .map_or(0.0, |frame: &Frame| self.live.dead_share(frame));
+                .map_or(0.0, |frame: &Frame| self.live.dead_fraction(frame));
         }
         Ok((file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64)
     }

@@ -126,7 +126,7 @@ fn bytes_in_file(file: &ArchiveFile, counted: &LiveRecords, records: &RecordRead
 /// The fraction of an entry's bytes that counts towards `retention.bytes`, from 0 to 1.
 fn counted_share(entry: &Frame, counted: &LiveRecords) -> f64 {
     match entry.header().kind {
-        Kind::Records => 1.0 - counted.dead_share(entry),
+        Kind::Records => 1.0 - counted.dead_fraction(entry),
         // Staged records count once they are copied into their streams.
         Kind::Staged => 0.0,
         _ => 1.0,

@@ -59,7 +59,7 @@ impl Steps {
             return Ok(None);
         }
 
-        let may_begin_pass = planner.is_pressed && !policies.is_empty();
+        let may_begin_pass = planner.has_disk_pressure && !policies.is_empty();
         let wants_turn = self.is_compacting() || may_begin_pass;
         if !self.has_advanced || !wants_turn {
             self.has_advanced = false;
@@ -68,7 +68,9 @@ impl Steps {
 
             // When disk space runs low, archive even with `archive.after = "never"`, to free the
             // values that compaction replaces and the entries without visible records.
-            if planner.is_pressed && (timing.after_ms.is_some() || !policies.is_empty() || input.pressure.is_short) {
+            if planner.has_disk_pressure
+                && (timing.after_ms.is_some() || !policies.is_empty() || input.pressure.is_short)
+            {
                 target = target.max(target_for_size(planner, log_bytes_max(input))?);
             }
             if let Some(built) = packer.advance(target.min(input.until).max(demanded), pace)? {

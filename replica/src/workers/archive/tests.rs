@@ -264,7 +264,8 @@ fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
     ["b=1", "c=1", "c=2 c=3", "c=4"].into_iter().for_each(|words| fixture.append(words));
     fixture.archive_now();
     assert_eq!((fixture.row("a").kept_bytes(), fixture.row("a").first_offset()), (3 * one, StreamOffset::ZERO));
-    let joined = Joined { stream: fixture.row("a").clone().into(), floor: StreamOffset::ZERO, misses: Misses::Nothing };
+    let joined =
+        Joined { stream: fixture.row("a").clone().into(), min_offset: StreamOffset::ZERO, misses: Misses::Nothing };
     let mut entries = Entries::new(&fixture.reader, LogOffset::ZERO);
     let last_two = LastRecords::new(vec![joined], 2, LogOffset(6)).step(&mut entries);
     assert_eq!(last_two.expect("readable"), Some(LogOffset(1)));
@@ -347,7 +348,7 @@ fn a_topic_reader_within_an_append_fails_while_its_node_does_not_know_the_archiv
     let read = |reader: &RecordReader| {
         let mut cursor = SetCursor::new(LogOffset(1));
         let stream = fixture.row("a").clone().into();
-        cursor.update(vec![Joined { stream, floor: StreamOffset::ZERO, misses: Misses::Nothing }], LogOffset(83));
+        cursor.update(vec![Joined { stream, min_offset: StreamOffset::ZERO, misses: Misses::Nothing }], LogOffset(83));
         cursor
             .read(&mut Entries::new(reader, LogOffset::ZERO), LogOffset(83), 4096)
             .map(|frames| frames.iter().map(|it| it.header().count).sum())

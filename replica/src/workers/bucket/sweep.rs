@@ -151,7 +151,7 @@ impl Sweeps {
 
 /// The objects that the backup manifests in the bucket refer to.
 #[derive(Debug, Default)]
-struct Needs {
+struct ReferencedObjects {
     named: BTreeSet<Name>,
     snapshots: BTreeSet<u64>,
     /// The backup manifests that can be restored from this cluster's folder alone, oldest first.
@@ -163,7 +163,7 @@ struct Needs {
     is_uncertain: bool,
 }
 
-impl Needs {
+impl ReferencedObjects {
     fn add(&mut self, base: &Base) {
         self.named.extend(base.list.files.iter().map(|file| Name::Archive(file.id)));
         self.named.extend(base.checkpoint.map(|checkpoint| checkpoint.name()));
@@ -490,7 +490,7 @@ fn assert_spared(newest: Option<&Base>, unneeded: &[Name]) {
 /// The result of [`read_bases`].
 #[derive(Default)]
 struct ReadBases {
-    needs: Needs,
+    needs: ReferencedObjects,
     /// The newest backup manifest (base) that can be restored from this cluster's folder alone.
     newest: Option<Base>,
     /// The bad objects: unreadable backup manifests (bases), and objects that a readable base needs

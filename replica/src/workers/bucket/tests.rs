@@ -468,7 +468,7 @@ fn a_copy_of_the_cluster_neither_writes_nor_deletes() {
 #[test]
 fn the_log_is_held_for_its_upload_within_a_bound() {
     let mut leader = Leader::new();
-    leader.node.replica.hold_log(leader.node.now, Index::ZERO, 3);
+    leader.node.replica.pin_for_upload(leader.node.now, Index::ZERO, 3);
     leader.turn_over();
     assert_eq!(leader.node.wal.reader().base().index, 0);
     leader.turn_over();

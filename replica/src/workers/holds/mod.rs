@@ -36,7 +36,7 @@ use crate::id_map::IdMap;
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::replica::Replica;
 use crate::workers::archive::footprint::{self, Dead, Piece, Place};
-use crate::workers::archive::live::{Keeper, LiveRecords};
+use crate::workers::archive::live::{LiveReason, LiveRecords};
 use crate::workers::archive::reader::RecordReader;
 
 const HOLDS_MAX: usize = 20;
@@ -55,7 +55,7 @@ pub struct HoldInputs {
     pub(super) is_full: bool,
     pub(super) takes_tombstones: bool,
     /// Whether so little room is left that the log should be archived early.
-    is_pressed: bool,
+    has_disk_pressure: bool,
     pub(super) has_state_machine: bool,
     /// The name of each follower that is catching up, and the entry after which it needs the log.
     followers: Vec<(String, Index)>,
@@ -128,7 +128,7 @@ impl Replica {
             retention_stop: self.retention_stop().cloned(),
             is_full: self.ctx.no_room() == Some(Rejection::DiskFull),
             takes_tombstones: self.ctx.space.takes_tombstones(),
-            is_pressed: self.ctx.space.is_pressed(),
+            has_disk_pressure: self.ctx.space.has_disk_pressure(),
             has_state_machine: self.ctx.keeps_log_for_machine(),
             followers: self.pins.iter().filter_map(follower).collect(),
             uploaded: self.checkpoints.hold.map(|hold| hold.after),
@@ -277,7 +277,7 @@ impl<'a> Sums<'a> {
             survey,
             streams: streams.iter().map(|stream| (stream.info.id, &**stream)).collect(),
             partitions: topics.map(|topic| (topic.info.name.as_str(), topic.partitions())).collect(),
-            awaits_uploads: waiting_bytes > 0 && inputs.is_pressed,
+            awaits_uploads: waiting_bytes > 0 && inputs.has_disk_pressure,
             bytes: BTreeMap::new(),
             overlaps: BTreeMap::new(),
         };
@@ -308,7 +308,8 @@ impl<'a> Sums<'a> {
             None => {}
         }
 
-        let is_inherited = matches!(piece.keeper, Some(Keeper::Stream(id)) if live.is_inherited(id, piece.stream_end));
+        let is_inherited =
+            matches!(piece.keeper, Some(LiveReason::Stream(id)) if live.is_inherited(id, piece.stream_end));
         let is_stopped_again = self.survey.next_stop.is_some_and(|offset| piece.log_end > offset);
         let is_after_snapshot = reasons.iter().any(|reason| matches!(reason, Reason::Snapshot { .. }));
         let owners = reasons.iter().filter(|reason| reason.owns_records()).count();
@@ -362,7 +363,7 @@ impl<'a> Sums<'a> {
     /// Lists why the live records in `piece`, a portion of the log or archive, stay on the disk.
     /// `keeper` says who needs the records. The list is empty for a snapshot, which
     /// [`Sums::pins_of`] reports.
-    fn reasons_of(&self, keeper: Keeper, piece: Piece) -> Vec<Reason<'a>> {
+    fn reasons_of(&self, keeper: LiveReason, piece: Piece) -> Vec<Reason<'a>> {
         if self.awaits_uploads && matches!(piece.place, Place::Log { .. }) {
             return vec![Reason::Bucket];
         }
@@ -371,13 +372,13 @@ impl<'a> Sums<'a> {
         let overdue = stop.map(|stop| Reason::Retention { name: &stop.name });
 
         match keeper {
-            Keeper::Snapshot => Vec::new(),
-            Keeper::Log => vec![overdue.unwrap_or(Reason::Log)],
-            Keeper::Forks(id) => {
+            LiveReason::Snapshot => Vec::new(),
+            LiveReason::Log => vec![overdue.unwrap_or(Reason::Log)],
+            LiveReason::Forks(id) => {
                 let Some(&source) = self.streams.get(&id) else { return Vec::new() };
                 vec![Reason::Forks { topic: self.topic_of(source) }]
             }
-            Keeper::Stream(id) => {
+            LiveReason::Stream(id) => {
                 let Some(&stream) = self.streams.get(&id) else { return Vec::new() };
                 let follows_log = stream.retention() == StreamRetention::default() && !stream.is_hidden();
                 match overdue {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use graven_frame::{Body, Group};
 
 use super::directory::Entries;
-use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
+use super::part::{Append, Before, Part, Records, RunEnd, SearchResult, Start, up_to};
 use crate::features::archive::table::FileId;
 use crate::features::streams::table::Limit;
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
@@ -57,7 +57,7 @@ impl RowPart {
         file: Arc<PackedFile>,
         limit: Limit,
         place: LogPosition,
-        is_wanted: &dyn Fn(&Reach) -> bool,
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let end = row.offsets.end.min(limit.next_offset());
         let first_offset = entries.first_offset;
@@ -67,12 +67,12 @@ impl RowPart {
 
         let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
         let mut begins = row.offsets.start;
-        let mut reach = Reach { end, log_end, last_ms, highest_ms };
+        let mut reach = RunEnd { end, log_end, last_ms, highest_ms };
 
         // `highest_ms` belongs to the last append in `row`, but a fork may inherit only the earlier
         // appends. Those can have higher timestamps, because a stream's highest timestamp is reset
         // when all its records are trimmed. So assume the maximum for such a fork.
-        let bound = if end < row.offsets.end { Reach { highest_ms: i64::MAX, ..reach } } else { reach };
+        let bound = if end < row.offsets.end { RunEnd { highest_ms: i64::MAX, ..reach } } else { reach };
         if !is_wanted(&bound) {
             return Ok(None);
         }
@@ -156,8 +156,8 @@ impl RowPart {
         entries: &Entries<'_>,
         part: &Part,
         from: Start,
-        is_wanted: &dyn Fn(&Reach) -> bool,
-    ) -> Result<Found, RecordReadError> {
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
+    ) -> Result<SearchResult, RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
         let least = from.offset.max(part.begins);
@@ -172,7 +172,7 @@ impl RowPart {
                 .map(|previous| reach_of(previous, next).log_end)
         };
         let Some(piece) = pieces.get(at) else {
-            return Ok(Found {
+            return Ok(SearchResult {
                 next: gap_begins,
                 place: part.last,
                 log_offset: part.reach.log_end.saturating_sub(1),
@@ -194,7 +194,7 @@ impl RowPart {
 
         let log_offset = piece.log_offset + next.since(piece.number);
         let reach = reach_of(piece, part.offsets.end);
-        Ok(Found {
+        Ok(SearchResult {
             next,
             place: piece.place(),
             log_offset,
@@ -218,28 +218,28 @@ impl RowPart {
         Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, limit: self.limit, file: self.file.id })
     }
 
-    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// Returns the records of the append at `place`, from the stream offset `min_offset` on. Also
     /// returns the log position of the previous append, or `LogPosition::NONE` if all earlier
-    /// records are before `floor` or trimmed.
+    /// records are before `min_offset` or trimmed.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
         part: &Part,
         place: LogPosition,
-        floor: StreamOffset,
+        min_offset: StreamOffset,
     ) -> Result<(Vec<Run>, LogPosition), RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
-        let floor = if part.begins > part.offsets.start { floor.max(part.begins) } else { floor };
+        let min_offset = if part.begins > part.offsets.start { min_offset.max(part.begins) } else { min_offset };
 
         let (earlier, rest) = pieces.split_at(pieces.partition_point(|piece| piece.place() < place));
         let runs = rest.first().filter(|piece| piece.place() == place).into_iter().flat_map(|piece| {
-            let runs = piece.runs().map(|run| run.start.max(floor)..run.end.min(part.offsets.end));
+            let runs = piece.runs().map(|run| run.start.max(min_offset)..run.end.min(part.offsets.end));
             runs.map(|offsets| Run { log_end: reach_of(piece, offsets.end).log_end, offsets })
         });
         let (end, before) =
             earlier.last().map_or((part.offsets.start, part.previous), |piece| (piece.end(), piece.place()));
-        Ok((runs.collect(), if end > floor { before } else { LogPosition::NONE }))
+        Ok((runs.collect(), if end > min_offset { before } else { LogPosition::NONE }))
     }
 }
 
@@ -251,12 +251,12 @@ pub(super) struct Run {
     pub(super) log_end: LogOffset,
 }
 
-/// The end offsets and the timestamps (the [`Reach`]) of an archived append. Ignores records at or
+/// The end offsets and the timestamps (the [`RunEnd`]) of an archived append. Ignores records at or
 /// after the stream offset `end`.
-fn reach_of(piece: &ArchivedBatch, end: StreamOffset) -> Reach {
+fn reach_of(piece: &ArchivedBatch, end: StreamOffset) -> RunEnd {
     let end = end.min(piece.end());
     let log_end = piece.log_offset + end.since(piece.number);
-    Reach { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
+    RunEnd { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
 }
 
 impl OpenRow {

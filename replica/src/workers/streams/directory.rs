@@ -20,7 +20,7 @@ use graven_raft::Index;
 use graven_wal::ReadError;
 
 use super::archived::RowPart;
-use super::part::{Part, Reach};
+use super::part::{Part, RunEnd};
 use crate::features::streams::table::{Limit, stream_of};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{InArchive, RecordReadError, RecordReader};
@@ -231,7 +231,7 @@ impl<'a> Entries<'a> {
         place: LogPosition,
         limits: &[Limit],
         may_have_gaps: bool,
-        is_wanted: &dyn Fn(&Reach) -> bool,
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let skips_segments = may_have_gaps && place < LogPosition::of(self.reader.front());
         let in_segments = if skips_segments { None } else { self.in_segments(place.offset_or_zero())? };

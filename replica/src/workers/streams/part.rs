@@ -35,7 +35,7 @@ pub(super) struct Part {
     pub(super) previous: LogPosition,
     /// The log position of an even earlier append to the stream: a skip-list link.
     pub(super) jump: LogPosition,
-    pub(super) reach: Reach,
+    pub(super) reach: RunEnd,
 }
 
 /// Where a stream's consecutive appends (a [`Part`]) are stored: in a log entry, or in a block of
@@ -61,7 +61,7 @@ pub(super) struct EntryPart {
 /// The offsets and timestamps at the end of a run of appends. All fields are monotonic along a
 /// stream, so searches can compare them.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reach {
+pub(super) struct RunEnd {
     /// The stream offset after the last record.
     pub(super) end: StreamOffset,
     /// The log offset after the last record.
@@ -90,7 +90,7 @@ impl Start {
 
 /// The result of a search in a stream.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Found {
+pub(super) struct SearchResult {
     /// The stream offset of the record found.
     pub(super) next: StreamOffset,
     /// The log position of the append that contains the record found.
@@ -100,14 +100,14 @@ pub(super) struct Found {
     /// The log position at which the found record's [`Part`] begins. A part is the stream's appends
     /// in one log entry, or in one row of an archive file's index.
     pub(super) part_first: LogPosition,
-    pub(super) reach: Reach,
+    pub(super) reach: RunEnd,
     /// After a gap that compaction has left, this is the last record of the gap.
     pub(super) before: Before,
     /// The log offset after the record that precedes `next`, if an archived append ends with it.
     pub(super) previous_end: Option<LogOffset>,
 }
 
-impl Found {
+impl SearchResult {
     /// An upper bound of the log offset at which the stream's records before `next` end.
     pub(super) fn earlier_records_end(&self) -> LogOffset {
         self.previous_end.unwrap_or(match self.before {
@@ -117,7 +117,7 @@ impl Found {
     }
 }
 
-/// The location of the record that precedes [`Found::next`].
+/// The location of the record that precedes [`SearchResult::next`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Before {
     /// The preceding record is at this log offset.
@@ -188,7 +188,7 @@ impl Part {
 
         let appends = all.start + trimmed..all.start + trimmed + kept.len();
         let log_end = last.offset_or_zero() + (offsets.end - last_number);
-        let reach = Reach { end: offsets.end, log_end, last_ms: directory.header.timestamp_ms, highest_ms };
+        let reach = RunEnd { end: offsets.end, log_end, last_ms: directory.header.timestamp_ms, highest_ms };
         let records = Records::Entry(EntryPart { directory, appends, limit: *limit, end: offsets.end });
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
@@ -199,8 +199,8 @@ impl Part {
         &self,
         entries: &Entries<'_>,
         from: Start,
-        is_wanted: &dyn Fn(&Reach) -> bool,
-    ) -> Result<Found, RecordReadError> {
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
+    ) -> Result<SearchResult, RecordReadError> {
         let entry = match &self.records {
             Records::Entry(entry) => entry,
             Records::Row(row) => return row.find(entries, self, from, is_wanted),
@@ -217,7 +217,7 @@ impl Part {
         };
 
         let log_offset = entry.log_offset_of(next);
-        Ok(Found {
+        Ok(SearchResult {
             next,
             place: entry.place_of(next),
             log_offset,
@@ -228,27 +228,27 @@ impl Part {
         })
     }
 
-    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// Returns the records of the append at `place`, from the stream offset `min_offset` on. Also
     /// returns the log position of the previous append, or `LogPosition::NONE` if all earlier
-    /// records are before `floor` or trimmed.
+    /// records are before `min_offset` or trimmed.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
         place: LogPosition,
-        floor: StreamOffset,
+        min_offset: StreamOffset,
     ) -> Result<(Vec<Run>, LogPosition), RecordReadError> {
         let entry = match &self.records {
             Records::Entry(entry) => entry,
-            Records::Row(row) => return row.append_at(entries, self, place, floor),
+            Records::Row(row) => return row.append_at(entries, self, place, min_offset),
         };
 
         let begins = entry.offset_at(place.offset_or_zero());
         let end = entry.end_of(place);
-        let from = begins.max(self.begins).max(floor);
+        let from = begins.max(self.begins).max(min_offset);
         let runs = Vec::from_iter(
             (from < end).then(|| Run { offsets: from..end, log_end: entry.log_offset_of(end - 1).next() }),
         );
-        if from > begins || begins <= floor {
+        if from > begins || begins <= min_offset {
             return Ok((runs, LogPosition::NONE));
         }
         Ok((runs, if place > self.first { entry.place_of(begins - 1) } else { self.previous }))

@@ -63,7 +63,7 @@ impl DueStreams {
         let mut budget = PLAN_BYTES;
 
         for stream in &self.streams {
-            let Reading { floor: read, needs_sample } = self.reading(stream);
+            let Reading { trim_bound: read, needs_sample } = self.reading(stream);
             match self.first_kept(reader, stream, &mut budget) {
                 Ok(mark) if mark == stream.mark() && !needs_sample => {}
                 Ok(mark) => trims.push(PlannedTrim {
@@ -136,25 +136,25 @@ impl DueStreams {
 
         let retention = stream.retention();
         let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
-        let mut floor = stream.first_offset().max(self.reading(stream).floor);
+        let mut trim_bound = stream.first_offset().max(self.reading(stream).trim_bound);
         if self.expired_before > self.log_first && has_expired(stream, self.expired_before) {
             let unexpired = &mut Entries::new(reader, self.expired_before);
             let (_, first_unexpired) = StreamCursor::open_in(unexpired, stream, StreamStart::Beginning)?;
-            floor = floor.max(first_unexpired);
+            trim_bound = trim_bound.max(first_unexpired);
         }
 
         let mut mark = Mark { offset: stream.next_offset(), ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
-            let is_trimmed = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
+            let is_trimmed = record.offset < trim_bound || record.timestamp_ms < oldest_ms || is_surplus;
             if !is_trimmed || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
                 // If compaction left a gap of offsets just before this record, trim only up to the
                 // start of the gap. Otherwise a consumer positioned in the gap would get an
                 // out-of-range error.
-                let offset = record.gap_begins.max(floor).min(record.offset);
+                let offset = record.gap_begins.max(trim_bound).min(record.offset);
                 mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
             }

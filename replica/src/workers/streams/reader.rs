@@ -16,7 +16,7 @@ use graven_wal::Age;
 
 use super::archived::OpenRow;
 use super::directory::Entries;
-use super::part::{Append, Found, Part, Reach, Records, Start, frame_of};
+use super::part::{Append, Part, Records, RunEnd, SearchResult, Start, frame_of};
 use crate::features::streams::table::{Limit, Stream};
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::{RecordReadError, RecordReader};
@@ -125,12 +125,12 @@ impl StreamCursor {
         StreamCursor::open_from(entries, stream, stream.first_offset(), start)
     }
 
-    /// Like [`StreamCursor::open_in`], but uses `floor` as the stream's first untrimmed offset,
+    /// Like [`StreamCursor::open_in`], but uses `min_offset` as the stream's first untrimmed offset,
     /// instead of the stream's real first offset.
     pub(crate) fn open_from(
         entries: &mut Entries<'_>,
         stream: &Stream,
-        floor: StreamOffset,
+        min_offset: StreamOffset,
         start: StreamStart,
     ) -> Result<(StreamCursor, StreamOffset), RecordReadError> {
         let end = stream.next_offset();
@@ -143,7 +143,7 @@ impl StreamCursor {
         };
 
         let mut cursor = StreamCursor::new(stream, from);
-        let from = from.max(floor);
+        let from = from.max(min_offset);
         let found = cursor.seek(entries, stream, Start::at(from), LogOffset::ZERO, &|reach| reach.last_ms >= since)?;
         let begins = found.map_or(end.max(from), |found| found.next);
         if !matches!(start, StreamStart::Offset(_)) {
@@ -159,7 +159,7 @@ impl StreamCursor {
         stream: &Stream,
         from: Start,
         entry_begins: LogOffset,
-    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
+    ) -> Result<(StreamCursor, Option<SearchResult>), RecordReadError> {
         let mut cursor = StreamCursor::new(stream, stream.next_offset().max(from.offset));
         let found = cursor.seek(entries, stream, from, entry_begins, &|_| true)?;
         cursor.next = found.map_or(cursor.next, |found| found.next);
@@ -171,8 +171,8 @@ impl StreamCursor {
     pub(super) fn open_where(
         entries: &mut Entries<'_>,
         stream: &Stream,
-        is_wanted: &dyn Fn(&Reach) -> bool,
-    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
+    ) -> Result<(StreamCursor, Option<SearchResult>), RecordReadError> {
         let mut cursor = StreamCursor::new(stream, stream.next_offset());
         let from = Start::at(stream.first_offset());
         let found = cursor.seek(entries, stream, from, LogOffset::ZERO, is_wanted)?;
@@ -253,9 +253,9 @@ impl StreamCursor {
         stream: &Stream,
         from: Start,
         entry_begins: LogOffset,
-        is_wanted: &dyn Fn(&Reach) -> bool,
-    ) -> Result<Option<Found>, RecordReadError> {
-        let is_wanted = |reach: &Reach| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
+    ) -> Result<Option<SearchResult>, RecordReadError> {
+        let is_wanted = |reach: &RunEnd| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
         let Some(at) = self.seek_part(entries, stream, from.offset, entry_begins, &is_wanted)? else { return Ok(None) };
         let found = at.find(entries, from, &is_wanted)?;
         // An index row of the archive may cover appends that are newer than the state in `stream`.
@@ -277,7 +277,7 @@ impl StreamCursor {
         stream: &Stream,
         from: StreamOffset,
         entry_begins: LogOffset,
-        is_wanted: &dyn Fn(&Reach) -> bool,
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let mut wanted_at = |cursor: &mut StreamCursor, place: LogPosition| {
             if place >= LogPosition::of(entry_begins) {
@@ -556,7 +556,7 @@ impl StreamCursor {
         &mut self,
         entries: &mut Entries<'_>,
         place: LogPosition,
-        is_wanted: &dyn Fn(&Reach) -> bool,
+        is_wanted: &dyn Fn(&RunEnd) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.offset() else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));

@@ -54,7 +54,7 @@ pub struct Joined {
     /// The stream's current state.
     pub stream: Arc<Stream>,
     /// The first stream offset that the reader wants.
-    pub floor: StreamOffset,
+    pub min_offset: StreamOffset,
     /// Which of the stream's already trimmed records are reported to the reader as lost.
     pub misses: Misses,
 }
@@ -67,9 +67,9 @@ pub enum Misses {
     /// The reader is told that it missed trimmed records if any were at or after its current log
     /// offset.
     FromPosition,
-    /// The reader is told that it missed trimmed records if any were at or after [`Joined::floor`],
+    /// The reader is told that it missed trimmed records if any were at or after [`Joined::min_offset`],
     /// the first stream offset that it wants.
-    FromFloor,
+    FromMinOffset,
 }
 
 #[derive(Debug)]
@@ -124,14 +124,14 @@ impl SetCursor {
             let id = joined.stream.info.id;
             match self.members[..known].binary_search_by_key(&id, |member| member.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
-                Err(_) if joined.floor >= joined.stream.next_offset() => {}
+                Err(_) if joined.min_offset >= joined.stream.next_offset() => {}
                 // Skip a new stream whose newest append begins before the cursor: it has nothing to
                 // read. That assumes that the cursor is not in the middle of the append. So the
                 // cursor must be at `horizon`, a log offset that never lies inside an append.
                 Err(_)
                     if self.next == horizon
                         && joined.stream.newest() < LogPosition::of(horizon)
-                        && joined.misses != Misses::FromFloor => {}
+                        && joined.misses != Misses::FromMinOffset => {}
                 Err(_) => self.members.push(Member { joined, cursor: None }),
             }
         }
@@ -316,14 +316,14 @@ impl LastRecords {
     pub fn step(&mut self, entries: &mut Entries<'_>) -> Result<Option<LogOffset>, RecordReadError> {
         for _ in 0..APPENDS_A_STEP {
             let Some((place, at)) = self.newest.pop().filter(|_| self.left > 0) else { return Ok(Some(self.found)) };
-            let (Joined { stream, floor, .. }, cursor) = &mut self.streams[at];
-            let floor = stream.first_offset().max(*floor);
-            if floor >= stream.next_offset() {
+            let (Joined { stream, min_offset, .. }, cursor) = &mut self.streams[at];
+            let min_offset = stream.first_offset().max(*min_offset);
+            if min_offset >= stream.next_offset() {
                 continue;
             }
 
             let Some(part) = cursor.part(entries, place)? else { continue };
-            let (runs, earlier) = part.append_at(entries, place, floor)?;
+            let (runs, earlier) = part.append_at(entries, place, min_offset)?;
             for Run { offsets, log_end } in runs.into_iter().rev().filter(|_| place < LogPosition::of(self.horizon)) {
                 let counted = self.left.min(offsets.end.since(offsets.start));
                 if counted > 0 {

@@ -17,7 +17,7 @@ use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
 use graven_protocol::streams::{StreamHead, StreamStart};
 
 use super::directory::Entries;
-use super::part::{Append, Reach};
+use super::part::{Append, RunEnd};
 use super::reader::{Peeked, StreamCursor};
 use crate::features::streams::table::Stream;
 use crate::offsets::StreamOffset;
@@ -267,7 +267,7 @@ fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) ->
     Ok(cursor)
 }
 
-fn bound_of(reach: &Reach, clock: Clock) -> i64 {
+fn bound_of(reach: &RunEnd, clock: Clock) -> i64 {
     match clock {
         Clock::Producer => reach.highest_ms,
         Clock::Append => reach.last_ms.cast_signed(),

@@ -14,7 +14,7 @@ use super::reader::{StreamCursor, StreamStep};
 use crate::features::streams::table::{Stream, Streams};
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::workers::archive::footprint::{self, Piece};
-use crate::workers::archive::live::{Keeper, LiveRecords};
+use crate::workers::archive::live::{LiveReason, LiveRecords};
 use crate::workers::archive::reader::RecordReader;
 
 /// The disk space that a set of streams uses: their records with headers. A fork is also charged
@@ -146,7 +146,7 @@ impl Tally {
 
         let mut bytes = 0.0;
         let mut add = |piece: Piece| {
-            if matches!(piece.keeper, Some(Keeper::Stream(_) | Keeper::Forks(_))) {
+            if matches!(piece.keeper, Some(LiveReason::Stream(_) | LiveReason::Forks(_))) {
                 bytes += piece.bytes;
             }
         };

@@ -72,7 +72,7 @@ use graven_raft::AppendHead;
 use graven_replica::features::archive::table::FileId;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, Members};
-use graven_replica::{Chore, DiskJob, Rejection};
+use graven_replica::{DiskJob, FileOp, Rejection};
 use graven_wal::LogBase;
 use linearizability::{History, Read};
 use membership::Maker;
@@ -215,7 +215,7 @@ impl Checkers {
             }
 
             // The next start may complete the install, and drop the entries of a divergent log.
-            if let Some(Chore::Install(checkpoint)) = &job.chore {
+            if let Some(FileOp::Install(checkpoint)) = &job.file_op {
                 let log = self.agreement.log();
                 self.durability.diverges(node, &log[..log.len().min(checkpoint.base.index as usize)]);
             }

@@ -2,7 +2,7 @@
 //! have space.
 
 use graven_frame::Kind;
-use graven_replica::{Chore, DiskJob};
+use graven_replica::{DiskJob, FileOp};
 
 use super::{Checked, violated};
 
@@ -13,7 +13,7 @@ use super::{Checked, violated};
 pub fn kept(node: u64, before: bool, after: bool, jobs: &[DiskJob]) -> Checked {
     let is_records = |job: &DiskJob| {
         // The install of a checkpoint writes no frames. Like a trim, it frees space.
-        let installs = matches!(job.chore, Some(Chore::Install(_)));
+        let installs = matches!(job.file_op, Some(FileOp::Install(_)));
         !installs
             && job.hard_state.is_none()
             && job.frames.iter().all(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor | Kind::Staged))
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn records_that_take_the_reserve_are_seen() {
         let frames = vec![frame(None, 1, &[group(9, 1, &["a"])])];
-        let records = DiskJob { sequence: 1, commit: Index::ZERO, hard_state: None, frames, chore: None };
+        let records = DiskJob { sequence: 1, commit: Index::ZERO, hard_state: None, frames, file_op: None };
         let vote = DiskJob { hard_state: Some(HardState { term: Term(2), vote: None }), ..records.clone() };
         kept(1, true, true, std::slice::from_ref(&records)).expect("reserve exists");
         kept(1, false, false, std::slice::from_ref(&records)).expect("reserve was missing before");

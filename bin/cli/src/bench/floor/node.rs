@@ -220,7 +220,7 @@ async fn write(
             && let Some((frame, calls)) = frames.next()
         {
             let sequence = frame.header().index;
-            let job = DiskJob { sequence, commit: Index::ZERO, hard_state: None, frames: vec![frame], chore: None };
+            let job = DiskJob { sequence, commit: Index::ZERO, hard_state: None, frames: vec![frame], file_op: None };
             jobs.try_send(LogInput::Job(job, Instant::now())).map_err(Failure::internal)?;
             writing = Some((sequence, calls));
         }

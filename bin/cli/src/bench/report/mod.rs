@@ -52,7 +52,7 @@ struct Figure {
 }
 
 impl Figure {
-    fn of(report: &Report, row: &'static Row, found: &Found) -> Figure {
+    fn of(report: &Report, row: &'static Row, found: &Outputs) -> Figure {
         let limit = match row.limit {
             Limit::None => None,
             Limit::Fixed(_, limit) => Some(limit()),
@@ -83,7 +83,7 @@ impl Figure {
 }
 
 /// The JSON output of each benchmark command, keyed by its [`Row::command`].
-type Found = BTreeMap<&'static str, Value>;
+type Outputs = BTreeMap<&'static str, Value>;
 
 impl Report {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -140,7 +140,7 @@ async fn measure(
     rows: &[&'static Row],
     warnings: &mut Vec<String>,
     global: &Global,
-) -> CliResult<Found> {
+) -> CliResult<Outputs> {
     let mut signals = Signals::install()?;
     let mut commands: Vec<&'static str> = Vec::new();
     for command in rows.iter().flat_map(|row| row.limit_commands().chain([row.command])) {
@@ -227,7 +227,7 @@ mod tests {
         let report = Report { output: dir.path.clone(), quick: true, only: String::new() };
         let disk =
             json!({ "raw": [{ "batch_bytes": 512, "p50_us": 100, "p99_us": 200, "p999_us": 300, "max_us": 400 }] });
-        let found = Found::from([
+        let found = Outputs::from([
             (rows::DISK, disk),
             (rows::QUIC, json!({ "settings": [{ "p50_us": 50 }] })),
             (ROWS[0].command, json!({ "p50_us": 800 })),

@@ -7,13 +7,13 @@ use graven_net::tls::UnixTime;
 
 use super::plots::{self, QUANTILES};
 use super::rows::{DISK, Limit, number};
-use super::{Figure, Found, Report};
+use super::{Figure, Outputs, Report};
 use crate::bench::fsync::medium;
 use crate::error::{CliResult, Failure};
 use crate::out::human_size;
 
 /// Writes the page and its charts. Returns the path of the page.
-pub(super) fn write(report: &Report, figures: &[Figure], found: &Found, warnings: &[String]) -> CliResult<PathBuf> {
+pub(super) fn write(report: &Report, figures: &[Figure], found: &Outputs, warnings: &[String]) -> CliResult<PathBuf> {
     let mut text = format!("# What graven does on this machine\n\n{}\n", machine(report, warnings));
     text.push_str(
         "| what (records of 256 B unless noted) | graven | limit | share of the limit | command |\n|---|---|---|---|---|\n",
@@ -96,7 +96,7 @@ struct Chart {
 }
 
 /// Draws the charts for which there are results.
-fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<Chart>> {
+fn charts(dir: &Path, figures: &[Figure], found: &Outputs) -> CliResult<Vec<Chart>> {
     let mut drawn = Vec::new();
     let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());
     let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.share()?))).collect();

@@ -138,18 +138,18 @@ pub(super) struct FileFacts {
     /// Durations of some syncs of a small file in the data directory.
     pub(super) syncs: Option<SyncHealth>,
     pub(super) credentials: Credentials,
-    pub(super) certificate: CertificateIs,
-    pub(super) log: LogIs,
+    pub(super) certificate: CertificateState,
+    pub(super) log: LogCondition,
     /// The reason why the node must not start even if its log is undamaged; `None` if there is no
     /// such reason.
-    pub(super) barred: Option<Barred>,
+    pub(super) barred: Option<StartBlocker>,
     /// The number of open files of the node's process, and its limit. `None` for a stopped node.
     pub(super) open_files: Option<Usage>,
 }
 
 /// The state of a node's certificate files, apart from their expiry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum CertificateIs {
+pub(super) enum CertificateState {
     Usable,
     /// The node can use the certificate, but some programs refuse it, for example because it lacks
     /// the node's address.
@@ -161,7 +161,7 @@ pub(super) enum CertificateIs {
 
 /// Why the node must not start again, as recorded in its data directory when it last ran.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Barred {
+pub(super) enum StartBlocker {
     /// The node's log was found to differ from another node's.
     Diverged(String),
     /// The node may have lost the record of a vote, and could vote twice in a term.
@@ -177,7 +177,7 @@ pub(super) struct Damaged {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum LogIs {
+pub(super) enum LogCondition {
     /// The log was not read, because a running process has it open.
     Running,
     /// Every byte of the log was verified, and no damage was found.

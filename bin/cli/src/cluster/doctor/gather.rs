@@ -24,7 +24,9 @@ use graven_wal::{OpenError, RealDisk};
 use tokio::task::JoinSet;
 
 use super::LAG_INTERVAL;
-use super::facts::{Barred, CertificateIs, ClusterFacts, Credentials, Damaged, Facts, FileFacts, LogIs, NodeFacts};
+use super::facts::{
+    CertificateState, ClusterFacts, Credentials, Damaged, Facts, FileFacts, LogCondition, NodeFacts, StartBlocker,
+};
 use crate::Global;
 use crate::cluster::status::cluster_status;
 use crate::context::{block_on, client_config, node_config, quoted};
@@ -144,12 +146,12 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let config = node_config(file)?;
     let log = log_of(&config);
     let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
-    let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
+    let open_files = pid.filter(|_| log == LogCondition::Running).and_then(health::open_files);
     let syncs = measure_syncs(&config.data_dir);
 
     // `barred` checks whether an earlier run has forbidden this node to start again. That check
     // runs only if the log could be read.
-    let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
+    let is_readable = matches!(log, LogCondition::Whole { .. } | LogCondition::Damaged(_));
     let files = FileFacts {
         name: config.name.clone(),
         config: quoted(file),
@@ -173,37 +175,37 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     Ok(Facts { now_ms: now_ms(), cluster: None, files: Some(files) })
 }
 
-fn certificate_of(config: &NodeConfig) -> CertificateIs {
+fn certificate_of(config: &NodeConfig) -> CertificateState {
     match certificate::load(config) {
         Ok(tls) => {
             let of_ports = certificate::presented(&tls).filter(|presented| presented.purpose != Purpose::Node);
             let problem = certificate::problem(config, &tls).or_else(|| certificate::warning(config, of_ports));
-            problem.map_or(CertificateIs::Usable, CertificateIs::Incomplete)
+            problem.map_or(CertificateState::Usable, CertificateState::Incomplete)
         }
         // A separate check of the expiry date reports an expired certificate.
-        Err(TlsError::Expired { .. }) => CertificateIs::Usable,
-        Err(cause) => CertificateIs::Unusable(cause.to_string()),
+        Err(TlsError::Expired { .. }) => CertificateState::Usable,
+        Err(cause) => CertificateState::Unusable(cause.to_string()),
     }
 }
 
-fn log_of(config: &NodeConfig) -> LogIs {
+fn log_of(config: &NodeConfig) -> LogCondition {
     let dir = &config.data_dir;
     let checked = match check(|| RealDisk::open(dir)) {
         Ok(checked) => checked,
-        Err(CheckError::Log(OpenError::Locked { .. })) => return LogIs::Running,
+        Err(CheckError::Log(OpenError::Locked { .. })) => return LogCondition::Running,
         Err(CheckError::Log(
             error
             @ (OpenError::Missing | OpenError::Empty | OpenError::NotALog { .. } | OpenError::WrongCluster { .. }),
-        )) => return LogIs::NotOurs(error.to_string()),
-        Err(error) if error.is_newer() => return LogIs::Newer(error.to_string()),
+        )) => return LogCondition::NotOurs(error.to_string()),
+        Err(error) if error.is_newer() => return LogCondition::Newer(error.to_string()),
         Err(error) => {
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-            return LogIs::Unreadable(format!("{error}{cause}"));
+            return LogCondition::Unreadable(format!("{error}{cause}"));
         }
     };
 
     if let Some(foreign) = checked.log.as_ref().and_then(|log| foreign(config, &log.identity)) {
-        return LogIs::NotOurs(foreign);
+        return LogCondition::NotOurs(foreign);
     }
 
     // Skip damage to the file `recovering`. That damage prevents the node from starting, so
@@ -211,16 +213,16 @@ fn log_of(config: &NodeConfig) -> LogIs {
     let flaws = checked.flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Marker));
     let damaged: Vec<Damaged> = flaws.map(|flaw| Damaged { what: flaw.to_string(), next: flaw.next(dir) }).collect();
     if damaged.is_empty() {
-        LogIs::Whole { torn_bytes: checked.log.map_or(0, |log| log.torn_bytes) }
+        LogCondition::Whole { torn_bytes: checked.log.map_or(0, |log| log.torn_bytes) }
     } else {
-        LogIs::Damaged(damaged)
+        LogCondition::Damaged(damaged)
     }
 }
 
-fn barred(config: &NodeConfig) -> Option<Barred> {
+fn barred(config: &NodeConfig) -> Option<StartBlocker> {
     match check_may_start(config).err()? {
-        StartError::Diverged { why, .. } => Some(Barred::Diverged(why)),
-        cause => Some(Barred::InDoubt(cause.to_string())),
+        StartError::Diverged { why, .. } => Some(StartBlocker::Diverged(why)),
+        cause => Some(StartBlocker::InDoubt(cause.to_string())),
     }
 }
 

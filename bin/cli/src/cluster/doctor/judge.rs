@@ -52,7 +52,7 @@ pub(super) struct Finding {
 }
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let mut found = Found::default();
+    let mut found = Findings::default();
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
         inventory::judge(&cluster.shortfalls, &mut found);
@@ -94,11 +94,11 @@ struct Growth {
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct Findings {
     findings: Vec<Finding>,
 }
 
-impl Found {
+impl Findings {
     fn add(
         &mut self,
         level: Level,
@@ -135,7 +135,7 @@ impl Found {
     /// Adds a note if the certificate authority's certificate expires soon or has expired. This
     /// finding is only a note, because nodes and clients do not check the authority's own dates.
     fn authority(&mut self, node: Option<&str>, expires: Option<&str>, now_ms: u64) {
-        let mut near = Found::default();
+        let mut near = Findings::default();
         let advice = "nothing for graven; other programs that verify nodes by ca.crt may refuse them from then on";
         near.certificate(node, "the authority's certificate", expires, NEAR_DAYS, now_ms, advice);
         self.findings.extend(near.findings.into_iter().map(|finding| Finding { level: Level::Note, ..finding }));

@@ -81,8 +81,11 @@ fn checked(facts: &Facts) -> Vec<String> {
         }));
     }
     if let Some(files) = &facts.files {
-        let log =
-            if files.log == facts::LogIs::Running { "the log was not read, because the node runs" } else { "log" };
+        let log = if files.log == facts::LogCondition::Running {
+            "the log was not read, because the node runs"
+        } else {
+            "log"
+        };
         checked.push(format!("{} (configuration, certificates, keys, disk, syncs, {log})", files.name));
     }
     checked

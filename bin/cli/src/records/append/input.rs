@@ -300,8 +300,8 @@ impl Queue {
 
             result.map_err(|unfit| {
                 Halt::Failed(match unfit {
-                    Unfit::TooLarge { size } => too_large(&source.name, size, limit),
-                    Unfit::Invalid(why) => invalid(&source.name, splitter.pieces, &why),
+                    BadRecord::TooLarge { size } => too_large(&source.name, size, limit),
+                    BadRecord::Invalid(why) => invalid(&source.name, splitter.pieces, &why),
                 })
             })?;
             if read == 0 {
@@ -318,11 +318,11 @@ impl Queue {
         if state.stopped { Err(Halt::Stopped) } else { Ok(state) }
     }
 
-    fn push(&self, state: &mut State, input: &[u8]) -> Result<(), Unfit> {
-        let Some((meta, payload)) = self.format.record(input).map_err(Unfit::Invalid)? else { return Ok(()) };
+    fn push(&self, state: &mut State, input: &[u8]) -> Result<(), BadRecord> {
+        let Some((meta, payload)) = self.format.record(input).map_err(BadRecord::Invalid)? else { return Ok(()) };
         let size = limited_bytes(meta.len(), payload.len());
         if size > self.grouping.max_record_bytes {
-            return Err(Unfit::TooLarge { size });
+            return Err(BadRecord::TooLarge { size });
         }
 
         let cost = meta.len() + payload.len() + RECORD_OVERHEAD;
@@ -337,7 +337,7 @@ impl Queue {
         }
 
         if let Some(open) = state.batches.back_mut() {
-            open.batch.push_with_meta(meta, payload).map_err(|_| Unfit::TooLarge { size })?;
+            open.batch.push_with_meta(meta, payload).map_err(|_| BadRecord::TooLarge { size })?;
             open.records += 1;
             open.bytes += cost;
             state.bytes += cost;
@@ -364,7 +364,7 @@ fn invalid(name: &str, line: u64, why: &str) -> Failure {
 
 /// Why a piece of input cannot become a record. All earlier records have been queued.
 #[derive(Debug, PartialEq, Eq)]
-enum Unfit {
+enum BadRecord {
     TooLarge { size: usize },
     Invalid(String),
 }
@@ -402,7 +402,7 @@ impl Splitter {
 
     /// Processes the bytes that were just read into the buffer; `read` is their count. Calls the
     /// callback `each` for every record that they complete.
-    fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
+    fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), BadRecord>) -> Result<(), BadRecord> {
         self.filled += read;
         let mut start = 0;
         match self.split {
@@ -426,12 +426,12 @@ impl Splitter {
         self.buffer.copy_within(start..self.filled, 0);
         self.filled -= start;
         self.searched = self.filled;
-        if self.filled > self.limit { Err(Unfit::TooLarge { size: self.filled }) } else { Ok(()) }
+        if self.filled > self.limit { Err(BadRecord::TooLarge { size: self.filled }) } else { Ok(()) }
     }
 
     /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] that record
     /// may be empty.
-    fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
+    fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), BadRecord>) -> Result<(), BadRecord> {
         if self.filled > 0 || matches!(self.split, Split::Whole | Split::JsonWhole) {
             self.emit(0, self.filled, &mut each)?;
         }
@@ -444,11 +444,11 @@ impl Splitter {
         &mut self,
         start: usize,
         end: usize,
-        each: &mut impl FnMut(&[u8]) -> Result<(), Unfit>,
-    ) -> Result<(), Unfit> {
+        each: &mut impl FnMut(&[u8]) -> Result<(), BadRecord>,
+    ) -> Result<(), BadRecord> {
         self.pieces += 1;
         if end - start > self.limit {
-            return Err(Unfit::TooLarge { size: end - start });
+            return Err(BadRecord::TooLarge { size: end - start });
         }
 
         let record = &self.buffer[start..end];
@@ -466,7 +466,7 @@ mod tests {
 
     /// Feeds `input` to a splitter, `step` bytes at a time. Returns the records found, and the
     /// splitter's error, if any.
-    fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), Unfit>) {
+    fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), BadRecord>) {
         let mut splitter = Splitter::new(how, limit);
         let mut found = Vec::new();
         let mut rest = input;

@@ -146,7 +146,7 @@ const STAGING: &str = "graven-backup-";
 fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path) -> io::Result<()> {
     let mut archive = tar::Builder::new(io::stdout());
     move |name, path| {
-        let holding = task::spawn(hold_log(client.clone(), node.clone()));
+        let holding = task::spawn(keep_files_pinned(client.clone(), node.clone()));
         let written = archive.append_path_with_name(path, name);
         holding.abort();
         written?;
@@ -160,7 +160,7 @@ fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path
 /// Keeps `node`, or all nodes, from deleting files that the backup still needs while stdout is
 /// blocked. Works by repeatedly requesting archive data, because each request pins the node's files
 /// for a few seconds.
-async fn hold_log(client: Client, node: Option<String>) {
+async fn keep_files_pinned(client: Client, node: Option<String>) {
     let nodes = node.map_or_else(|| client.nodes(), |node| vec![node]);
     let nothing = ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 };
     for _ in 0..HOLD_RENEWALS {

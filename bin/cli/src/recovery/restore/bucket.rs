@@ -83,7 +83,8 @@ impl BucketSource {
         let bar = Progress::new(global, 0, "{bytes} {msg} {elapsed}");
         let progress = |bytes| bar.show(bytes, "fetched");
         let outage_max = if global.has_timeout { global.timeout } else { OUTAGE_MAX };
-        let mut downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress).outlasting(outage_max);
+        let mut downloads =
+            Downloads::new(bucket.clone(), dir, global.timeout, &progress).with_retry_timeout(outage_max);
         downloads.gives_up_refused = allow_loss;
 
         let fetch = async {

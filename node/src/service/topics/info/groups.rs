@@ -142,7 +142,7 @@ struct Tally<'a> {
 }
 
 /// A consumer group as found in the replicated state, before its lag is computed.
-struct Found {
+struct StoredGroup {
     info: GroupInfo,
     streams: Arc<[Arc<Stream>]>,
     /// The consumer group's position in each partition in which it has a cursor, by partition
@@ -158,7 +158,7 @@ fn of_topic(
     members: &Members,
     topic: &str,
     names: &Names,
-) -> Result<Vec<Found>, Failure> {
+) -> Result<Vec<StoredGroup>, Failure> {
     let streams: Arc<[_]> = partitions_named(tables, scope, topic)?.into();
     let is_wanted = |name: &str| {
         let is_named = match names {
@@ -200,7 +200,7 @@ fn of_topic(
 
 /// The consumer groups with the largest lag over all topics. The lag is estimated without reading
 /// the log.
-fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -> Vec<Found> {
+fn of_all_topics(tables: &TableView, scope: Option<&Scope>, members: &Members) -> Vec<StoredGroup> {
     let is_allowed = |first: &Stream, name| scope.is_none_or(|scope| allows(scope, &first.info.name, name));
     let mut tallies = BTreeMap::<(u64, &str), Tally<'_>>::new();
     for ((id, name), queue) in tables.stream_cursors().iter() {
@@ -244,7 +244,7 @@ fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
 }
 
 impl Tally<'_> {
-    fn to_found(&self, tables: &TableView, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> Found {
+    fn to_found(&self, tables: &TableView, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> StoredGroup {
         let table = tables.stream_cursors();
         let topic = &streams[0].info.name;
         let now_ms = now_ms();
@@ -293,10 +293,10 @@ impl Tally<'_> {
         };
         info.kind = kind.to_owned();
         info.state = state.to_owned();
-        Found { info, streams: Arc::clone(streams), cursors }
+        StoredGroup { info, streams: Arc::clone(streams), cursors }
     }
 
-    fn add_details(&self, members: &Members, Found { info, streams, cursors }: &mut Found) {
+    fn add_details(&self, members: &Members, StoredGroup { info, streams, cursors }: &mut StoredGroup) {
         let busy = self.queues.iter().filter(|(_, queue)| !queue.unfinished.is_empty()).count();
         for (partition, queue) in &self.queues {
             let Some(cursor) = cursors.get_mut(partition) else { continue };
@@ -317,13 +317,13 @@ impl Tally<'_> {
 /// count as lag. For at most `seeks_max` such partitions, the log is searched for the first
 /// readable record. For the other partitions, the lag may include records that a log trim has
 /// removed.
-async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) -> Vec<GroupInfo> {
+async fn describe(context: &NodeContext, found: Vec<StoredGroup>, seeks_max: usize) -> Vec<GroupInfo> {
     let reads = (READS_MAX / found.len().max(1)).max(1);
     let mut groups = Vec::new();
     let mut firsts = HashMap::new();
     let mut timestamps = HashMap::new();
 
-    for Found { mut info, streams, mut cursors } in found {
+    for StoredGroup { mut info, streams, mut cursors } in found {
         let mut partitions = Vec::new();
         for (partition, stream) in (0..).zip(streams.iter()) {
             let id = stream.info.id;

@@ -137,7 +137,7 @@ impl Streams {
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
         head.encode(&mut meta);
         append.highest_ms =
-            (level >= RECORD_TIME_LEVEL).then(|| append.highest_in(group, now_ms).max(stream.timestamp_floor()));
+            (level >= RECORD_TIME_LEVEL).then(|| append.highest_in(group, now_ms).max(stream.timestamp_bound()));
         if let Some(highest_ms) = append.highest_ms {
             StreamHead::set_highest_timestamp(&mut meta, highest_ms);
         }

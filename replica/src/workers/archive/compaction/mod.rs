@@ -170,7 +170,7 @@ impl Compaction {
         let RoundContext { input, timing, policies } = context;
         let demand = timing.demand.filter(|demand| demand.until <= packer.planner.from());
         let demand = demand.filter(|demand| self.served != Some(*demand));
-        let next_ms = if packer.planner.is_pressed { self.ended_ms + PAUSE_MS } else { self.next_ms };
+        let next_ms = if packer.planner.has_disk_pressure { self.ended_ms + PAUSE_MS } else { self.next_ms };
         if self.pass.is_none() && (demand.is_some() || self.is_behind || timing.time_ms >= next_ms) {
             self.pass = Some(self.begin(packer.planner.list, context, demand));
         }

@@ -17,7 +17,7 @@ impl Fixture {
         let mut fixture = Fixture::at_level(FEATURE_LEVEL);
         let retention = Retention { bytes: Some(KEEP_BYTES), ..Retention::default() };
         let replica = &mut fixture.node.replica;
-        replica.features.retention = RetentionMarks::found(retention, &[], replica.ctx.log.readable());
+        replica.features.retention = RetentionMarks::new(retention, &[], replica.ctx.log.readable());
 
         for (name, keep) in [("hold", Keep::Forever), ("orders", Keep::AsLog)] {
             fixture.create_keeping(name, keep);

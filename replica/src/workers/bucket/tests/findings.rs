@@ -105,7 +105,7 @@ fn a_lost_file_stays_reported_stops_no_base_and_lets_no_older_copy_expire() {
         let bucket = Memory::default();
         let mut leader = Leader::with(Settings { grace_ms: 3000, scrub_ms: 500, ..SETTINGS });
         leader.run(&bucket, 100);
-        leader.node.replica.hold_log(leader.node.now, Index::ZERO, usize::MAX);
+        leader.node.replica.pin_for_upload(leader.node.now, Index::ZERO, usize::MAX);
         let first_base = bucket.listing().bases()[0];
         let file = leader.archive().files[0].id;
         leader.run(&bucket, 500);
@@ -171,7 +171,7 @@ fn a_trimmed_record_leaves_the_bucket_of_a_silent_cluster_that_restarts_every_ho
     let settings = Settings { keep_ms: 48 * HOUR_MS, base_ms: 24 * HOUR_MS, grace_ms: 6 * HOUR_MS, ..SETTINGS };
     let bucket = Memory::default();
     let mut leader = Leader::with(settings);
-    leader.node.replica.hold_log(leader.node.now, Index::ZERO, 2);
+    leader.node.replica.pin_for_upload(leader.node.now, Index::ZERO, 2);
     leader.work(&bucket, 200);
     let first = bucket.keys();
     leader.node.replica.trim(leader.node.now, RequestId(2), LogOffset(1));

@@ -88,7 +88,7 @@ fn a_base_follows_each_log_bytes_and_two_of_an_interval_stay() {
     let (bucket, mut leader) = (Memory::default(), Leader::with(settings));
     leader.run(&bucket, 200);
     for _ in 0..4 {
-        leader.node.replica.hold_log(leader.node.now, leader.task().0.at.index, usize::MAX);
+        leader.node.replica.pin_for_upload(leader.node.now, leader.task().0.at.index, usize::MAX);
         leader.turn_over();
         leader.run(&bucket, 200);
     }

@@ -25,7 +25,7 @@ use crate::features::streams::table::Stream;
 use crate::offsets::{LogOffset, LogPosition, StreamOffset};
 use crate::workers::archive::reader::RecordReadError;
 use crate::workers::streams::directory::Entries;
-use crate::workers::streams::part::{Before, Found, Start};
+use crate::workers::streams::part::{Before, SearchResult, Start};
 use crate::workers::streams::reader::StreamCursor;
 
 /// A reader's position in a set of streams: a log offset, with cached lookups around that offset.
@@ -76,16 +76,16 @@ impl Position {
     pub(super) fn open(
         &mut self,
         entries: &mut Entries<'_>,
-        Joined { stream, floor, misses }: &Joined,
+        Joined { stream, min_offset, misses }: &Joined,
     ) -> Result<(StreamCursor, Option<Loss>), RecordReadError> {
-        let from = Start { offset: stream.first_offset().max(*floor), log_offset: self.log_offset };
+        let from = Start { offset: stream.first_offset().max(*min_offset), log_offset: self.log_offset };
         let (cursor, found) = StreamCursor::open_at(entries, stream, from, self.entry_begins)?;
         let to = cursor.next_offset();
 
         let is_lost = match misses {
-            _ if to <= *floor => false,
+            _ if to <= *min_offset => false,
             Misses::Nothing => false,
-            Misses::FromFloor => true,
+            Misses::FromMinOffset => true,
             Misses::FromPosition if found.is_some_and(|found| found.earlier_records_end() <= self.log_offset) => false,
             Misses::FromPosition => {
                 // The log offset at which the trimmed records end. A trim of the stream removes
@@ -107,7 +107,7 @@ impl Position {
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        found: Option<Found>,
+        found: Option<SearchResult>,
     ) -> Result<bool, RecordReadError> {
         let place = match found.map_or(Before::end_of(stream.newest(), stream.newest_count), |found| found.before) {
             Before::Record(log_offset) => return Ok(log_offset >= self.log_offset),

@@ -73,7 +73,7 @@ impl Log {
         let mut rows: Vec<_> = NAMES[..3].iter().map(|name| self.row(name)).collect();
         Arc::make_mut(&mut rows[1]).trim(b_begins);
         rows.into_iter()
-            .map(|stream| Joined { stream, floor: StreamOffset::ZERO, misses: Misses::FromPosition })
+            .map(|stream| Joined { stream, min_offset: StreamOffset::ZERO, misses: Misses::FromPosition })
             .collect()
     }
 
@@ -156,9 +156,9 @@ fn a_fork_has_the_records_of_its_source_under_its_own_name() {
         StreamCursor::open(&log.reader, &log.row("a"), LogOffset::ZERO, StreamStart::Offset(9)).expect("readable");
     let source = Some(StreamSource { id: 1, offset: 10, bytes: 0, place: cursor.next_place().expect("a record").0 });
     log.submit(StreamCommand::Create(NewStream { name: "fork".to_owned(), source, ..NewStream::default() }));
-    let read = |floor| {
+    let read = |min_offset| {
         log.read(
-            vec![Joined { stream: log.row("fork"), floor, misses: Misses::FromFloor }],
+            vec![Joined { stream: log.row("fork"), min_offset, misses: Misses::FromMinOffset }],
             (LogOffset::ZERO, log.end()),
             1,
         )
@@ -176,7 +176,7 @@ fn an_entry_is_verified_once_for_all_readers_and_later_damage_is_still_found() {
         let mut entries = Entries::new(&log.reader, LogOffset::ZERO);
         cursor.update(
             NAMES
-                .map(|name| Joined { stream: log.row(name), floor: StreamOffset::ZERO, misses: Misses::Nothing })
+                .map(|name| Joined { stream: log.row(name), min_offset: StreamOffset::ZERO, misses: Misses::Nothing })
                 .into(),
             log.end(),
         );

@@ -11,7 +11,7 @@ use graven_protocol::topic_info::GroupInfo;
 
 use super::super::facts::{ClockOffset, ClusterFacts, NodeFacts};
 use super::node::judge_node;
-use super::{Found, Level};
+use super::{Findings, Level};
 use crate::cluster::status::{
     CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, open_transactions, text_of,
 };
@@ -21,7 +21,7 @@ use crate::out::human_size;
 /// maximum transaction timeout.
 const LONG_TRANSACTION_MS: u64 = 15 * 60_000;
 
-pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
+pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Findings) {
     let cluster = &only_members(cluster, found);
     if let Some(refused) = &cluster.refused {
         let advice = "`graven certs check` shows the certificates; make a new one with `graven certs`";
@@ -81,7 +81,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     consumers(cluster, found);
 }
 
-fn missing_archive_files(cluster: &ClusterFacts, found: &mut Found) {
+fn missing_archive_files(cluster: &ClusterFacts, found: &mut Findings) {
     let is_whole_nowhere =
         cluster.status.nodes.iter().all(|node| crate::cluster::status::lacks_archive(node).is_some());
     let level = if is_whole_nowhere { Level::Error } else { Level::Warning };
@@ -96,7 +96,7 @@ fn missing_archive_files(cluster: &ClusterFacts, found: &mut Found) {
 }
 
 /// Reports stalled consumers and full work queues.
-fn consumers(cluster: &ClusterFacts, found: &mut Found) {
+fn consumers(cluster: &ClusterFacts, found: &mut Findings) {
     if let Some(groups) = &cluster.groups {
         for group in groups.iter().filter(|group| group.stalled_ms >= STALLED_MS) {
             group_stalled(group, found);
@@ -118,7 +118,7 @@ fn consumers(cluster: &ClusterFacts, found: &mut Found) {
 /// upload intervals plus this margin.
 const BUCKET_SLACK_MS: u64 = 30_000;
 
-fn bucket(cluster: &ClusterFacts, found: &mut Found) {
+fn bucket(cluster: &ClusterFacts, found: &mut Findings) {
     let nodes = cluster.status.nodes.iter().filter(|node| node.term.is_some());
     let mut urls = nodes.clone().map(crate::recovery::bucket::url);
     if urls.next().is_some_and(|first| urls.any(|url| url != first)) {
@@ -146,7 +146,7 @@ fn bucket(cluster: &ClusterFacts, found: &mut Found) {
 /// A warning is given when the archive has reached this percentage of its maximum number of files.
 const LIST_PERCENT: u64 = 75;
 
-fn archive(cluster: &ClusterFacts, found: &mut Found) {
+fn archive(cluster: &ClusterFacts, found: &mut Findings) {
     let used =
         cluster.status.nodes.iter().filter_map(crate::retention::archive::numbers).map(|[.., percent]| percent).max();
     if let Some(percent @ LIST_PERCENT..) = used {
@@ -179,7 +179,7 @@ fn archive(cluster: &ClusterFacts, found: &mut Found) {
 /// A cursor is stalled if it has not moved for this long although records have been waiting.
 const STALLED_MS: u64 = 600_000;
 
-fn group_stalled(group: &GroupInfo, found: &mut Found) {
+fn group_stalled(group: &GroupInfo, found: &mut Findings) {
     let GroupInfo { name, topic, lag, stalled_ms, uncommitted, .. } = group;
     let mut what = format!(
         "the cursor {name} of {topic:?} has not moved for {} min in a partition with records, and lags by {lag} in all",
@@ -192,7 +192,7 @@ fn group_stalled(group: &GroupInfo, found: &mut Found) {
     found.add(Level::Warning, "cursor_stalled", None, what, advice);
 }
 
-fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
+fn cursor_stalled(cursor: &CursorInfo, found: &mut Findings) {
     let CursorInfo { name, stream, offset, lag, still_ms, .. } = cursor;
     let what = format!(
         "the cursor {name} of {stream:?} has been at record {offset} for {} min, and {lag} records wait",
@@ -204,7 +204,7 @@ fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
 
 /// Reports the oldest record that is still needed, because that record prevents freeing the disk
 /// space of dropped and trimmed streams. Silent if nearly all of the log is live.
-fn log_front(front: &LogFront, found: &mut Found) {
+fn log_front(front: &LogFront, found: &mut Findings) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
     // Report nothing if less than an eighth of the log could be freed. There may be nothing to free
     // at all: the leader sends `front` after any stream was dropped, even if that stream's space
@@ -231,7 +231,7 @@ fn log_front(front: &LogFront, found: &mut Found) {
 
 /// Returns the collected cluster data without the nodes that are not members, and adds a note for
 /// each such node. The reachability, lag and version of a non-member do not matter.
-fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
+fn only_members(cluster: &ClusterFacts, found: &mut Findings) -> ClusterFacts {
     let mut cluster = cluster.clone();
     let (others, members): (Vec<_>, Vec<_>) = cluster.status.nodes.into_iter().partition(is_no_member);
     cluster.status.nodes = members;
@@ -267,7 +267,7 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
 }
 
 /// Reports a node that answers in the place of `member`, and has another id.
-fn namesake(node: &NodeStatus, member: &MemberEntry, found: &mut Found) {
+fn namesake(node: &NodeStatus, member: &MemberEntry, found: &mut Findings) {
     let name = &member.name;
     let id = node.id.unwrap_or(0);
     let what = format!("the node that answers has id {id}, but the member has id {}", member.id);
@@ -279,7 +279,7 @@ fn namesake(node: &NodeStatus, member: &MemberEntry, found: &mut Found) {
     found.add(Level::Error, "disowned", Some(name), what, advice);
 }
 
-fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
+fn no_leader(nodes: &[NodeStatus], found: &mut Findings) {
     let all = nodes.len();
     let up = nodes.iter().filter(|node| node.reachable).count();
     let peers = nodes.iter().filter_map(|node| Some((&node.name, text_of(node, UNREACHABLE_PEERS)?)));
@@ -339,7 +339,7 @@ fn log_of(name: &str, nodes: &[NodeStatus]) -> String {
     format!(" (`{}`)", words.collect::<String>())
 }
 
-fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &mut Found) {
+fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &mut Findings) {
     let name = Some(node.name.as_str());
     if let Some(trouble) = node.trouble.as_ref().filter(|_| !node.reachable) {
         let advice = "keep its directory, stop no other node, and see \"Divergence\" in docs/operate/operations.md";
@@ -427,7 +427,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
 
 /// Warns if `node` still lacks entries that were already committed in the earlier status report.
 /// Under load every follower is briefly behind, so a single report would not show real lag.
-fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Found) {
+fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Findings) {
     let committed = cluster.earlier.nodes.iter().filter_map(|node| node.commit_index).max();
     let Some(committed) = committed else { return };
     let Some(durable) = node.durable_index else { return };
@@ -439,7 +439,7 @@ fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Found) {
     }
 }
 
-fn members(cluster: &ClusterFacts, found: &mut Found) {
+fn members(cluster: &ClusterFacts, found: &mut Findings) {
     let Some(members) = &cluster.members else { return };
     if members.changing {
         let advice = "wait a moment; if it does not end, too many of the old or of the new voters are down or cannot write: see their findings";
@@ -459,7 +459,7 @@ fn members(cluster: &ClusterFacts, found: &mut Found) {
     }
 }
 
-fn clocks(cluster: &ClusterFacts, found: &mut Found) {
+fn clocks(cluster: &ClusterFacts, found: &mut Findings) {
     let clocks: Vec<(&String, ClockOffset)> = cluster.nodes.iter().map(|(name, node)| (name, node.clock())).collect();
     let is_off = |clock: &ClockOffset| clock.ahead_ms.abs() - clock.uncertainty_ms >= CLOCK_WARNING_MS;
     let offsets = || clocks.iter().map(|(_, clock)| clock.ahead_ms);
@@ -486,7 +486,7 @@ fn apart(by_ms: i64) -> String {
     format!("{seconds:.1} s {}", if by_ms < 0 { "behind" } else { "ahead of" })
 }
 
-fn differences(cluster: &ClusterFacts, found: &mut Found) {
+fn differences(cluster: &ClusterFacts, found: &mut Findings) {
     let of_node = |node: &NodeStatus| Some(format!("{} on {}", node.version.as_ref()?, node.name));
     let versions: BTreeSet<&String> = cluster.status.nodes.iter().filter_map(|node| node.version.as_ref()).collect();
     if versions.len() > 1 {
@@ -519,7 +519,7 @@ fn differences(cluster: &ClusterFacts, found: &mut Found) {
 }
 
 /// Finds members that answer this client but do not reach each other.
-fn peers(cluster: &ClusterFacts, found: &mut Found) {
+fn peers(cluster: &ClusterFacts, found: &mut Findings) {
     let by_id = |id: u64| cluster.status.nodes.iter().find(|node| node.id == Some(id) && node.reachable);
     for (name, node) in &cluster.nodes {
         // A node that has just started has not connected to all peers yet.

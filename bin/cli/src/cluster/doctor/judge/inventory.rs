@@ -3,9 +3,9 @@
 
 use graven_protocol::inventory::Shortfall;
 
-use super::{Found, Level};
+use super::{Findings, Level};
 
-pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Found) {
+pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Findings) {
     match shortfalls {
         Ok(shortfalls) => shortfalls.iter().for_each(|shortfall| judge_item(shortfall, found)),
         Err(cause) => {
@@ -15,7 +15,7 @@ pub(super) fn judge(shortfalls: &Result<Vec<Shortfall>, String>, found: &mut Fou
     }
 }
 
-pub(super) fn judge_checkpoints(lacking: &[String], found: &mut Found) {
+pub(super) fn judge_checkpoints(lacking: &[String], found: &mut Findings) {
     for name in lacking {
         let what = "it lacks the checkpoint at which its log begins, and so cannot send a backup";
         found.add(
@@ -28,7 +28,7 @@ pub(super) fn judge_checkpoints(lacking: &[String], found: &mut Found) {
     }
 }
 
-fn judge_item(shortfall: &Shortfall, found: &mut Found) {
+fn judge_item(shortfall: &Shortfall, found: &mut Findings) {
     let Shortfall { item, copies, voters, is_lost, lacking, is_checkpoint } = shortfall;
     if *is_checkpoint {
         let what = format!("it has lost {item}, and so cannot bring a member up to date");
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     fn codes(shortfalls: &Result<Vec<Shortfall>, String>) -> Vec<&'static str> {
-        let mut found = Found::default();
+        let mut found = Findings::default();
         judge(shortfalls, &mut found);
         found.findings.iter().map(|finding| finding.code).collect()
     }

@@ -3,10 +3,10 @@
 use graven_net::client::NodeStatus;
 use graven_node::internals::{MACHINE_PROBLEM, MACHINE_STATE};
 
-use super::{Found, Level};
+use super::{Findings, Level};
 use crate::cluster::status::text_of;
 
-pub(super) fn judge(nodes: &[NodeStatus], found: &mut Found) {
+pub(super) fn judge(nodes: &[NodeStatus], found: &mut Findings) {
     for node in nodes {
         let Some(problem) = text_of(node, MACHINE_PROBLEM) else { continue };
         match text_of(node, MACHINE_STATE) {

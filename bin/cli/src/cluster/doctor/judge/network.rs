@@ -8,10 +8,10 @@ use graven_protocol::NodeValue;
 use graven_protocol::zones::{LEADER_ZONES, ZONE};
 
 use super::super::facts::ClusterFacts;
-use super::{Found, Level};
+use super::{Findings, Level};
 use crate::cluster::status::text_of;
 
-pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
+pub(super) fn judge(cluster: &ClusterFacts, found: &mut Findings) {
     for node in &cluster.status.nodes {
         if let Some(problem) = text_of(node, COMMIT_PROBLEM) {
             let advice = "check these nodes and their links; see \"When commits stall\" in docs/install/regions.md";
@@ -34,7 +34,7 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
     leader_zones(&voters, found);
 }
 
-fn zone_majority(voters: &[&NodeStatus], found: &mut Found) {
+fn zone_majority(voters: &[&NodeStatus], found: &mut Findings) {
     let mut zones = BTreeMap::<&str, usize>::new();
     for zone in voters.iter().filter_map(|voter| text_of(voter, ZONE)) {
         *zones.entry(zone).or_default() += 1;
@@ -51,7 +51,7 @@ fn zone_majority(voters: &[&NodeStatus], found: &mut Found) {
     }
 }
 
-fn leader_zones(voters: &[&NodeStatus], found: &mut Found) {
+fn leader_zones(voters: &[&NodeStatus], found: &mut Findings) {
     let reachable = voters.iter().filter(|voter| voter.reachable);
     let settings: BTreeSet<Option<&str>> = reachable.map(|voter| text_of(voter, LEADER_ZONES)).collect();
     if settings.len() > 1 {

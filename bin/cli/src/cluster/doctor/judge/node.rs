@@ -4,11 +4,11 @@ use graven_net::client::{NodeState, NodeStatus};
 use graven_node::internals::RECENT_ELECTIONS;
 use graven_protocol::NodeValue;
 
-use super::super::facts::{Barred, CertificateIs, Damaged, FileFacts, LogIs, NodeFacts};
-use super::{Found, Growth, Level};
+use super::super::facts::{CertificateState, Damaged, FileFacts, LogCondition, NodeFacts, StartBlocker};
+use super::{Findings, Growth, Level};
 use crate::out::human_size;
 
-pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Found) {
+pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Findings) {
     let name = status.name.as_str();
     let health = &node.health;
 
@@ -62,7 +62,7 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Foun
     }
 }
 
-pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
+pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Findings) {
     let name = files.name.as_str();
     let node = Some(name);
     judge_log(files, found);
@@ -74,31 +74,31 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
 
     let renew = format!("make a new one with `graven certs renew {name} --dir DIR`");
     match &files.certificate {
-        CertificateIs::Usable => {}
-        CertificateIs::Incomplete(what) => {
+        CertificateState::Usable => {}
+        CertificateState::Incomplete(what) => {
             found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
         }
-        CertificateIs::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
+        CertificateState::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
     }
     found.credentials(node, name, &files.credentials, now_ms, &renew);
     found.open_files(name, files.open_files);
 }
 
 /// Reports the state of the node's log, and any reason why the node must not start.
-fn judge_log(files: &FileFacts, found: &mut Found) {
+fn judge_log(files: &FileFacts, found: &mut Findings) {
     let node = Some(files.name.as_str());
     let start =
         format!("`graven start --config {}` prints the commands that put a new node in its place", files.config);
 
     match &files.barred {
-        Some(Barred::Diverged(why)) => {
+        Some(StartBlocker::Diverged(why)) => {
             let advice = format!(
                 "leave it stopped, keep {}, and see \"Divergence\" in docs/operate/operations.md; {start}",
                 files.data_dir
             );
             found.add(Level::Error, "diverged", node, why, advice);
         }
-        Some(Barred::InDoubt(why)) => {
+        Some(StartBlocker::InDoubt(why)) => {
             let advice = format!("leave it stopped, and keep {}; {start}", files.data_dir);
             found.add(Level::Error, "vote_in_doubt", node, why, advice);
         }
@@ -106,11 +106,11 @@ fn judge_log(files: &FileFacts, found: &mut Found) {
     }
 
     match &files.log {
-        LogIs::Running => {}
+        LogCondition::Running => {}
         // Do not advise starting the node, because an earlier finding says that the node must not
         // start.
-        LogIs::Whole { .. } if files.barred.is_some() => {}
-        LogIs::Whole { torn_bytes } => {
+        LogCondition::Whole { .. } if files.barred.is_some() => {}
+        LogCondition::Whole { torn_bytes } => {
             let start = format!("graven start --config {}", files.config);
             found.add(Level::Note, "not_running", node, "it is stopped, and its log is undamaged", start);
             if *torn_bytes > 0 {
@@ -118,7 +118,7 @@ fn judge_log(files: &FileFacts, found: &mut Found) {
                 found.add(Level::Note, "torn", node, what, "nothing: the next start cuts it off and keeps a copy");
             }
         }
-        LogIs::Damaged(damage) => {
+        LogCondition::Damaged(damage) => {
             for Damaged { what, next } in damage {
                 let next = if files.barred.is_some() {
                     "nothing: see the finding that keeps this node from starting"
@@ -128,14 +128,14 @@ fn judge_log(files: &FileFacts, found: &mut Found) {
                 found.add(Level::Error, "damaged", node, format!("{}: {what}", files.data_dir), next);
             }
         }
-        LogIs::NotOurs(what) => {
+        LogCondition::NotOurs(what) => {
             found.add(Level::Error, "data_directory", node, format!("{}: {what}", files.data_dir), start);
         }
-        LogIs::Newer(what) => {
+        LogCondition::Newer(what) => {
             let what = format!("{}: {what}", files.data_dir);
             found.add(Level::Error, "newer_format", node, what, "start it with the newer graven");
         }
-        LogIs::Unreadable(what) => {
+        LogCondition::Unreadable(what) => {
             let advice = "check the permissions, and the disk (dmesg, SMART)";
             found.add(Level::Error, "unreadable", node, format!("{}: {what}", files.data_dir), advice);
         }

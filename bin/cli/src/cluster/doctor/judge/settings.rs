@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use graven_net::client::NodeStatus;
 use graven_node::internals::{SHARED_SETTINGS, TRUSTED_AUTHORITIES};
 
-use super::{Found, Level};
+use super::{Findings, Level};
 use crate::cluster::status::text_of;
 
-pub(super) fn judge(members: &[NodeStatus], found: &mut Found) {
+pub(super) fn judge(members: &[NodeStatus], found: &mut Findings) {
     // The members' names, by setting and value.
     let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for member in members {
@@ -26,7 +26,7 @@ pub(super) fn judge(members: &[NodeStatus], found: &mut Found) {
     }
 }
 
-pub(super) fn judge_authorities(members: &[NodeStatus], found: &mut Found) {
+pub(super) fn judge_authorities(members: &[NodeStatus], found: &mut Findings) {
     // The members' names, by the fingerprints that they trust.
     let mut groups: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
     for member in members {

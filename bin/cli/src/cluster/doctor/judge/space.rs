@@ -2,12 +2,12 @@
 
 use graven_protocol::space::RETENTION_HOLD;
 
-use super::{Found, Level};
+use super::{Findings, Level};
 use crate::cluster::doctor::facts::ClusterFacts;
 use crate::cluster::space::{NodeSpace, describe, problem};
 use crate::out::human_size;
 
-pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
+pub(super) fn judge(cluster: &ClusterFacts, found: &mut Findings) {
     let largest = cluster.space.holds.first().map(|hold| format!(", or release {}", describe(hold)));
     let advice =
         format!("remove other programs' files from the disks{}; see `graven space`", largest.unwrap_or_default());

@@ -2,12 +2,12 @@
 
 use graven_protocol::tables::TableUsage;
 
-use super::{Found, Level};
+use super::{Findings, Level};
 
 /// Warns of each replicated table that is at least three quarters full. Such a table refuses
 /// additions from clients that exceed their quota. Skips tables that evict idle rows, because those
 /// are full in normal use.
-pub(super) fn judge(tables: &[TableUsage], found: &mut Found) {
+pub(super) fn judge(tables: &[TableUsage], found: &mut Findings) {
     for TableUsage { name, used, limit, evicts } in tables {
         if *evicts || *used < limit / 4 * 3 {
             continue;

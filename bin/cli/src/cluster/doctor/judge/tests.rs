@@ -5,7 +5,7 @@ use graven_protocol::space::SpaceUse;
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
 
-use super::super::facts::{Barred, CertificateIs, ClusterFacts, Damaged, FileFacts, LogIs, NodeFacts};
+use super::super::facts::{CertificateState, ClusterFacts, Damaged, FileFacts, LogCondition, NodeFacts, StartBlocker};
 use super::*;
 use crate::cluster::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS};
 
@@ -446,11 +446,11 @@ fn versions_and_levels_that_differ_are_told() {
     assert_eq!(one(&silent), (Level::Note, "no_health", Some("n2")));
 }
 
-fn files(log: LogIs) -> Vec<Finding> {
+fn files(log: LogCondition) -> Vec<Finding> {
     files_of(log, None)
 }
 
-fn files_of(log: LogIs, barred: Option<Barred>) -> Vec<Finding> {
+fn files_of(log: LogCondition, barred: Option<StartBlocker>) -> Vec<Finding> {
     let far = Some("2035-01-01T00:00:00Z".to_owned());
     let files = FileFacts {
         name: "n2".into(),
@@ -459,7 +459,7 @@ fn files_of(log: LogIs, barred: Option<Barred>) -> Vec<Finding> {
         place: place(),
         syncs: Some(SyncHealth { count: 16, p50_us: 200, p99_us: 900, max_us: 900 }),
         credentials: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
-        certificate: CertificateIs::Usable,
+        certificate: CertificateState::Usable,
         log,
         barred,
         open_files: None,
@@ -469,24 +469,26 @@ fn files_of(log: LogIs, barred: Option<Barred>) -> Vec<Finding> {
 
 #[test]
 fn logs_on_disk_are_judged_by_what_a_start_would_find() {
-    assert_eq!(files(LogIs::Running), []);
-    let stopped = files(LogIs::Whole { torn_bytes: 0 });
+    assert_eq!(files(LogCondition::Running), []);
+    let stopped = files(LogCondition::Whole { torn_bytes: 0 });
     assert_eq!((one(&stopped), exit_code(&stopped)), ((Level::Note, "not_running", Some("n2")), 0));
-    assert_eq!(files(LogIs::Whole { torn_bytes: 9 }).len(), 2);
-    let damaged =
-        files(LogIs::Damaged(vec![Damaged { what: "segment 1 bytes 0..512".into(), next: "`graven start`".into() }]));
+    assert_eq!(files(LogCondition::Whole { torn_bytes: 9 }).len(), 2);
+    let damaged = files(LogCondition::Damaged(vec![Damaged {
+        what: "segment 1 bytes 0..512".into(),
+        next: "`graven start`".into(),
+    }]));
     assert_eq!((one(&damaged), exit_code(&damaged)), ((Level::Error, "damaged", Some("n2")), 6));
-    let whole = LogIs::Whole { torn_bytes: 9 };
+    let whole = LogCondition::Whole { torn_bytes: 9 };
     for (barred, code) in
-        [(Barred::Diverged("at 7".into()), "diverged"), (Barred::InDoubt("a vote".into()), "vote_in_doubt")]
+        [(StartBlocker::Diverged("at 7".into()), "diverged"), (StartBlocker::InDoubt("a vote".into()), "vote_in_doubt")]
     {
         let findings = files_of(whole.clone(), Some(barred));
         assert_eq!((one(&findings), exit_code(&findings)), ((Level::Error, code, Some("n2")), 6));
     }
     for (log, code) in [
-        (LogIs::NotOurs("empty".into()), "data_directory"),
-        (LogIs::Newer("version 7".into()), "newer_format"),
-        (LogIs::Unreadable("no permission".into()), "unreadable"),
+        (LogCondition::NotOurs("empty".into()), "data_directory"),
+        (LogCondition::Newer("version 7".into()), "newer_format"),
+        (LogCondition::Unreadable("no permission".into()), "unreadable"),
     ] {
         let findings = files(log);
         assert_eq!((one(&findings), exit_code(&findings)), ((Level::Error, code, Some("n2")), 2));

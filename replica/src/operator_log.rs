@@ -25,7 +25,7 @@ pub(crate) const LINES_MAX: usize = 200;
 
 /// Rate-limited log messages about irreversible changes, such as trims and deletions.
 #[derive(Debug, Default)]
-pub(crate) struct Journal {
+pub(crate) struct OperatorLog {
     lines: Vec<String>,
     /// Start of the current rate-limit period.
     since: Tick,
@@ -41,7 +41,7 @@ pub(crate) struct Journal {
     expired_told: Option<Tick>,
 }
 
-impl Journal {
+impl OperatorLog {
     pub(crate) fn note_slow_disk(&mut self, now: Tick) {
         self.write(
             now,
@@ -88,7 +88,7 @@ impl Journal {
 
     /// Logs the summaries of trims, expired streams and suppressed messages, each at most once a
     /// minute.
-    pub(crate) fn look(&mut self, now: Tick) {
+    pub(crate) fn on_tick(&mut self, now: Tick) {
         let is_due = |told: Option<Tick>| told.is_none_or(|told| now.since(told) >= WINDOW_US);
         if is_due(self.trim_told)
             && let Some((from, to)) = self.trimmed.take()

@@ -2,11 +2,11 @@
 
 use graven_raft::Index;
 
-use super::found::Kept;
+use super::restored::DurableCheckpoint;
 
 /// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LogHold {
+pub(crate) struct UploadPin {
     /// The entries after this index are kept on disk, because they may not be in the bucket yet.
     pub(crate) after: Index,
     /// Limits the backlog of entries that await their upload to the bucket, measured in
@@ -15,10 +15,10 @@ pub(crate) struct LogHold {
     pub(crate) checkpoints_max: usize,
 }
 
-impl LogHold {
+impl UploadPin {
     /// The index up to which the log may be deleted: `until`, or less if entries must wait for
     /// their upload to the bucket. `kept` lists this node's checkpoints.
-    pub(crate) fn release_up_to(self, kept: &[Kept], until: Index) -> Index {
+    pub(crate) fn release_up_to(self, kept: &[DurableCheckpoint], until: Index) -> Index {
         let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
         if held <= self.checkpoints_max { until.min(self.after) } else { until }
     }

@@ -1,4 +1,4 @@
-//! The [journal](crate::journal)'s messages about the features' changes.
+//! The [journal](crate::operator_log)'s messages about the features' changes.
 
 use graven_raft::{Index, Tick};
 
@@ -10,9 +10,9 @@ use crate::features::staged::table::IdsEntry;
 use crate::features::streams::table::Dropped;
 use crate::features::tokens::table::TokenCommand;
 use crate::features::work::table::{CursorChange, CursorEntry};
-use crate::journal::Journal;
+use crate::operator_log::OperatorLog;
 
-impl Journal {
+impl OperatorLog {
     /// Writes journal messages about the pending commands up to the entry `index`. They report
     /// created and revoked access tokens, timed-out Kafka transactions, and deleted snapshots,
     /// cursors and consumer groups.
@@ -97,7 +97,7 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::{LINES_MAX, WINDOW_US};
+    use crate::operator_log::{LINES_MAX, WINDOW_US};
 
     fn dropped(names: impl Iterator<Item = usize>, end_ms: Option<u64>) -> Dropped {
         Dropped { streams: names.map(|name| (format!("s\n{name}").into(), end_ms)).collect(), more: 0 }
@@ -105,13 +105,13 @@ mod tests {
 
     #[test]
     fn thousands_of_streams_that_expire_take_a_line_a_minute() {
-        let mut journal = Journal::default();
+        let mut operator_log = OperatorLog::default();
         let mut lines = Vec::new();
         for second in 0..300 {
             let now = Tick(second * 1_000_000);
-            journal.note_streams(dropped(0..1_000, Some(5)), 10, now);
-            journal.look(now);
-            lines.extend(journal.take());
+            operator_log.note_streams(dropped(0..1_000, Some(5)), 10, now);
+            operator_log.on_tick(now);
+            lines.extend(operator_log.take());
         }
         assert_eq!(lines.len(), 5, "{lines:?}");
         assert!(lines[1].starts_with("60000 streams were dropped") && lines[1].ends_with(r#""s\n999""#), "{lines:?}");
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn a_stream_that_somebody_drops_is_named_and_a_flood_of_them_is_counted() {
-        let mut journal = Journal::default();
-        journal.note_streams(dropped(0..1_000, None), 10, Tick(1));
-        let lines = journal.take();
+        let mut operator_log = OperatorLog::default();
+        operator_log.note_streams(dropped(0..1_000, None), 10, Tick(1));
+        let lines = operator_log.take();
         assert_eq!((lines.len(), &*lines[0]), (LINES_MAX, r#"the stream "s\n0" was dropped"#));
-        journal.look(Tick(WINDOW_US + 1));
-        assert!(journal.take()[0].starts_with("800 more"));
+        operator_log.on_tick(Tick(WINDOW_US + 1));
+        assert!(operator_log.take()[0].starts_with("800 more"));
     }
 }

@@ -22,7 +22,7 @@ pub struct Restored {
     /// The newest usable checkpoint; `None` if the state must be rebuilt from the whole log.
     pub checkpoint: Option<Checkpoint>,
     /// All durable checkpoints, oldest first.
-    pub kept: Vec<Kept>,
+    pub kept: Vec<DurableCheckpoint>,
     /// Sampled offsets, sizes and timestamps of the log before the checkpoint. The retention policy
     /// needs these samples, because that part of the log is not read at startup.
     pub waypoints: Vec<Waypoint>,
@@ -35,7 +35,7 @@ pub struct Restored {
 /// A checkpoint that is durable on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct Kept {
+pub struct DurableCheckpoint {
     /// The last entry that the checkpoint covers.
     pub index: Index,
     pub term: u64,
@@ -43,11 +43,11 @@ pub struct Kept {
     pub next_offset: LogOffset,
 }
 
-impl Kept {
+impl DurableCheckpoint {
     /// Describes a checkpoint whose last covered entry is `base`.
     #[must_use]
-    pub fn of(base: &LogBase) -> Kept {
-        Kept { index: Index(base.index), term: base.term, next_offset: LogOffset(base.next_offset) }
+    pub fn of(base: &LogBase) -> DurableCheckpoint {
+        DurableCheckpoint { index: Index(base.index), term: base.term, next_offset: LogOffset(base.next_offset) }
     }
 }
 

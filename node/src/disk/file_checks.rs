@@ -1,14 +1,14 @@
-//! Schedules roll calls. In a roll call, a thread checks that the node's files still exist.
+//! Schedules the checks that the node's files still exist.
 //!
 //! Before it changes the voters, the leader checks that the cluster keeps its snapshots and archive
 //! files. It relies on each member's report of its files. A deleted file must therefore be noticed
-//! quickly, so a roll call follows every change of the data directory.
+//! quickly, so a file check follows every change of the data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The longest time between two roll calls, which check that the node's files still exist.
-pub(crate) const ROLL_CALL_EVERY: Duration = Duration::from_secs(10);
+/// The longest time between two checks that the node's files still exist.
+pub(crate) const FILE_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The time that a member needs to notice a deleted file, and to report it to a nearby leader.
 pub(crate) const DELETION_NOTICED: Duration = Duration::from_millis(400);
 /// Interval between two reads of the data directory's modification time.
@@ -19,7 +19,7 @@ const REST_FACTOR: u32 = 10;
 
 /// Decides when one thread next checks that the node's files still exist.
 #[derive(Debug)]
-pub(crate) struct RollCalls {
+pub(crate) struct FileChecks {
     dir: PathBuf,
     /// The directory's modification time when the last check of its files began.
     modified: Option<SystemTime>,
@@ -27,15 +27,15 @@ pub(crate) struct RollCalls {
     earliest: Instant,
 }
 
-impl RollCalls {
-    pub(crate) fn new(dir: &Path) -> RollCalls {
+impl FileChecks {
+    pub(crate) fn new(dir: &Path) -> FileChecks {
         let now = Instant::now();
-        RollCalls { dir: dir.to_owned(), modified: None, began: now, earliest: now }
+        FileChecks { dir: dir.to_owned(), modified: None, began: now, earliest: now }
     }
 
     pub(crate) fn is_due(&self) -> bool {
         let now = Instant::now();
-        now >= self.began + ROLL_CALL_EVERY || (now >= self.earliest && self.modification_time() != self.modified)
+        now >= self.began + FILE_CHECK_EVERY || (now >= self.earliest && self.modification_time() != self.modified)
     }
 
     /// Resolves when the next check of the node's files is due.
@@ -66,17 +66,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deletion_makes_a_roll_call_due() {
+    fn a_deletion_makes_a_check_due() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("snapshot");
         fs::write(&file, b"state").expect("written");
         File::open(dir.path()).and_then(|dir| dir.set_modified(SystemTime::UNIX_EPOCH)).expect("set");
 
-        let mut roll_calls = RollCalls::new(dir.path());
-        roll_calls.begin();
-        assert!(!roll_calls.is_due());
+        let mut file_checks = FileChecks::new(dir.path());
+        file_checks.begin();
+        assert!(!file_checks.is_due());
 
         fs::remove_file(&file).expect("removed");
-        assert!(roll_calls.is_due());
+        assert!(file_checks.is_due());
     }
 }
