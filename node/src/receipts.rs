@@ -1,8 +1,7 @@
 //! Compares a [receipt](graven_protocol::receipts) with a copy of the log: a node's or a
 //! backup's.
 
-use std::fmt::Write as _;
-
+use data_encoding::HEXLOWER;
 use graven_frame::{Frame, Group};
 use graven_protocol::receipts::{Finding, Receipt};
 use graven_protocol::streams::StreamHead;
@@ -35,14 +34,6 @@ pub struct Statement {
     stream_id: Option<u64>,
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing into a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 /// Iterates over the appends in a log entry. Each item has the log offset of the append's first
 /// record, the append itself, and, for an append to a stream, the stream's id and header.
 pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (LogOffset, Group, Option<(u64, StreamHead)>)> {
@@ -73,7 +64,7 @@ impl Statement {
             term: header.term,
             time: header.timestamp_ms,
             chain: format!("{:016x}", header.chain.0),
-            records: records.map(|record| hex(digest(&SHA256, &record.payload()).as_ref())).collect(),
+            records: records.map(|record| HEXLOWER.encode(digest(&SHA256, &record.payload()).as_ref())).collect(),
             ..Receipt::default()
         };
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })

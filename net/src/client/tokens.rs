@@ -1,7 +1,6 @@
 //! Access tokens for the HTTP port.
 
-use std::fmt::Write as _;
-
+use data_encoding::HEXLOWER;
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_protocol::{Request, Response, TokenInfo};
 
@@ -74,11 +73,7 @@ impl Client {
 
 /// A token with a new random secret.
 fn new_token(name: &str, role: Role) -> (TokenInfo, String) {
-    let secret = rand::random::<[u8; 32]>().iter().fold("graven_".to_owned(), |mut text, byte| {
-        // Writing into a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    });
+    let secret = format!("graven_{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));
     let token = TokenInfo { name: name.to_owned(), role, created_ms: now_ms() };
     (token, secret)
 }

@@ -60,7 +60,7 @@ pub fn is_own_authority(der: &[u8]) -> bool {
 #[must_use]
 pub fn fingerprint(der: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, der);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    data_encoding::HEXLOWER.encode(digest.as_ref())
 }
 
 /// Whether a certificate is valid for `host`, a host name or an IP address.

@@ -42,23 +42,14 @@ impl From<UnixTime> for rustls::pki_types::UnixTime {
 
 impl fmt::Display for UnixTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Converts days since 1970 to a calendar date. The algorithm uses 400-year eras, counted
-        // from 1 March of year 0.
-        let days = self.0.div_euclid(86_400);
-        let seconds = self.0.rem_euclid(86_400);
-        let shifted = days.saturating_add(719_468);
-        let era = shifted.div_euclid(146_097);
-        let day_of_era = shifted.rem_euclid(146_097);
-        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month_from_march = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-        let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-        let year = year_of_era + era * 400 + i64::from(month <= 2);
+        // `time` ends at the year 9999, but the calendar repeats every 400 years.
+        const CYCLE_SECONDS: i64 = 146_097 * 86_400;
+        let in_cycle = time::OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(self.0.rem_euclid(CYCLE_SECONDS));
 
-        let hour = seconds / 3600;
-        let minute = seconds / 60 % 60;
-        let second = seconds % 60;
+        let year = i64::from(in_cycle.year()) + 400 * self.0.div_euclid(CYCLE_SECONDS);
+        let month = u8::from(in_cycle.month());
+        let day = in_cycle.day();
+        let (hour, minute, second) = in_cycle.to_hms();
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
     }
 }
@@ -76,6 +67,7 @@ mod tests {
             (951_868_800, "2000-03-01T00:00:00Z"),
             (1_704_067_199, "2023-12-31T23:59:59Z"),
             (4_102_444_800, "2100-01-01T00:00:00Z"),
+            (i64::MAX, "292277026596-12-04T15:30:07Z"),
             (-1, "1969-12-31T23:59:59Z"),
         ] {
             assert_eq!(UnixTime(seconds).to_string(), text);

@@ -384,11 +384,9 @@ impl<'a> JsonLock<'a> {
 
 /// Appends the payload in hexadecimal, without a newline.
 pub fn hex(out: &mut Vec<u8>, payload: &[u8]) {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    out.reserve(payload.len() * 2);
-    for byte in payload {
-        out.extend_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-    }
+    let start = out.len();
+    out.resize(start + payload.len() * 2, 0);
+    data_encoding::HEXLOWER.encode_mut(payload, &mut out[start..]);
 }
 
 /// Quotes a path for a shell, if necessary.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Credentials, Role, is_own_authority};
@@ -23,7 +24,7 @@ use super::streams::feed::unread;
 use super::work::named;
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk::calls::with_permit;
-use crate::receipts::{LogCopy, Statement, appends, hex};
+use crate::receipts::{LogCopy, Statement, appends};
 use crate::requests::ask::{check_level, inspect, inspect_linearizable, read_index, submit};
 use crate::requests::refused::Refused;
 
@@ -104,8 +105,9 @@ impl Execute for IssueReceipt {
         receipt.signer = context.local.config.name.clone();
 
         let signature = credentials.sign(receipt.signed_text().as_bytes());
-        receipt.signature = hex(&signature.map_err(|cause| Failure::refused(ErrorCode::Config, cause.to_string()))?);
-        receipt.certificate = hex(credentials.certificate());
+        receipt.signature =
+            HEXLOWER.encode(&signature.map_err(|cause| Failure::refused(ErrorCode::Config, cause.to_string()))?);
+        receipt.certificate = HEXLOWER.encode(credentials.certificate());
         Ok(receipt)
     }
 }

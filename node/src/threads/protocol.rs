@@ -21,6 +21,7 @@ mod step_down;
 mod turn_timer;
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -158,13 +159,13 @@ impl Protocol {
 
             self.timer.begin();
             if let Some(report) = turn.report {
-                if self.on_report(report) == Go::Stop {
+                if self.on_report(report).is_break() {
                     break;
                 }
                 self.timer.step("a completed write");
             }
             self.on_events(&mut events);
-            if self.on_inputs(&mut inputs) == Go::Stop {
+            if self.on_inputs(&mut inputs).is_break() {
                 break;
             }
             let now = self.now();
@@ -233,7 +234,7 @@ impl Protocol {
         wanted.min(far)
     }
 
-    fn on_report(&mut self, report: LogReport) -> Go {
+    fn on_report(&mut self, report: LogReport) -> ControlFlow<()> {
         match report {
             LogReport::Done(report, synced) => {
                 let now = self.now();
@@ -244,22 +245,22 @@ impl Protocol {
                 while self.unsynced.front().is_some_and(|(last, _)| *last <= report.sequence) {
                     self.unsynced.pop_front();
                 }
-                Go::On
+                ControlFlow::Continue(())
             }
             LogReport::Refused => {
                 self.replica.disk_done(self.now(), DiskReport::waiting_after(self.last_job_done));
-                Go::On
+                ControlFlow::Continue(())
             }
             LogReport::Measured(disk) => {
                 self.replica.disk_measured(self.now(), disk);
                 self.space.publish(&self.replica);
-                Go::On
+                ControlFlow::Continue(())
             }
             LogReport::Failed(cause) => {
                 // No message or answer is sent from here on, so nothing that failed to sync can be
                 // acknowledged.
                 let _ = self.channels.fatal.try_send(Fatal::Log(cause));
-                Go::Stop
+                ControlFlow::Break(())
             }
         }
     }
@@ -280,7 +281,7 @@ impl Protocol {
 
     /// Handles `inputs` until the time budget of this loop iteration is spent. The budget is
     /// checked after each input except an append, which is only queued.
-    fn on_inputs(&mut self, inputs: &mut Vec<Input>) -> Go {
+    fn on_inputs(&mut self, inputs: &mut Vec<Input>) -> ControlFlow<()> {
         let now = self.now();
         let mut waiting = inputs.drain(..);
         for input in waiting.by_ref() {
@@ -290,9 +291,7 @@ impl Protocol {
             }
 
             let name = input.name();
-            if self.on_input(now, input) == Go::Stop {
-                return Go::Stop;
-            }
+            self.on_input(now, input)?;
             if !self.timer.step(name) {
                 break;
             }
@@ -300,10 +299,10 @@ impl Protocol {
 
         let left = Vec::from_iter(waiting);
         inputs.extend(left);
-        Go::On
+        ControlFlow::Continue(())
     }
 
-    fn on_input(&mut self, now: Now, input: Input) -> Go {
+    fn on_input(&mut self, now: Now, input: Input) -> ControlFlow<()> {
         match input {
             Input::Append(group, pending) => self.append(group, pending),
             Input::Appends(appends) => self.append_all(appends),
@@ -328,9 +327,9 @@ impl Protocol {
             Input::Applied(index) => self.replica.applied(now, index),
             Input::Loaded { token, frames } => self.replica.loaded(now, token, frames),
             Input::StepDown(done) => self.step_down(now, done),
-            Input::Stop => return Go::Stop,
+            Input::Stop => return ControlFlow::Break(()),
         }
-        Go::On
+        ControlFlow::Continue(())
     }
 
     /// Ends one iteration of the protocol loop: carries out the replica's pending effects and
@@ -369,12 +368,6 @@ struct Closing {
     alarm: Alarm,
     /// The text to send to the peers.
     reason: String,
-}
-
-#[derive(PartialEq, Eq)]
-enum Go {
-    On,
-    Stop,
 }
 
 /// How long a node waits for its peers to receive its reason for stopping. This applies when the

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use graven_net::text_file;
 use graven_net::tls::{
     SignatureError, authorities_in, check_authority, check_chain, check_signature, is_own_authority,
@@ -197,14 +198,8 @@ fn vouch<'a>(
 
 /// Checks a receipt's signature, and returns the certificate of its signer.
 fn signer_of(receipt: &Receipt) -> CliResult<Vec<u8>> {
-    let unhex = |text: &str| {
-        let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        (0..text.len())
-            .step_by(2)
-            .map(byte)
-            .collect::<Option<Vec<u8>>>()
-            .ok_or_else(|| forged(receipt, "it is not hexadecimal"))
-    };
+    let unhex =
+        |text: &str| HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| forged(receipt, "it is not hexadecimal"));
 
     let certificate = unhex(&receipt.certificate)?;
     let signature = unhex(&receipt.signature)?;

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
 use graven_net::task;
@@ -26,7 +27,6 @@ use tracing::{info, warn};
 
 use crate::context::pending_events::{PendingEvent, PendingEvents};
 use crate::context::{NodeContext, ReplicatedLog};
-use crate::receipts::hex;
 use crate::requests::ask::{inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
 use crate::service::leader::{Leader, RetryPolicy, at_leader};
@@ -214,8 +214,8 @@ async fn event_of(log: &ReplicatedLog, by: &str, Change { what, target }: Change
 
     let origin = Origin::current();
     let (credential, fingerprint) = match origin.map(|origin| origin.credential) {
-        Some(Credential::Certificate(digest)) => ("certificate", Some(hex(&digest))),
-        Some(Credential::Token(digest)) => ("token", Some(hex(&digest))),
+        Some(Credential::Certificate(digest)) => ("certificate", Some(HEXLOWER.encode(&digest))),
+        Some(Credential::Token(digest)) => ("token", Some(HEXLOWER.encode(&digest))),
         _ => ("none", None),
     };
     let address = origin.map(|origin| SocketAddr::from(origin.address).to_string());
@@ -308,7 +308,11 @@ pub(crate) fn start(context: &NodeContext) {
 /// the node stops. The change comes from a file, so the audit event names no caller.
 async fn record_authorities(weak_log: Weak<ReplicatedLog>, mut credentials: watch::Receiver<Arc<Credentials>>) {
     let fingerprints = |credentials: &Credentials| {
-        credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")
+        credentials
+            .authorities()
+            .map(|der| HEXLOWER.encode(&digest(&SHA256, der).as_ref()[..8]))
+            .collect::<Vec<_>>()
+            .join(" and ")
     };
 
     let mut known = fingerprints(&credentials.borrow_and_update());

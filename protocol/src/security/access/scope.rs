@@ -1,7 +1,8 @@
 //! Scopes, which restrict a certificate or token to certain streams, keys and locks.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
 use crate::work::dead_letter_source;
@@ -107,16 +108,8 @@ impl Scope {
     /// Encodes the scope as the query of a URI, such as `only=billing%2F&read=prices`.
     #[must_use]
     pub fn to_query(&self) -> String {
-        let escape = |mut out: String, byte: u8| {
-            if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-                out.push(byte.into());
-            } else {
-                // Writing into a string cannot fail.
-                let _ = write!(out, "%{byte:02X}");
-            }
-            out
-        };
-        let pairs = self.items().map(|(option, text)| text.bytes().fold(format!("{option}="), escape));
+        const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+        let pairs = self.items().map(|(option, text)| format!("{option}={}", utf8_percent_encode(text, ESCAPED)));
         pairs.collect::<Vec<_>>().join("&")
     }
 
@@ -127,20 +120,13 @@ impl Scope {
         let mut scope = Scope::default();
         for pair in query.split('&') {
             let (option, escaped) = pair.split_once('=')?;
-            let mut parts = escaped.split('%');
-            let mut text = parts.next()?.as_bytes().to_vec();
-            for part in parts {
-                let (hex, rest) = part.split_at_checked(2)?;
-                text.push(u8::from_str_radix(hex, 16).ok()?);
-                text.extend(rest.as_bytes());
-            }
             let list = match option {
                 "only" => &mut scope.only,
                 "read" => &mut scope.read,
                 "cursor" => &mut scope.cursors,
                 _ => return None,
             };
-            list.push(String::from_utf8(text).ok()?);
+            list.push(percent_decode_str(escaped).decode_utf8().ok()?.into_owned());
         }
         (scope.check().is_ok() && scope.to_query() == query).then_some(scope)
     }
