@@ -52,8 +52,19 @@ pub use graven_node::health;
 #[doc(inline)]
 pub use graven_node::{backup, config, init};
 #[cfg(feature = "embed")]
-#[doc(hidden)]
-pub use graven_replica as replica;
-#[cfg(feature = "embed")]
 #[doc(inline)]
 pub use graven_replica::membership as members;
+
+/// The internal crate `graven-replica`. Programs name the types in the signatures of [`backup`] by
+/// these paths.
+#[cfg(feature = "embed")]
+#[doc(hidden)]
+pub mod replica {
+    pub use graven_replica::features::*;
+    pub use graven_replica::*;
+
+    pub mod disk {
+        pub use graven_replica::disk::*;
+        pub use graven_replica::features::replay;
+    }
+}

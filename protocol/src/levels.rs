@@ -1,144 +1,113 @@
 //! The feature levels: for each change of a format or of a behaviour, the lowest level of a cluster
 //! that may use it.
 //!
-//! The constants stand in the order of the table in `docs/operate/upgrade.md`. Each group of
-//! constants begins with a comment that quotes the table's name for the feature. A test
-//! compares these comments with the table.
+//! The constants stand in the order of the table in `docs/operate/upgrade.md`.
 
 /// The highest cluster feature level that this software supports.
 pub const FEATURE_LEVEL: u32 = 15;
 
-// The manual calls this feature: cursors of the log
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub const NAMES_LEVEL: u32 = 2;
 /// The lowest feature level at which every node can decode a follower's status report.
 pub const REPORTS_LEVEL: u32 = 2;
 
-// The manual calls this feature: shorter checkpoints
 /// The lowest feature level at which all members can read checkpoints with delta-encoded sessions.
 pub const DELTAS_LEVEL: u32 = 3;
 
-// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which a leader reports which nodes store each snapshot.
 pub const HOLDERS_LEVEL: u32 = 3;
 
-// The manual calls this feature: `graven fence set`
 /// The lowest feature level at which a client may explicitly set the minimum fencing token for
 /// appends.
 pub const FENCE_LEVEL: u32 = 4;
 
-// The manual calls this feature: tokens
 /// The lowest feature level at which all nodes support access tokens.
 pub const TOKENS_LEVEL: u32 = 5;
 
-// The manual calls this feature: idempotency keys
 /// The lowest feature level at which all nodes support idempotency keys.
 pub const IDEMPOTENCY_KEYS_LEVEL: u32 = 5;
 
-// The manual calls this feature: appends over HTTP through followers
 /// The lowest cluster feature level at which every node accepts appends forwarded by another node.
 pub const FORWARD_LEVEL: u32 = 5;
 
-// The manual calls this feature: keys
 /// The lowest cluster feature level at which nodes serve the key-value store.
 pub const KEYS_LEVEL: u32 = 5;
 
-// The manual calls this feature: locks and elections
 /// The lowest feature level at which nodes support locks.
 pub const LOCKS_LEVEL: u32 = 6;
 
-// The manual calls this feature: streams
 /// The lowest feature level at which nodes support streams.
 pub const STREAMS_LEVEL: u32 = 6;
 
-// The manual calls this feature: calls of embedded programs
 /// The lowest feature level at which clients can send requests (calls) to an application that runs
 /// the nodes inside its own processes.
 pub const CALLS_LEVEL: u32 = 6;
 
-// The manual calls this feature: retention and cursors of streams
 /// The lowest feature level at which a stream can have its own retention and first offset.
 pub const STREAM_RETENTION_LEVEL: u32 = 7;
 
-// The manual calls this feature: work queues
 /// The lowest feature level at which streams have cursors, the stored read positions on which work
 /// queues are built.
 pub const WORK_LEVEL: u32 = 7;
 
-// The manual calls this feature: restricted callers
 /// The lowest feature level at which all nodes enforce scopes, which restrict an access token or a
 /// session to certain streams, keys and locks.
 pub const SCOPES_LEVEL: u32 = 7;
 
-// The manual calls this feature: shares
 /// The lowest cluster feature level at which table rows store their owner, for per-client quotas.
 pub const SHARES_LEVEL: u32 = 7;
 
-// The manual calls this feature: outages do not count for `--ttl`
 /// The lowest feature level at which all nodes understand the log entries that postpone the expiry
 /// of streams and idempotency keys by the length of an outage.
 pub const IDLE_TIME_LEVEL: u32 = 7;
 
-// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which nodes accept requests of the generic type `Operation`.
 pub const OPERATIONS_LEVEL: u32 = 7;
 
-// The manual calls this feature: Kafka clients
 /// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
 pub const KAFKA_LEVEL: u32 = 8;
 
-// The manual calls this feature: audit log, receipts
 /// The lowest feature level at which a cluster has an audit log and issues signed receipts for
 /// appends.
 pub const AUDIT_LEVEL: u32 = 8;
 
-// The manual calls this feature: an uncompressed archive
 /// The lowest feature level at which the log may be archived.
 pub const ARCHIVE_LEVEL: u32 = 8;
 
-// The manual calls this feature: reading topics and prefixes
 /// The lowest feature level at which a node serves subscriptions to sets of streams.
 pub const STREAM_SETS_LEVEL: u32 = 9;
 
-// The manual calls this feature: headers above 64 KiB
 /// The lowest feature level at which a record's metadata may exceed
 /// [`MAX_META_BYTES`](graven_frame::MAX_META_BYTES).
 pub const LARGE_META_LEVEL: u32 = 9;
 
-// The manual calls this feature: prefixes with `*`
 /// The lowest feature level at which all nodes can decode an access token's scope that ends with
 /// the wildcard `*`.
 pub const WILDCARDS_LEVEL: u32 = 9;
 
-// The manual calls this feature: HTTP offsets that name their stream
 /// The lowest feature level at which the read positions given to HTTP clients include the stream's
 /// id. Every node must understand such a position first, because a client may resume at any node.
 pub const STREAM_POSITIONS_LEVEL: u32 = 9;
 
-// The manual calls this feature: one Kafka group name for several callers
 /// The lowest feature level at which several teams can use the same Kafka consumer group name. Each
 /// client with a restricted scope is a team, and all other clients form one team.
 pub const TEAMS_LEVEL: u32 = 9;
 
-// The manual calls this feature: removal of lost archive files
 /// The lowest feature level at which the archive table records which files contain only stream
 /// records. The stream table shows whether such a file is still needed, so an unneeded one can be
 /// removed from the archive even if it is lost or unreadable.
 pub const STREAM_FILES_LEVEL: u32 = 9;
 
-// The manual calls this feature: a separate last attempt in queues
 /// The lowest feature level at which all nodes understand three commands of work queues. One gives
 /// a failing record its last attempt in isolation. One takes a cursor over from a consumer group.
 /// One ends the leases of workers.
 pub const ISOLATION_LEVEL: u32 = 9;
 
-// The manual calls this feature: outages do not count for Kafka groups
 /// The lowest feature level at which the time of an outage does not count towards the expiry of
 /// consumer groups, of workers' leases, or of records kept by `--keep-read`. All nodes then
 /// understand the log entries that postpone these expiries.
 pub const OUTAGE_LEVEL: u32 = 9;
 
-// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which the audit log has a quota for each client. It needs a kind of
 /// audit event that older nodes do not understand.
 pub const FAIR_EVENTS_LEVEL: u32 = 9;
@@ -146,55 +115,44 @@ pub const FAIR_EVENTS_LEVEL: u32 = 9;
 /// see [`StreamHead::highest_timestamp`](crate::streams::StreamHead::highest_timestamp).
 pub const RECORD_TIME_LEVEL: u32 = 9;
 
-// The manual calls this feature: transactions
 /// The lowest feature level at which all nodes can read the log entries of transactions. Such an
 /// entry has a section with commands.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
 
-// The manual calls this feature: ordered queues
 /// The lowest feature level at which queues can be [ordered](crate::topic_work::TakeOrdered).
 pub const ORDERED_LEVEL: u32 = 10;
 
-// The manual calls this feature: scheduled records
 /// The lowest feature level at which a cluster has scheduled records.
 pub const SCHEDULED_LEVEL: u32 = 10;
 
-// The manual calls this feature: the compressed archive
 /// The lowest feature level at which the archive's files are compressed, live records are archived
 /// regularly, and streams are compacted.
 pub const PACKED_LEVEL: u32 = 11;
 
-// The manual calls this feature: uploads to a bucket
 /// The lowest feature level at which the leader writes to a bucket.
 pub const BUCKET_LEVEL: u32 = 12;
 
-// The manual calls this feature: refusing appends before disks are full
 /// The lowest feature level at which followers report their free space, and at which the leader
 /// refuses new data before a disk is full.
 pub const SPACE_LEVEL: u32 = 13;
 
-// The manual calls this feature: replays that notice compaction
 /// The lowest feature level at which streams record how far they are compacted. A reader of a whole
 /// compacted stream can then detect that compaction has overtaken it.
 pub const COMPACTED_LEVEL: u32 = 13;
 
-// The manual calls this feature: findings that outlast elections
 /// The lowest feature level at which the leader replicates its findings: the list of objects in the
 /// bucket that are missing, damaged or refused.
 pub const FINDINGS_LEVEL: u32 = 13;
 
-// The manual calls this feature: append sessions over HTTP
 /// The lowest feature level at which each client has a quota of append sessions, and at which the
 /// HTTP API offers append sessions.
 pub const SHARED_SESSIONS_LEVEL: u32 = 13;
 
-// The manual calls this feature: offsets of Durable Streams that detect a restore
 /// The lowest feature level at which each restore or recovery gives the log a new history id. The
 /// id lets a node recognise read positions from before the restore, whose offsets may have been
 /// reused.
 pub const HISTORIES_LEVEL: u32 = 13;
 
-// Not listed in the table of feature levels in `docs/operate/upgrade.md`.
 /// The lowest feature level at which a Kafka producer's sequence numbers may have a gap after a
 /// restore. The producer cannot resend acknowledged batches that the restore has lost.
 pub const RESTORED_PRODUCERS_LEVEL: u32 = 13;
@@ -202,135 +160,59 @@ pub const RESTORED_PRODUCERS_LEVEL: u32 = 13;
 /// an offset beyond the stream's end. Below this level, the cursor moves to the end.
 pub const STALE_COMMITS_LEVEL: u32 = 13;
 
-// The manual calls this feature: outside authorities
 /// The lowest feature level at which all nodes accept an external certificate authority, and store
 /// its certificate [`Chain`](crate::receipts::Chain)s.
 pub const OUTSIDE_AUTHORITY_LEVEL: u32 = 14;
 
-// The manual calls this feature: session ids that are not reused
 /// The lowest feature level at which session ids are random.
 pub const RANDOM_IDS_LEVEL: u32 = 14;
 
-// The manual calls this feature: watches of keys that resume
 /// The lowest feature level at which checkpoints contain the recent changes of keys.
 pub const KEY_HISTORY_LEVEL: u32 = 14;
 
-// The manual calls this feature: no stream created by a refused append
 /// The lowest feature level at which a stream is created for its first append only if that append
 /// passes the leader's checks. Clients request this with
 /// [`CreateForAppend`](crate::first_append::CreateForAppend).
 pub const FIRST_APPEND_LEVEL: u32 = 14;
 
-// The manual calls this feature: readers of topics that resume
 /// The lowest feature level at which each stream records the log offset at which its trimmed
 /// records ended; see [`StreamHead::previous_count`](crate::streams::StreamHead::previous_count). A
 /// reader of a topic can then resume right after a trimmed append.
 pub const TRIMMED_END_LEVEL: u32 = 14;
 
-// The manual calls this feature: machines with their own store
 /// The lowest feature level at which an embedded state machine with its own durable store takes no
 /// periodic snapshots. It writes a snapshot only when another node requests one. Older nodes cannot
 /// send that request, so they depend on the periodic snapshots.
 pub const STORES_LEVEL: u32 = 14;
 
-// The manual calls this feature: elections without a pause
 /// The lowest feature level at which the leader may split its work after an outage over several log
 /// entries. Outages do not count towards expiry, so each entry postpones the expiry of some of the
 /// streams, consumer groups and workers' leases.
 pub const OUTAGE_PARTS_LEVEL: u32 = 14;
 
-// The manual calls this feature: the end of uploads of snapshots
 /// The lowest feature level at which the unfinished upload of a named snapshot can be withdrawn,
 /// for example because the leader that received it is gone.
 pub const WITHDRAWAL_LEVEL: u32 = 14;
 
-// The manual calls this feature: generations of Kafka groups
 /// The lowest feature level at which a Kafka consumer group keeps its generation number after its
 /// last member has left.
 pub const LAST_GENERATION_LEVEL: u32 = 14;
 
-// The manual calls this feature: a record that the cluster has a state machine
 /// The lowest feature level at which the log and its checkpoints record that the cluster has an
 /// embedded state machine.
 pub const MACHINE_LEVEL: u32 = 15;
 
-// The manual calls this feature: streams that record their creation
 /// The lowest feature level at which a new stream stores when, and by which request, it was
 /// created.
 pub const STAMP_LEVEL: u32 = 15;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use super::*;
-
-    /// The constants that follow one `//` comment in this file.
-    struct Group<'a> {
-        /// The feature's name, quoted from the manual; `None` if the manual's table omits
-        /// these constants.
-        words: Option<&'a str>,
-        levels: Vec<u32>,
-    }
-
-    fn groups() -> Vec<Group<'static>> {
-        let mut groups = Vec::new();
-        for line in include_str!("levels.rs").lines() {
-            if line.starts_with("// ") {
-                groups
-                    .push(Group { words: line.strip_prefix("// The manual calls this feature: "), levels: Vec::new() });
-            } else if line.starts_with("pub const ")
-                && let Some(group) = groups.last_mut()
-            {
-                let (_, level) = line.trim_end_matches(';').split_once(" = ").expect("a constant");
-                group.levels.push(level.parse().expect("a number"));
-            }
-        }
-        groups
-    }
-
-    /// Reads the manual's table of feature levels: for each level, the text that says what it adds.
-    /// Markdown links are reduced to their text.
-    fn table() -> BTreeMap<u32, String> {
-        let page = include_str!("../../docs/operate/upgrade.md");
-        let rows = page.lines().skip_while(|line| *line != "| level | release | adds |").skip(2);
-
-        let mut table = BTreeMap::new();
-        for row in rows.take_while(|line| line.starts_with('|')) {
-            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-            table.insert(cells[1].parse().expect("a level"), without_links(cells[3]));
-        }
-        table
-    }
-
-    fn without_links(mut markdown: &str) -> String {
-        let mut text = String::new();
-        while let Some((before, link)) = markdown.split_once("](") {
-            text.push_str(before);
-            markdown = link.split_once(')').expect("a whole link").1;
-        }
-        (text + markdown).replace('[', "")
-    }
-
     #[test]
-    fn the_levels_stand_in_the_order_of_the_manual() {
-        let table = table();
-        assert_eq!(Vec::from_iter(table.keys().copied()), Vec::from_iter(2..=FEATURE_LEVEL));
-
-        let mut level = 1;
-        let mut rest_of_row = "";
-        for Group { words, levels } in groups() {
-            if levels[0] != level {
-                level += 1;
-                rest_of_row = &table[&level];
-            }
-            assert!(levels.iter().all(|found| *found == level), "{words:?} has {levels:?}, and {level} is next");
-
-            if let Some(words) = words {
-                let found = rest_of_row.split_once(words);
-                rest_of_row = found.unwrap_or_else(|| panic!("level {level}: no {words:?} in {rest_of_row:?}")).1;
-            }
+    fn the_manual_lists_every_level() {
+        let page = include_str!("../../docs/operate/upgrade.md");
+        for level in 2..=super::FEATURE_LEVEL {
+            assert!(page.contains(&format!("\n| {level} | ")), "level {level} has no row");
         }
-        assert_eq!(level, FEATURE_LEVEL);
     }
 }

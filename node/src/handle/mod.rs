@@ -59,10 +59,6 @@ use crate::service::status::cluster;
 pub use crate::service::status::fields::KAFKA_ADDRESS;
 pub use crate::start::open::load_tls;
 
-/// The former name of [`BudgetCharge`].
-#[deprecated = "renamed to `BudgetCharge`"]
-pub type Charge = BudgetCharge;
-
 /// The handle through which the HTTP or Kafka port accesses a running node.
 ///
 /// Methods return boxed futures, so that they are compiled once and not again in each port.

@@ -195,13 +195,6 @@ impl Sessions {
         self.validate(group, next_offset)
     }
 
-    /// The former name of [`Sessions::validate_at`].
-    #[deprecated(note = "renamed to `validate_at`")]
-    #[must_use]
-    pub fn judge_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
-        self.validate_at(group, next_offset, now_ms)
-    }
-
     /// Like [`Sessions::validate_at`], but ignores idempotency keys.
     #[must_use]
     pub fn validate(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
@@ -223,13 +216,6 @@ impl Sessions {
             return Verdict::Fenced { fence: self.fence };
         }
         Verdict::Accept
-    }
-
-    /// The former name of [`Sessions::validate`].
-    #[deprecated(note = "renamed to `validate`")]
-    #[must_use]
-    pub fn judge(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
-        self.validate(group, next_offset)
     }
 
     /// Opens a session whose id is `index`, the index of the log entry that opens it.

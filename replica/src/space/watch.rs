@@ -44,13 +44,6 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Reports the free bytes of the log's file system.
-    #[deprecated(note = "use `disk_measured`")]
-    pub fn note_free_bytes(&mut self, bytes: u64) {
-        let account = &mut self.ctx.space;
-        account.limits.majority = account.written.total() + signed(bytes);
-    }
-
     /// This node's account of disk space; `None` before the first measurement.
     #[must_use]
     pub fn balance(&self) -> Option<Balance> {

@@ -679,10 +679,6 @@ impl Table for Archive {
     }
 }
 
-/// The former name of [`FileClass`].
-#[deprecated = "renamed to `FileClass`"]
-pub type Lane = FileClass;
-
 #[cfg(test)]
 mod tests {
     use super::*;

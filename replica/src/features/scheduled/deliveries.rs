@@ -229,7 +229,3 @@ impl Extension for Move {
         Ok(vec![encode_commands(&commands)])
     }
 }
-
-/// The former name of [`DeliveryInput`].
-#[deprecated = "renamed to `DeliveryInput`"]
-pub type Survey = DeliveryInput;

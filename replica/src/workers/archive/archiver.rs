@@ -665,10 +665,6 @@ impl<D: Disk> Archiver<D> {
     }
 }
 
-/// The former name of [`Archiver`].
-#[deprecated = "renamed to `Archiver`"]
-pub type ArchiveKeeper<D> = Archiver<D>;
-
 #[cfg(test)]
 mod tests {
     use graven_wal::sim::SimDisk;

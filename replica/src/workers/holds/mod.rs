@@ -154,21 +154,6 @@ impl Replica {
         let tables = self.tables.share();
         Box::new(move || HoldSurvey::of(&tables, inputs))
     }
-
-    /// Estimates the main reasons why data stays on the disk, from the tables alone. The sizes of
-    /// streams ignore compression and trims of the log.
-    #[deprecated(note = "use `hold_survey`, which measures the disk")]
-    #[must_use]
-    pub fn holds(&self) -> Vec<Hold> {
-        let survey = self.hold_survey();
-        let mut sums = Sums::new(&survey);
-        for stream in survey.streams.iter().filter(|stream| !stream.info.is_dropped) {
-            for reason in sums.reasons_in(stream, stream.next_offset()) {
-                sums.add(reason, stream.kept_bytes() as f64);
-            }
-        }
-        sums.into_holds()
-    }
 }
 
 impl HoldSurvey {
