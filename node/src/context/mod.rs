@@ -9,6 +9,7 @@
 //! dependency cycles.
 
 pub(crate) mod archive_state;
+mod disk_shares;
 pub(crate) mod known_streams;
 mod local_node;
 pub(crate) mod log_front;
@@ -44,6 +45,7 @@ use graven_replica::features::snapshots::table::SnapshotCatalogue;
 use tokio::sync::{SetOnce, watch};
 
 use self::archive_state::ArchiveState;
+use self::disk_shares::DiskShares;
 use self::known_streams::KnownStreams;
 pub(crate) use self::local_node::{LocalNode, bulk_identity};
 use self::log_front::Front;
@@ -68,7 +70,6 @@ use crate::config::NodeConfig;
 use crate::handle::budget::Budget;
 use crate::handle::last_answer::LastAnswer;
 use crate::metrics::Metrics;
-use crate::service::DiskShares;
 
 /// Shared state of a node; see the module documentation.
 pub(crate) struct NodeContext {

@@ -36,7 +36,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use access::admitted::Admitted;
-pub(crate) use access::rights::DiskShares;
 #[cfg(all(test, feature = "all-tests"))]
 pub(crate) use append::embedded::Confirmation;
 pub(crate) use append::embedded::{LeaderLink, OwnAppends};
@@ -136,7 +135,7 @@ impl Service for NodeService {
     }
 
     async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
-        self.context.clients.disk_shares.check(&self.context, caller).await
+        access::rights::check_disk_share(&self.context, caller).await
     }
 
     async fn waives_quota(&self, caller: &Caller, group: &Group) -> bool {

@@ -3,11 +3,8 @@
 //! Requests are refused unless they are listed here. An append contains its stream's name, so
 //! [`Caller::check_append`] checks it.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use graven_net::lock::lock;
 use graven_net::server::{Caller, ErrorCode, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
@@ -122,46 +119,23 @@ pub(crate) fn may_append(context: &NodeContext, caller: &Caller) -> Result<(), F
 
 /// Checks the caller's disk quota. Only restricted callers have one.
 pub(crate) async fn check_quota(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-    if caller.scope.is_some() { context.clients.disk_shares.check(context, caller).await } else { Ok(()) }
+    if caller.scope.is_some() { check_disk_share(context, caller).await } else { Ok(()) }
 }
 
-/// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
-/// charged for the disk space of all streams that the caller may write to.
-#[derive(Debug, Default)]
-pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
-
-#[derive(Debug)]
-struct Checked {
-    at: Instant,
-    result: Result<(), Failure>,
-}
-
-/// How long the result of a caller's disk quota check is cached.
-const CHECK_AGAIN: Duration = Duration::from_secs(1);
-
-impl DiskShares {
-    /// Fails if the disk is nearly full and the caller has exceeded its quota.
-    pub(crate) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-        let is_fresh = |known: &Checked| known.at.elapsed() < CHECK_AGAIN;
-        let results = || lock(&self.0);
-        if let Some(known) = results().get_mut(&caller.name) {
-            if is_fresh(known) {
-                return known.result.clone();
-            }
-            // Mark the old result as fresh, so that concurrent requests reuse it. Otherwise each of
-            // them would sample the log to estimate the caller's disk usage.
-            known.at = Instant::now();
-        }
-
-        let result = check_disk(context, caller).await;
-        if result.is_ok() {
-            context.storage.space.forget_tombstones(&caller.name);
-        }
-        let mut results = results();
-        results.retain(|_, known| is_fresh(known));
-        results.insert(Arc::clone(&caller.name), Checked { at: Instant::now(), result: result.clone() });
-        result
+/// Fails if the disk is nearly full and the caller has exceeded its quota. A caller is charged for
+/// the disk space of all streams that it may write to.
+pub(crate) async fn check_disk_share(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    let shares = &context.clients.disk_shares;
+    if let Some(result) = shares.cached(&caller.name) {
+        return result;
     }
+
+    let result = check_disk(context, caller).await;
+    if result.is_ok() {
+        context.storage.space.forget_tombstones(&caller.name);
+    }
+    shares.store(&caller.name, result.clone());
+    result
 }
 
 fn size(bytes: u64) -> usize {

@@ -87,7 +87,7 @@ impl Admitted {
         let context = &self.node.context;
         let claim = self.claim(id)?;
         if claim.is_restricted
-            && let Err(failure) = context.clients.disk_shares.check(context, &self.caller).await
+            && let Err(failure) = super::access::rights::check_disk_share(context, &self.caller).await
             && !super::storage::space::waives_share_for_batches(context, &self.caller, &groups).await
         {
             return Err(failure);
