@@ -2,17 +2,18 @@
 //!
 //! # Modules
 //!
-//! | module | content |
-//! |---|---|
-//! | [`client`] | the client library |
-//! | [`protocol`] | messages between clients and nodes |
-//! | `server` (feature `peer`) | the node's listener for clients |
-//! | `peer` (feature `peer`) | Raft messages and appends between nodes |
-//! | `bulk` (feature `peer`) | fetching frames, checkpoints and snapshots from another node |
-//! | [`tls`] | the cluster's certificate authority, and the certificates of nodes and clients |
-//! | [`transport`] | sockets and QUIC settings |
-//! | [`wire`] | encoding of control messages |
-//! | `raw` (feature `peer`) | plain QUIC for measurements |
+//! | part | module | content |
+//! |---|---|---|
+//! | Raft's transport | `peer` | messages and entries between nodes |
+//! | | `bulk` | fetching frames, checkpoints and snapshots from another node |
+//! | graven's clients | [`client`] | the client library |
+//! | | `server` | the node's listener for clients |
+//! | | [`protocol`] | the messages between the two |
+//! | shared | [`tls`] | the certificate authority, and the certificates of nodes and clients |
+//! | | [`transport`], [`wire`] | sockets and QUIC settings; the encoding of control messages |
+//! | | `raw` | plain QUIC for measurements |
+//!
+//! `peer`, `bulk`, `server` and `raw` need the feature `peer`.
 //!
 //! No public function or type outside of [`tls`] and [`transport`] exposes a type of quinn.
 
@@ -40,34 +41,22 @@ pub mod tls;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
-#[doc(hidden)]
-pub use endpoint::in_process;
 #[cfg(feature = "peer")]
 pub use endpoint::raw;
-#[doc(hidden)]
-pub use endpoint::resolve;
 pub use endpoint::transport;
+#[doc(hidden)]
+pub use endpoint::{in_process, resolve};
 pub use framing::wire;
 #[doc(no_inline)]
 pub use graven_frame::{self as frame, Frame};
 #[doc(hidden)]
 pub use graven_protocol::incarnation;
 #[doc(hidden)]
-pub use host::lock;
-#[doc(hidden)]
-pub use host::task;
-#[doc(hidden)]
-pub use host::text_file;
-#[doc(hidden)]
-pub use host::wall_clock;
-#[doc(hidden)]
-pub use limits::backoff;
-#[doc(hidden)]
-pub use limits::byte_budget;
+pub use host::{lock, task, text_file, wall_clock};
 #[cfg(feature = "peer")]
 #[doc(hidden)]
 pub use limits::open_files;
+#[doc(hidden)]
+pub use limits::{backoff, byte_budget};
 #[cfg(feature = "peer")]
-pub use raft::bulk;
-#[cfg(feature = "peer")]
-pub use raft::peer;
+pub use raft::{bulk, peer};

@@ -5,10 +5,10 @@
 //!
 //! | layer, from the top | modules |
 //! |---|---|
-//! | for the crates above | [`handle`] (ports), [`start`], [`embedded`], [`daemon`] |
+//! | for the crates above | [`handle`] (ports), [`start`], [`embedded`] |
 //! | requests | `service` |
 //! | threads, and transfers between nodes | `threads`, `transfer` |
-//! | requests to the replica | `ask`, `refused` |
+//! | requests to the replica | `requests` |
 //! | shared state | `context` |
 
 #![cfg_attr(all(test, not(feature = "all-tests")), allow(dead_code, reason = "slow tests need the feature"))]

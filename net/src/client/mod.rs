@@ -24,22 +24,6 @@
 //!   fails.
 //! - Every error has an [`ErrorCode`] and an [`Outcome`]: *refused* when the operation did not and
 //!   will not happen, otherwise *unknown*.
-//!
-//! | file | content |
-//! |---|---|
-//! | `connection_pool`, `known_nodes` | the connections to all nodes, node discovery |
-//! | `link`, `tcp_connection`, `dial`, `tcp_dial` | one connection, and how it is made |
-//! | `leader`, `retries` | the way to the leader; retries and their errors |
-//! | `maintenance`, `search`, `standby`, `probe` | which node is dialled, and when |
-//! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
-//! | `subscription`, `entry_records`, `reader`, `replay`, `backup` | reading the log |
-//! | `keys` | the key-value store |
-//! | `locks`, `lease` | locks, elections, and their sessions |
-//! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
-//! | `streams`, `topic_writer`, `record` | named streams, appends to topics, keys and headers |
-//! | `transactions` | transactions and their sessions |
-//! | `snapshots`, `cursors` | named snapshots and cursors |
-//! | `tokens`, `status` | access tokens, status reports |
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;

@@ -12,19 +12,18 @@
 //! | `GET`, `POST /v1/elections/NAME` | read, append | the same for leader elections |
 //! | `POST /v1/sessions` | append | begins a session |
 //! | `PUT`, `DELETE /v1/sessions/ID` | append | renews or ends a session |
-//! | `GET`, `HEAD /v1/stream/NAME` | read | reads or follows a stream: `stream_reads` |
+//! | `GET`, `HEAD /v1/stream/NAME` | read | reads or follows a stream: `streams` |
 //! | `PUT /v1/stream/NAME` | append | creates a stream: `streams` |
 //! | `POST /v1/stream/NAME` | append | appends to a stream or closes it |
 //! | `DELETE /v1/stream/NAME` | append | drops a stream |
 //! | `GET /v1/streams`, `/v1/streams/NAME` | read | lists streams, or describes one |
 //! | `/v1/cursors`, `/v1/work` | read, append | cursors and work queues: `work` |
-//! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: `health` |
-//! | `GET /metrics` | read | metrics for Prometheus: `metrics` |
-//! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: `status` |
+//! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: `monitoring` |
+//! | `GET /metrics` | read | metrics for Prometheus: `monitoring` |
+//! | `GET /v1/status`, `GET /` | read | all nodes' state, as JSON and as a page: `monitoring` |
 //!
 //! The port has its own threads and passes requests to its [`NodeHandle`]. So a slow
-//! HTTP caller cannot delay the log. `connections` and `caller_limits` bound connections, `body`
-//! and `unread_bodies` bound uploads, and `response_memory` bounds unread responses.
+//! HTTP caller cannot delay the log. `connections`, `limits` and `body` bound what a caller takes.
 
 mod access;
 mod append;

@@ -1,19 +1,7 @@
 //! The Kafka port: topics are streams, and committed offsets are cursors in those streams. See
 //! `docs/use/kafka.md`.
 //!
-//! | part | files |
-//! |---|---|
-//! | connections | `connection`, `apis`, `session`, `sasl` |
-//! | encodings | `wire`, `errors`, `batch`, `inflate`, `fuzzing` |
-//! | brokers and topics | `brokers`, `metadata`, `topics`, `topic_ids` |
-//! | settings | `configs`, `settings`, `setting_kinds` |
-//! | consoles and exporters | `inspect`, `absent` |
-//! | records | `produce`, `writers`, `fetch`, `offsets`, `by_time` |
-//! | transactions | `transactions`, `end_order` |
-//! | members of groups, on the leader | `groups`, `teams`, `coordinator`, `membership` |
-//! | offsets and administration of groups | `commits`, `group_admin` |
-//!
-//! The port has its own threads, and passes requests to its [`NodeHandle`].
+//! `apis` lists the requests. The port has its own threads, and passes work to its [`NodeHandle`].
 
 mod apis;
 mod batch;

@@ -1,5 +1,5 @@
 "use strict";
-// Formats, requests and elements that all views share. The page.*.js files are joined into one
+// Formats, requests and elements that all views share. The scripts here are joined into one
 // script, in the order of `SCRIPT` in status.rs.
 //
 // Names and stored content are untrusted, so they are shown with textContent only, never as HTML.

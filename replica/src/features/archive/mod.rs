@@ -27,8 +27,6 @@
 //! - **The archive**: `table.rs` (the list of files), `holders.rs` (who has them), `timing.rs`
 //!   (the schedule), `requests.rs`. The files are written and read in `workers/archive`.
 //!   Elsewhere: `node/src/threads/archive.rs`, `node/src/service/storage/archive.rs`.
-//! - **The bucket's replicated state**, which is part of the archive's table: `uploads.rs`,
-//!   `findings.rs`, `object_names.rs`.
 
 pub(crate) mod encoding;
 pub mod holders;

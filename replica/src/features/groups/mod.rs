@@ -2,9 +2,9 @@
 //!
 //! # Where the code is
 //!
-//! - **Groups**: `table.rs`; their commands are checked in `groups/commands.rs`.
+//! - **Groups**: `table.rs`; their commands are checked in `commands.rs`.
 //! - **Topics and groups as a whole, for operators**: `members.rs` (members by topic), `stored.rs`
-//!   (the members' encoding). Elsewhere: `node/src/service/topic_info/`; over HTTP
+//!   (the members' encoding). Elsewhere: `node/src/service/topics/info/`; over HTTP
 //!   `node/http/src/topics.rs`.
 
 pub mod commands;

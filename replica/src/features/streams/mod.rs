@@ -4,7 +4,7 @@
 //!
 //! - **Streams**: `table.rs`, `table/append.rs` and `row.rs` (appends and their conditions),
 //!   `entry.rs` (bytes of commands), `partitions.rs`, `schedule.rs`. Requests are checked in
-//!   `features/topics`, and records are read in `workers/streams`. Elsewhere:
+//!   `commands.rs`, and records are read in `workers/streams`. Elsewhere:
 //!   `node/src/service/streams/feed.rs`, `node/src/context/stream_followers.rs`; over HTTP
 //!   `node/http/src/streams/mod.rs`, `stream_reads.rs`.
 //! - **Retention of streams, and their space**: `front.rs` (when a trim is due), `trim.rs` and

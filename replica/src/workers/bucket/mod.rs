@@ -19,7 +19,7 @@
 //!
 //! - **Uploads to the bucket**: `uploader.rs` (shared state), `log.rs` and `files.rs` (uploads),
 //!   `inspect.rs` and `repair.rs` (scrub and repair), `sweep.rs` (deletion); the replicated state
-//!   in `features/archive`. Elsewhere: `node/src/threads/bucket.rs`; the S3 client in
+//!   in `features/bucket`. Elsewhere: `node/src/threads/bucket.rs`; the S3 client in
 //!   `node/src/bucket/client.rs`; simulated in `tests/src/sim/bucket.rs`.
 //! - **Restore from the bucket**: `restore.rs` (which objects are needed), and `histories.rs` at
 //!   the crate's root (which positions of readers outlast a restore). Elsewhere:
