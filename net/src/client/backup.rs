@@ -208,7 +208,7 @@ impl BackupStream {
             let link = reader.link.clone();
             let reading = frame(reader, self.next, self.prev);
             let received = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), reading).await;
-            match received.unwrap_or_else(|cause| Err(End::Lost(cause))) {
+            match received.unwrap_or_else(|cause| Err(End::Lost(cause.to_string()))) {
                 Ok(frame) => {
                     self.progress = Instant::now();
                     self.avoid.clear();
@@ -292,7 +292,11 @@ impl BackupStream {
             let head = reply(&mut reader).await?;
             Ok((reader, head))
         };
-        let opened = async { pool.unless_node_is_stale(&link, self.node.as_deref(), opened).await.map_err(End::Lost)? };
+        let opened = async {
+            pool.unless_node_is_stale(&link, self.node.as_deref(), opened)
+                .await
+                .map_err(|cause| End::Lost(cause.to_string()))?
+        };
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT.max(pool.timeout), opened).await;
         let (mut reader, head) =
             opened.unwrap_or_else(|_| Err(End::Lost("the request was not answered".to_owned())))?;

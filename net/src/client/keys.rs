@@ -21,6 +21,7 @@ use super::connection::pool::ConnectionPool;
 use super::requests::send_once::{Reply, send_once};
 use super::subscription::reader::SILENCE_TIMEOUT;
 use super::{Client, Inner, RequestError};
+use crate::framing::error::ExchangeError;
 use crate::framing::replies::{Received, read_reply};
 use crate::task;
 
@@ -240,10 +241,10 @@ fn unavailable(cause: String) -> Failure {
 
 /// Writes an encoded key request and its value, and finishes the stream. Call `check_level` first:
 /// a node too old for keys would close the connection.
-async fn write_request(mut stream: quinn::SendStream, head: &[u8], value: &Bytes) -> Result<(), String> {
+async fn write_request(mut stream: quinn::SendStream, head: &[u8], value: &Bytes) -> Result<(), ExchangeError> {
     let mut chunks = [Bytes::copy_from_slice(head), value.clone()];
-    stream.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
-    stream.finish().map_err(|cause| cause.to_string())
+    stream.write_all_chunks(&mut chunks).await?;
+    Ok(stream.finish()?)
 }
 
 fn check_level(link: &Link) -> Result<(), Failure> {
@@ -253,7 +254,7 @@ fn check_level(link: &Link) -> Result<(), Failure> {
     Err(unavailable(format!("node {} does not support keys; upgrade it first", link.name)))
 }
 
-async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u64>, String> {
+async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u64>, ExchangeError> {
     if let Err(failure) = check_level(&link) {
         return Ok(Reply::Failed(failure));
     }
@@ -268,7 +269,7 @@ async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u6
         Received::Other(KeyReply::Changed { revision }) => Ok(Reply::Done(revision)),
         Received::Other(KeyReply::NotLeader(view)) => Ok(Reply::NotLeader(view)),
         Received::Other(KeyReply::Failed(failure)) => Ok(Reply::Failed(failure)),
-        other => Err(format!("unexpected answer: {other:?}")),
+        other => Err(ExchangeError::UnexpectedAnswer(Box::new(other))),
     }
 }
 
@@ -279,7 +280,7 @@ async fn begin_read(link: &Link, range: KeyRange) -> Result<quinn::RecvStream, F
     let sent = async {
         let (send, recv) = link.open(StreamKind::Keys).await?;
         write_request(send, &head, &Bytes::new()).await?;
-        Ok::<_, String>(recv)
+        Ok::<_, ExchangeError>(recv)
     };
     sent.await.map_err(|cause| unavailable(link.lost(&cause)))
 }
@@ -313,7 +314,7 @@ async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvSt
         Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
         Ok(Ok(received)) => Ok(received),
         Ok(Err(cause)) => Err(unavailable(link.lost(&cause))),
-        Err(_) => Err(unavailable(link.lost(&format!("silent for {} s", SILENCE_TIMEOUT.as_secs())))),
+        Err(_) => Err(unavailable(link.lost(format!("silent for {} s", SILENCE_TIMEOUT.as_secs())))),
     }
 }
 

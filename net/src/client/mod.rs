@@ -83,6 +83,7 @@ pub use self::subscription::{Item, Subscription};
 pub use self::transactions::Transaction;
 use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
+use crate::framing::error::ExchangeError;
 use crate::in_process::InProcess;
 use crate::task;
 pub use crate::tls::Scope;
@@ -458,18 +459,18 @@ impl Inner {
                     let timeout = if node.is_some() { pool.timeout } else { answer_timeout + 2 * link.slack() };
                     let answer = tokio::select! {
                         answer = pool.unless_node_is_stale(&link, node, link.unary(request)) => {
-                            answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
+                            answer.unwrap_or_else(|cause| Err(link.error(cause).into()))
                         }
                         () = tokio::time::sleep(timeout) => {
                             // The next attempt waits longer: even a nearby node may answer slowly,
                             // because it has to wait for distant peers.
                             answer_timeout *= 2;
-                            Err(link.lost("no answer"))
+                            Err(link.error(ExchangeError::NoAnswer).into())
                         }
                     };
-                    answer.map_err(|sentence| {
+                    answer.map_err(|lost| {
                         avoid = Some(link.name.clone());
-                        Failure::refused(ErrorCode::Unavailable, sentence)
+                        Failure::refused(ErrorCode::Unavailable, lost.to_string())
                     })
                 };
 

@@ -143,7 +143,7 @@ impl Inner {
         };
 
         let limit = STATUS_TIMEOUT + 2 * link.slack();
-        timeout(limit, link.unary(&request)).await.unwrap_or_else(|_| Err(silent(limit)))
+        timeout(limit, link.unary(&request)).await.map_err(|_| silent(limit))?.map_err(|cause| cause.to_string())
     }
 
     /// Resolves when a dial of `node` has taken too long for a status request, and returns the time

@@ -6,8 +6,9 @@
 //! because every dial verifies the certificate.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -19,11 +20,22 @@ use crate::lock::lock;
 ///
 /// # Errors
 /// The lookup failed, and no earlier answer is remembered.
-pub async fn lookup(address: &str) -> Result<Vec<SocketAddr>, String> {
+pub async fn lookup(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     match address.parse() {
         Ok(numeric) => Ok(vec![numeric]),
         Err(_) => RESOLVER.lookup(address, ask_system).await,
     }
+}
+
+/// Why a name was not resolved.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ResolveError {
+    #[error("{0}")]
+    System(Arc<io::Error>),
+    #[error("no name server answers")]
+    NoAnswer,
+    #[error("cannot start a thread to resolve the name: {0}")]
+    Thread(Arc<io::Error>),
 }
 
 static RESOLVER: Resolver = Resolver { names: Mutex::new(BTreeMap::new()) };
@@ -39,7 +51,7 @@ struct Name {
     asked_at: Option<Instant>,
 }
 
-type Resolution = Result<Vec<SocketAddr>, String>;
+type Resolution = Result<Vec<SocketAddr>, ResolveError>;
 
 impl Resolver {
     async fn lookup(&self, address: &str, ask: impl FnOnce(&str) -> Resolution + Send + 'static) -> Resolution {
@@ -65,7 +77,7 @@ impl Resolver {
             names.retain(|_, name| name.borrow().asked_at.is_some());
         }
 
-        let unanswered = || Name { answer: Err("no name server answers".to_owned()), asked_at: None };
+        let unanswered = || Name { answer: Err(ResolveError::NoAnswer), asked_at: None };
         let name = names.entry(address.to_owned()).or_insert_with(|| watch::Sender::new(unanswered()));
         if name.borrow().asked_at.is_some() {
             return name.subscribe();
@@ -78,7 +90,7 @@ impl Resolver {
         let result = name.clone();
         let thread = std::thread::Builder::new().name("graven-resolve".to_owned());
         if let Err(cause) = thread.spawn(move || finish(&result, ask(&address))) {
-            finish(name, Err(format!("cannot start a thread to resolve the name: {cause}")));
+            finish(name, Err(ResolveError::Thread(Arc::new(cause))));
         }
         name.subscribe()
     }
@@ -94,7 +106,7 @@ fn finish(name: &watch::Sender<Name>, answer: Resolution) {
 }
 
 fn ask_system(address: &str) -> Resolution {
-    address.to_socket_addrs().map(Iterator::collect).map_err(|cause| cause.to_string())
+    address.to_socket_addrs().map(Iterator::collect).map_err(|cause| ResolveError::System(Arc::new(cause)))
 }
 
 /// How long a call waits for a lookup before it uses the remembered answer. This is shorter than
@@ -122,15 +134,16 @@ mod tests {
     #[tokio::test]
     async fn the_last_answer_bridges_a_slow_or_failing_name_server() {
         let resolver = Resolver { names: Mutex::default() };
-        assert_eq!(resolver.lookup("n1:1", |_| Err("unknown".into())).await, Err("unknown".into()));
-        assert_eq!(resolver.lookup("n1:1", |_| answer(1)).await, answer(1));
+        let unknown = resolver.lookup("n1:1", |_| Err(ResolveError::System(io::Error::other("unknown").into()))).await;
+        assert_eq!(unknown.unwrap_err().to_string(), "unknown");
+        assert_eq!(resolver.lookup("n1:1", |_| answer(1)).await.ok(), answer(1).ok());
 
         let (release, released) = std::sync::mpsc::channel();
-        assert_eq!(resolver.lookup("n1:1", move |_| released.recv().expect("an answer")).await, answer(1));
-        assert_eq!(resolver.lookup("n1:1", |_| answer(9)).await, answer(1), "no second lookup starts");
+        assert_eq!(resolver.lookup("n1:1", move |_| released.recv().expect("an answer")).await.ok(), answer(1).ok());
+        assert_eq!(resolver.lookup("n1:1", |_| answer(9)).await.ok(), answer(1).ok(), "no second lookup starts");
 
         release.send(answer(2)).expect("the lookup waits");
         until_answered(&resolver).await;
-        assert_eq!(resolver.lookup("n1:1", |_| Err("down".into())).await, answer(2));
+        assert_eq!(resolver.lookup("n1:1", |_| Err(ResolveError::NoAnswer)).await.ok(), answer(2).ok());
     }
 }

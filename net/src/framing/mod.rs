@@ -3,6 +3,7 @@
 pub(crate) mod append_io;
 pub(crate) mod chunk_queue;
 pub(crate) mod chunk_writer;
+pub(crate) mod error;
 pub(crate) mod replies;
 pub(crate) mod tcp_frames;
 pub mod wire;

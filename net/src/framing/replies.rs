@@ -8,7 +8,8 @@ use graven_protocol::keys::{KeyChange, KeyReply, VALUE_BYTES_MAX};
 use graven_protocol::operation::OPERATION_BYTES_MAX;
 use quinn::RecvStream;
 
-use crate::wire::{self, ReadMessageError};
+use crate::framing::error::ExchangeError;
+use crate::wire;
 
 /// Sends a request to a node (an operation) or to its application (a call). Returns the
 /// `CallReply`, which says how the request ended, and the bytes of the result. The caller has
@@ -20,20 +21,19 @@ pub(crate) async fn exchange(
     mut send: quinn::SendStream,
     mut recv: RecvStream,
     request: Bytes,
-) -> Result<(CallReply, Bytes), String> {
+) -> Result<(CallReply, Bytes), ExchangeError> {
     let mut chunks = [Bytes::copy_from_slice(&(request.len() as u32).to_le_bytes()), request];
-    send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
-    send.finish().map_err(|cause| cause.to_string())?;
+    send.write_all_chunks(&mut chunks).await?;
+    send.finish()?;
 
-    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, CallReply>(&mut recv).await;
-    let reply = reply.map_err(|cause| cause.to_string())?;
+    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, CallReply>(&mut recv).await?;
     let len = if let CallReply::Answered { bytes } = reply { bytes as usize } else { 0 };
     if len > OPERATION_BYTES_MAX {
-        return Err(format!("the answer has {len} bytes, more than allowed"));
+        return Err(ExchangeError::AnswerTooLarge { len });
     }
 
     let mut answer = vec![0; len];
-    recv.read_exact(&mut answer).await.map_err(|cause| cause.to_string())?;
+    recv.read_exact(&mut answer).await?;
     Ok((reply, answer.into()))
 }
 
@@ -42,15 +42,14 @@ pub(crate) async fn exchange(
 ///
 /// # Errors
 /// The reply is malformed. The node may have executed the request.
-pub(crate) fn decode(mut bytes: Bytes) -> Result<(CallReply, Bytes), String> {
-    let malformed = || "the reply has the wrong length".to_owned();
-    let len = bytes.try_get_u32_le().map_err(|_| malformed())? as usize;
-    let head = bytes.get(..len).ok_or_else(malformed)?;
-    let reply = wire::decode::<MAX_MESSAGE_BYTES, CallReply>(head).map_err(|cause| cause.to_string())?;
+pub(crate) fn decode(mut bytes: Bytes) -> Result<(CallReply, Bytes), ExchangeError> {
+    let len = bytes.try_get_u32_le().map_err(|_| ExchangeError::ReplyLength)? as usize;
+    let head = bytes.get(..len).ok_or(ExchangeError::ReplyLength)?;
+    let reply = wire::decode::<MAX_MESSAGE_BYTES, CallReply>(head)?;
 
     let answer = bytes.slice(len..);
     let announced = if let CallReply::Answered { bytes } = reply { bytes as usize } else { 0 };
-    if answer.len() == announced { Ok((reply, answer)) } else { Err(malformed()) }
+    if answer.len() == announced { Ok((reply, answer)) } else { Err(ExchangeError::ReplyLength) }
 }
 
 /// A [`KeyReply`] as read from the stream. A `KeyReply::Item` is returned together with the key's
@@ -65,16 +64,15 @@ pub(crate) enum Received {
 ///
 /// # Errors
 /// The stream ended or was lost, or the reply is malformed.
-pub(crate) async fn read_reply(recv: &mut RecvStream) -> Result<Received, String> {
-    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, KeyReply>(recv).await;
-    let reply = reply.map_err(|cause: ReadMessageError| cause.to_string())?;
+pub(crate) async fn read_reply(recv: &mut RecvStream) -> Result<Received, ExchangeError> {
+    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, KeyReply>(recv).await?;
     let KeyReply::Item { key, revision, value_bytes } = reply else { return Ok(Received::Other(reply)) };
 
     let value = match value_bytes {
-        Some(len) if len as usize > VALUE_BYTES_MAX => return Err(format!("a value of {len} bytes")),
+        Some(len) if len as usize > VALUE_BYTES_MAX => return Err(ExchangeError::ValueTooLarge { len }),
         Some(len) => {
             let mut value = vec![0; len as usize];
-            recv.read_exact(&mut value).await.map_err(|cause| cause.to_string())?;
+            recv.read_exact(&mut value).await?;
             Some(value.into())
         }
         None => None,

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Mutex;
 
 use crate::framing::append_io::{StreamReader, TcpWriter};
+use crate::framing::error::ExchangeError;
 use crate::wire;
 
 /// What a frame contains. A reply has the kind and the id of its request.
@@ -80,7 +81,7 @@ impl<R: StreamReader> FrameReader<R> {
     ///
     /// # Cancel safety
     /// Dropping the future loses no bytes.
-    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, String> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, ExchangeError> {
         loop {
             if let Some(frame) = self.decode()? {
                 return Ok(Some(frame));
@@ -92,7 +93,7 @@ impl<R: StreamReader> FrameReader<R> {
     }
 
     /// Decodes the next frame from `unread`. If it returns `None`, it has consumed all of `unread`.
-    fn decode(&mut self) -> Result<Option<Frame>, String> {
+    fn decode(&mut self) -> Result<Option<Frame>, ExchangeError> {
         while self.current.is_none() {
             let Some(bytes) = self.take(HEAD_BYTES) else { return Ok(None) };
             let head = self.check(bytes)?;
@@ -106,14 +107,14 @@ impl<R: StreamReader> FrameReader<R> {
         Ok(Some(Frame { kind, id, body }))
     }
 
-    fn check(&self, mut head: Bytes) -> Result<Head, String> {
+    fn check(&self, mut head: Bytes) -> Result<Head, ExchangeError> {
         let number = head.get_u8();
-        let kind = Kind::from_u8(number).ok_or_else(|| format!("a frame of the unknown kind {number}"))?;
+        let kind = Kind::from_u8(number).ok_or(ExchangeError::UnknownFrame { number })?;
         let id = head.get_u32_le();
         let len = head.get_u32_le() as usize;
 
         if kind != Kind::Appends && len > self.max_body_bytes {
-            return Err(format!("a frame has {len} bytes, the limit is {}", self.max_body_bytes));
+            return Err(ExchangeError::FrameTooLarge { len, limit: self.max_body_bytes });
         }
         Ok(Head { kind, id, len })
     }
@@ -225,15 +226,15 @@ fn encode(kind: Kind, id: u32, chunks: &[Bytes], out: &mut VecDeque<Bytes>) {
 /// The connection has ended, or the message is longer than `LIMIT` or does not decode.
 pub(crate) async fn read_greeting<const LIMIT: usize, T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
-) -> Result<T, String> {
-    let len = stream.read_u32_le().await.map_err(|cause| cause.to_string())? as usize;
+) -> Result<T, ExchangeError> {
+    let len = stream.read_u32_le().await? as usize;
     if len > LIMIT {
-        return Err(format!("a hello has {len} bytes, the limit is {LIMIT}"));
+        return Err(ExchangeError::HelloTooLarge { len, limit: LIMIT });
     }
 
     let mut bytes = vec![0; len];
-    stream.read_exact(&mut bytes).await.map_err(|cause| cause.to_string())?;
-    wire::decode::<LIMIT, T>(&bytes).map_err(|cause| cause.to_string())
+    stream.read_exact(&mut bytes).await?;
+    Ok(wire::decode::<LIMIT, T>(&bytes)?)
 }
 
 /// A stream reader that returns the given chunks one by one, for tests and fuzzing.
@@ -267,7 +268,7 @@ mod tests {
     use super::*;
 
     /// Reads all frames of `bytes`, which arrive `piece_bytes` at a time. Joins pieces of appends.
-    async fn read_all(bytes: &[u8], piece_bytes: usize) -> Result<Vec<Frame>, String> {
+    async fn read_all(bytes: &[u8], piece_bytes: usize) -> Result<Vec<Frame>, ExchangeError> {
         let pieces = Pieces(bytes.chunks(piece_bytes).map(Bytes::copy_from_slice).collect());
         let mut reader = FrameReader::new(pieces, 8);
         let mut frames: Vec<Frame> = Vec::new();
@@ -321,8 +322,8 @@ mod tests {
     #[tokio::test]
     async fn unknown_and_long_frames_are_refused_by_their_head() {
         let unknown = read_all(&[7, 0, 0, 0, 0, 0, 0, 0, 0], 4).await.unwrap_err();
-        assert_eq!(unknown, "a frame of the unknown kind 7");
+        assert_eq!(unknown.to_string(), "a frame of the unknown kind 7");
         let long = read_all(&[3, 0, 0, 0, 0, 9, 0, 0, 0], 4).await.unwrap_err();
-        assert_eq!(long, "a frame has 9 bytes, the limit is 8");
+        assert_eq!(long.to_string(), "a frame has 9 bytes, the limit is 8");
     }
 }

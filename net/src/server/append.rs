@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_frame::{FrameError, Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::Action;
 use graven_protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
 use graven_protocol::group_header::UNREACHABLE_OFFSET;
@@ -19,8 +19,9 @@ use tokio::time::{Instant, timeout};
 
 use super::answers::Answers;
 use super::client_limits::ClientLimits;
-use super::context::{ServerContext, Violation, check_role};
+use super::context::{ServerContext, check_role};
 use super::flow_control::ReceiveWindow;
+use super::violation::Violation;
 use super::{AppendReply, Busy, Caller, ErrorCode, Failure, Rejection, Service};
 use crate::byte_budget::ByteBudget;
 use crate::framing::append_io::{StreamReader, StreamWriter};
@@ -134,7 +135,7 @@ async fn serve<S: Service>(
     recv: impl StreamReader,
 ) -> Result<(), Violation> {
     let Ok(_slot) = context.streams.try_acquire() else {
-        return Err(format!("more than {STREAMS_MAX} append streams on one connection").into());
+        return Err(Violation::TooManyStreams { limit: STREAMS_MAX });
     };
 
     let stopped = send.stopped();
@@ -205,8 +206,7 @@ async fn read_groups<S: Service>(
                 return Ok(());
             }
         };
-        let (len, crc) = decode_prefix(prefix)
-            .ok_or_else(|| Violation::deliberate("the length of an append group is impossible"))?;
+        let (len, crc) = decode_prefix(prefix).ok_or(Violation::GroupLength)?;
 
         let refused = context.window.wait(answers.room()).await;
         if refused > 0 {
@@ -222,13 +222,13 @@ async fn read_groups<S: Service>(
         let Some(charges) = context.window.wait(charges).await else { return Ok(()) };
 
         let Some(parts) = read_group(&mut chunks, &mut recv, &context.window, len).await? else { return Ok(()) };
-        let group = parse(parts, crc).map_err(Violation::deliberate)?;
+        let group = parse(parts, crc)?;
 
         position += 1;
         let (session, sequence) = match (group.header().session, group.header().sequence) {
             _ if context.is_numbered => (0, position),
             (Some(session), Some(sequence)) => (session, sequence),
-            _ => return Err("an append group has no session".to_owned().into()),
+            _ => return Err(Violation::MissingSession),
         };
         let reply = answers.reply(context.number, session, sequence, charges);
 
@@ -316,9 +316,7 @@ async fn read_group(
     let mut pieces = 0;
     loop {
         if pieces > PIECES_FREE + chunks.len() / PIECE_BYTES {
-            return Err(Violation::deliberate(format!(
-                "an append group of {len} bytes arrives in pieces of a few bytes"
-            )));
+            return Err(Violation::FragmentedGroup { len });
         }
         if let Some(parts) = chunks.take(len) {
             return Ok(Some(parts));
@@ -328,17 +326,17 @@ async fn read_group(
         match tokio::time::timeout_at(until, fill(chunks, recv, window)).await {
             Ok(0) => return Ok(None),
             Ok(count) => pieces += count,
-            Err(_) => return Err(format!("an append group of {len} bytes stopped half-way").into()),
+            Err(_) => return Err(Violation::StalledGroup { len }),
         }
     }
 }
 
 /// Decodes an append and verifies its checksum. The error is a message for the user.
-pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, String> {
+pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, FrameError> {
     // Peeks at the record count in bytes 4..8 of the header. The count is not verified here, and
     // only decides whether the chunks are copied into one buffer.
     let count = peek::<8>(&parts).map_or(0, |head| u32::from_le_bytes([head[4], head[5], head[6], head[7]]));
-    Group::parse_checked(body_for(parts, count as usize), crc).map_err(|cause| cause.to_string())
+    Group::parse_checked(body_for(parts, count as usize), crc)
 }
 
 /// The size of the first record that exceeds `limit`; `None` if all records fit.

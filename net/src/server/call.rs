@@ -8,8 +8,9 @@ use graven_protocol::operation::OPERATION_BYTES_MAX;
 use graven_protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 
 use super::append::AppendContext;
-use super::context::{ServerContext, Violation, check_role};
+use super::context::{ServerContext, check_role};
 use super::keys::read_value;
+use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
 use crate::framing::chunk_writer::finish;
 use crate::wire;

@@ -11,12 +11,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::append::AppendContext;
-use super::context::{ServerContext, Violation};
+use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
 use super::in_process::Relay;
 use super::large_meta::ClientVersion;
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
+use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, LeaderView, Service};
 use crate::task::boxed;
 use crate::tls::{Identity, Verified, lapsed};
@@ -24,13 +25,13 @@ use crate::wire;
 
 /// Serves a connection until it ends.
 pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection: quinn::Connection) {
-    let verified = Verified::of(&connection).map_err(|cause| cause.to_string());
+    let verified = Verified::of(&connection).map_err(AuthenticationError::from);
     let caller = match verified.and_then(|verified| caller_of(verified, &context.welcome)) {
         Ok(found) => found,
-        Err(sentence) => {
+        Err(cause) => {
             let address = connection.remote_address();
-            context.log(|more| tracing::info!(%address, "client refused: {sentence}{more}"));
-            connection.close(CLOSE_UNAUTHENTICATED.into(), sentence.as_bytes());
+            context.log(|more| tracing::info!(%address, "client refused: {cause}{more}"));
+            connection.close(CLOSE_UNAUTHENTICATED.into(), cause.to_string().as_bytes());
             return;
         }
     };
@@ -63,8 +64,8 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
         violation = accept_streams(&context, &caller, origin, version, &connection, None) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
-                let Violation { sentence, is_deliberate } = violation;
-                if is_deliberate {
+                let sentence = violation.to_string();
+                if violation.is_deliberate() {
                     context.client_limits.add_violation(&caller.name);
                 }
                 context.log(|more| tracing::warn!(client = %caller.name, "connection closed: {sentence}{more}"));
@@ -104,14 +105,25 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
     false
 }
 
+/// Why a connection has no authenticated client.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AuthenticationError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Identity(#[from] crate::tls::IdentityError),
+    #[error("{0} is no client of this cluster; use a certificate made by `graven certs client`")]
+    NotAClient(Identity),
+}
+
 /// Returns the client identified by a verified certificate. Fails unless the certificate is a
 /// client certificate of this cluster.
-pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller, String> {
+pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller, AuthenticationError> {
     match verified.identity {
         Identity::Client(client) if client.cluster == welcome.cluster => {
             Ok(Caller { name: client.name.into(), role: client.role, scope: verified.scope.map(Arc::new) })
         }
-        other => Err(format!("{other} is no client of this cluster; use a certificate made by `graven certs client`")),
+        other => Err(AuthenticationError::NotAClient(other)),
     }
 }
 
@@ -136,16 +148,16 @@ pub(super) async fn greet<S: Service>(
 
     match greeted {
         Ok(Ok(version)) => Some(version),
-        Ok(Err(sentence)) => {
+        Ok(Err(cause)) => {
             // Clients often close a connection before sending their hello message, so this is
             // logged only at debug level: a client dials several nodes and keeps the first that
             // answers.
             if connection.close_reason().is_some() {
-                tracing::debug!(client = %caller.name, "connection lost before the hello: {sentence}");
+                tracing::debug!(client = %caller.name, "connection lost before the hello: {cause}");
             } else {
-                context.log(|more| tracing::info!(client = %caller.name, "connection closed: {sentence}{more}"));
+                context.log(|more| tracing::info!(client = %caller.name, "connection closed: {cause}{more}"));
             }
-            connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
+            connection.close(CLOSE_PROTOCOL.into(), cause.to_string().as_bytes());
             None
         }
         Err(_) => {
@@ -160,25 +172,25 @@ async fn exchange_hellos<S: Service>(
     context: &ServerContext<S>,
     node: &str,
     connection: &quinn::Connection,
-) -> Result<ClientVersion, String> {
-    let (mut send, mut recv) = connection.accept_bi().await.map_err(|cause| cause.to_string())?;
+) -> Result<ClientVersion, Violation> {
+    let (mut send, mut recv) = connection.accept_bi().await?;
     if streams::read_kind(&mut recv).await != Some(StreamKind::Hello as u8) {
-        return Err("the first stream does not start with a hello".to_owned());
+        return Err(Violation::MissingHello);
     }
-    let hello = streams::read_message(&mut recv).await?.ok_or("the client reset the stream of its hello")?;
+    let hello = streams::read_message(&mut recv).await?.ok_or(Violation::HelloReset)?;
     let hello: Hello = streams::decode(&hello)?;
 
     let welcome = match welcome_for(context, node, &hello) {
         Ok(welcome) => welcome,
         Err(failure) => {
             streams::write_message(&mut send, &HelloReply::Refused(failure)).await;
-            return Err("no common protocol version".to_owned());
+            return Err(Violation::NoCommonVersion);
         }
     };
 
     let version = welcome.version;
     let welcome = HelloReply::Welcome(welcome);
-    let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome).map_err(|cause| cause.to_string())?;
+    let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome)?;
     // Does not wait for the client's ACK, which would delay the first leader announcement by a
     // round trip. Errors mean that the client has stopped the stream or closed the connection.
     if send.write_chunk(welcome.into()).await.is_ok() {

@@ -53,27 +53,6 @@ impl<S> ServerContext<S> {
     }
 }
 
-/// A protocol violation, for which the connection is closed.
-#[derive(Debug)]
-pub(super) struct Violation {
-    pub(super) sentence: String,
-    /// Whether the violation proves a faulty or hostile client, rather than a version mismatch or a
-    /// bad network. After many such violations, the client's new connections are rate-limited.
-    pub(super) is_deliberate: bool,
-}
-
-impl Violation {
-    pub(super) fn deliberate(sentence: impl Into<String>) -> Violation {
-        Violation { sentence: sentence.into(), is_deliberate: true }
-    }
-}
-
-impl From<String> for Violation {
-    fn from(sentence: String) -> Violation {
-        Violation { sentence, is_deliberate: false }
-    }
-}
-
 pub(super) fn check_role(caller: &Caller, action: Action<'_>) -> Result<(), Failure> {
     caller.check_role(role_needed(action))
 }

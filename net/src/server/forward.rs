@@ -10,6 +10,7 @@
 //! Nodes use the same path for requests of their own ([`ask_node`]), and for HTTP clients
 //! ([`ForwardedAppends`]).
 
+use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -28,13 +29,15 @@ use tokio::time::timeout;
 
 use super::append::{self, AppendContext};
 use super::client_limits::ClientLimits;
-use super::context::{ServerContext, Violation};
+use super::context::ServerContext;
 use super::flow_control::{ReceiveWindow, WindowBudget};
+use super::violation::Violation;
 use super::{
     Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call,
     in_process, keys, local, snapshots, streams,
 };
 use crate::framing::chunk_writer::{ChunkBuffer, finish};
+use crate::framing::error::ExchangeError;
 use crate::framing::replies::{Received, exchange, read_reply};
 use crate::in_process::InProcess;
 use crate::peer::{ForwardedStream, PeerStreams};
@@ -151,8 +154,8 @@ impl<S: Service> Serve for ServerContext<S> {
 
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()> {
         Box::pin(async move {
-            if let Err(Violation { sentence, .. }) = serve(&self, stream).await {
-                self.log(|more| tracing::warn!("a forwarded stream was closed: {sentence}{more}"));
+            if let Err(violation) = serve(&self, stream).await {
+                self.log(|more| tracing::warn!("a forwarded stream was closed: {violation}{more}"));
             }
         })
     }
@@ -190,8 +193,8 @@ async fn serve_as<S: Service>(
         Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
             call::serve(context, caller, kind, &appends, send, recv).await
         }
-        Some(StreamKind::PutSnapshot) => Ok(snapshots::put(context, caller, &appends.window, send, recv).await?),
-        _ => Err(format!("streams of the kind {kind} cannot be forwarded").into()),
+        Some(StreamKind::PutSnapshot) => snapshots::put(context, caller, &appends.window, send, recv).await,
+        _ => Err(Violation::NotForwardable { kind }),
     }
 }
 
@@ -236,7 +239,7 @@ pub(super) fn is_relayed(kind: u8) -> bool {
 /// Prepares `stream` for relaying a client's stream: sends the identity of `caller`, and waits
 /// until the other node accepts.
 pub(super) async fn open_relayed(stream: ForwardedStream, caller: &Caller) -> Result<ForwardedStream, String> {
-    open(stream, caller, RELAY_ROUND_TRIP).await
+    open(stream, caller, RELAY_ROUND_TRIP).await.map_err(|cause| cause.to_string())
 }
 
 /// Relays a client's stream to another node, and that node's answers back. `kind` is the first byte
@@ -339,10 +342,10 @@ pub async fn request_at(
     let request = wire::encode::<MAX_REQUEST_BYTES>(request)
         .map_err(|cause| Failure::refused(ErrorCode::Usage, cause.to_string()))?;
     let ask = async |mut send: SendStream, mut recv: RecvStream| {
-        send.write_chunk(request.into()).await.map_err(|cause| cause.to_string())?;
+        send.write_chunk(request.into()).await?;
         let _ = send.finish();
-        let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
-        wire::decode::<MAX_MESSAGE_BYTES, Response>(&answer).map_err(|cause| cause.to_string())
+        let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await?;
+        Ok(wire::decode::<MAX_MESSAGE_BYTES, Response>(&answer)?)
     };
     forward_once(streams, node, StreamKind::Unary, caller, ask).await
 }
@@ -370,7 +373,7 @@ pub async fn operation_at(
 
 /// Opens a stream to `node` on behalf of `caller`, and runs `ask` on it with a timeout. A failure
 /// to open the stream has the outcome *refused*; any later failure has the outcome *unknown*.
-async fn forward_once<T, F: Future<Output = Result<T, String>>>(
+async fn forward_once<T, F: Future<Output = Result<T, ExchangeError>>>(
     streams: &PeerStreams,
     node: NodeId,
     kind: StreamKind,
@@ -378,13 +381,32 @@ async fn forward_once<T, F: Future<Output = Result<T, String>>>(
     ask: impl FnOnce(SendStream, RecvStream) -> F,
 ) -> Result<T, Failure> {
     let opened = open_as(streams, node, caller, kind).await;
-    let ForwardedStream { send, recv } = opened.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause))?;
+    let ForwardedStream { send, recv } =
+        opened.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause.to_string()))?;
 
     let answered = timeout(ANSWER_TIMEOUT + 8 * streams.round_trip(node), ask(send, recv)).await;
-    answered.unwrap_or_else(|_| Err("no answer came in time".to_owned())).map_err(|cause| {
+    let unknown = |cause: &dyn Display| {
         let message = format!("node {} did not answer, and may have executed the request: {cause}", node.0);
         Failure::unknown(ErrorCode::Unavailable, message)
-    })
+    };
+    answered.map_err(|_| unknown(&"no answer came in time"))?.map_err(|cause| unknown(&cause))
+}
+
+/// Why a forwarded stream was not opened. `NoStream` has the error of [`PeerStreams::open`].
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Wire(#[from] wire::WireError),
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+    #[error(transparent)]
+    Read(#[from] quinn::ReadExactError),
+    #[error("{0}")]
+    NoStream(String),
+    #[error("node {} does not read the request", .0.0)]
+    NotRead(NodeId),
+    #[error("the leader does not accept forwarded streams")]
+    NotAccepted,
 }
 
 /// Opens a forwarded stream to `node`, and sends the caller's identity and the stream's kind.
@@ -393,10 +415,11 @@ async fn open_as(
     node: NodeId,
     caller: &Caller,
     kind: StreamKind,
-) -> Result<ForwardedStream, String> {
-    let mut stream = open(streams.open(node).await?, caller, streams.round_trip(node)).await?;
+) -> Result<ForwardedStream, OpenError> {
+    let stream = streams.open(node).await.map_err(OpenError::NoStream)?;
+    let mut stream = open(stream, caller, streams.round_trip(node)).await?;
     let written = timeout(ANSWER_TIMEOUT, stream.send.write_all(&[kind as u8])).await;
-    written.map_err(|_| format!("node {} does not read the request", node.0))?.map_err(|cause| cause.to_string())?;
+    written.map_err(|_| OpenError::NotRead(node))??;
     Ok(stream)
 }
 
@@ -416,11 +439,11 @@ pub async fn change_key_at(
     let mut chunks = [head.into(), write.value.clone().unwrap_or_default()];
 
     let ask = async |mut send: SendStream, mut recv: RecvStream| {
-        send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
+        send.write_all_chunks(&mut chunks).await?;
         let _ = send.finish();
         match read_reply(&mut recv).await? {
             Received::Other(reply) => Ok(reply),
-            Received::Item(item) => Err(format!("it sent the key {:?}", item.key)),
+            Received::Item(item) => Err(ExchangeError::UnexpectedKey { key: item.key }),
         }
     };
     forward_once(streams, leader, StreamKind::Keys, caller, ask).await?.into_revision()
@@ -454,7 +477,8 @@ impl ForwardedAppends {
     /// # Errors
     /// The leader cannot be reached.
     pub async fn open(streams: &PeerStreams, leader: NodeId, caller: &Caller) -> Result<ForwardedAppends, String> {
-        let ForwardedStream { send, recv } = open_as(streams, leader, caller, StreamKind::NumberedAppend).await?;
+        let ForwardedStream { send, recv } =
+            open_as(streams, leader, caller, StreamKind::NumberedAppend).await.map_err(|cause| cause.to_string())?;
         Ok(ForwardedAppends { groups: GroupSender(send), answers: AnswerReceiver { recv, bytes: BytesMut::new() } })
     }
 }
@@ -503,16 +527,20 @@ impl AnswerReceiver {
 }
 
 /// Sends the client's name and role, and waits until the leader accepts the stream.
-async fn open(mut stream: ForwardedStream, caller: &Caller, round_trip: Duration) -> Result<ForwardedStream, String> {
-    let head = encode_caller(caller).map_err(|cause| cause.to_string())?;
-    stream.send.write_all(&head).await.map_err(|cause| cause.to_string())?;
+async fn open(
+    mut stream: ForwardedStream,
+    caller: &Caller,
+    round_trip: Duration,
+) -> Result<ForwardedStream, OpenError> {
+    let head = encode_caller(caller)?;
+    stream.send.write_all(&head).await?;
 
     let mut accepted = [0];
     match timeout(ACCEPT_TIMEOUT + 4 * round_trip, stream.recv.read_exact(&mut accepted)).await {
         Ok(Ok(())) => Ok(stream),
-        Ok(Err(cause)) => Err(cause.to_string()),
+        Ok(Err(cause)) => Err(cause.into()),
         // A leader of an earlier version ignores forwarded streams, so the wait times out.
-        Err(_) => Err("the leader does not accept forwarded streams".to_owned()),
+        Err(_) => Err(OpenError::NotAccepted),
     }
 }
 

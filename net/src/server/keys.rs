@@ -8,7 +8,8 @@ use graven_protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use tokio::time::timeout;
 
 use super::append::AppendContext;
-use super::context::{ServerContext, Violation, check_role};
+use super::context::{ServerContext, check_role};
+use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, KeyPage, Service, streams};
 use crate::byte_budget::Charge;
 use crate::framing::chunk_writer::{ChunkBuffer, finish};
@@ -28,10 +29,10 @@ pub(super) async fn serve<S: Service>(
     let request = timeout(context.handshake_timeout, wire::read_prefixed::<MAX_REQUEST_BYTES, _>(&mut recv)).await;
     let request = match request {
         Ok(Ok(request)) => request,
-        Ok(Err(ReadMessageError::Message(cause))) => return Err(cause.to_string().into()),
+        Ok(Err(ReadMessageError::Message(cause))) => return Err(cause.into()),
         // The client has disconnected.
         Ok(Err(ReadMessageError::Stream(_))) => return Ok(()),
-        Err(_) => return Err(format!("a request did not end within {:?}", context.handshake_timeout).into()),
+        Err(_) => return Err(Violation::RequestTimeout(context.handshake_timeout)),
     };
 
     // Resolves if the client cancels. The pending request is then dropped.
@@ -89,7 +90,7 @@ pub(super) async fn read_value<S>(
     limit: usize,
 ) -> Result<Option<(Bytes, [Charge; 2])>, Violation> {
     if len > limit {
-        return Err(Violation::deliberate(format!("a value of {len} bytes")));
+        return Err(Violation::ValueTooLarge { len });
     }
 
     let charge = [appends.client.charge(len).await, context.appends.charge(len).await];
@@ -107,7 +108,7 @@ pub(super) async fn read_value<S>(
     match timeout(VALUE_TIMEOUT, read).await {
         Ok(true) => Ok(Some((value.into(), charge))),
         Ok(false) => Ok(None),
-        Err(_) => Err(format!("a value of {len} bytes did not arrive within {} s", VALUE_TIMEOUT.as_secs()).into()),
+        Err(_) => Err(Violation::ValueTimeout { len, seconds: VALUE_TIMEOUT.as_secs() }),
     }
 }
 

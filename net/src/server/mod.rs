@@ -67,6 +67,7 @@ mod subscribe;
 mod tcp_connection;
 mod tcp_executor;
 mod tcp_listener;
+mod violation;
 
 /// The former name of [`ListenerHandle`].
 #[deprecated(note = "renamed to `ListenerHandle`")]

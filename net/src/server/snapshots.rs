@@ -16,8 +16,10 @@ use serde::Serialize;
 use super::client_limits::{CLIENT_DOWNLOADS_MAX, DOWNLOADS_MAX};
 use super::context::{ServerContext, check_role};
 use super::flow_control::ReceiveWindow;
+use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, OpenedSnapshot, Service, SnapshotBody, SnapshotSink};
 use crate::framing::chunk_writer::{finish, write_all};
+use crate::framing::error::ExchangeError;
 use crate::task::JoinHandle;
 use crate::{task, wire};
 
@@ -29,7 +31,7 @@ pub(super) async fn put<S: Service>(
     window: &ReceiveWindow,
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
-) -> Result<(), String> {
+) -> Result<(), Violation> {
     // Resolves if the client cancels the upload. The bytes received so far are then discarded.
     let stopped = send.stopped();
     let receiving = async {
@@ -53,18 +55,18 @@ async fn receive<S: Service>(
     window: &ReceiveWindow,
     send: &mut quinn::SendStream,
     recv: &mut quinn::RecvStream,
-) -> Result<PutAnswer, String> {
+) -> Result<PutAnswer, Violation> {
     let request = read_block(recv, window, MAX_REQUEST_BYTES);
     let Ok(request) = tokio::time::timeout(context.handshake_timeout, request).await else {
-        return Err("the description of an upload did not arrive in time".to_owned());
+        return Err(Violation::DescriptionTimeout);
     };
     let Some((head @ BlockHead::Message { .. }, bytes)) = request? else {
-        return Err("an upload starts without a description".into());
+        return Err(Violation::MissingDescription);
     };
     if !head.holds(&bytes) {
         return Ok(PutAnswer::Failed(damaged("the checksum of the upload's description does not match")));
     }
-    let request = wire::decode::<MAX_REQUEST_BYTES, PutRequest>(&bytes).map_err(|cause| cause.to_string())?;
+    let request = wire::decode::<MAX_REQUEST_BYTES, PutRequest>(&bytes)?;
 
     if let Err(failure) = check_role(&caller, Action::PutSnapshot) {
         return Ok(PutAnswer::Failed(failure));
@@ -107,7 +109,7 @@ async fn receive<S: Service>(
                 }
                 return Ok(ready.finish().await);
             }
-            BlockHead::Message { .. } => return Err("a message inside a snapshot".to_owned()),
+            BlockHead::Message { .. } => return Err(Violation::MessageInSnapshot),
         }
     }
 }
@@ -241,14 +243,14 @@ async fn read_block(
     recv: &mut quinn::RecvStream,
     window: &ReceiveWindow,
     max_bytes: usize,
-) -> Result<Option<(BlockHead, Vec<u8>)>, String> {
+) -> Result<Option<(BlockHead, Vec<u8>)>, Violation> {
     let mut head = [0; BLOCK_BYTES];
     if recv.read_exact(&mut head).await.is_err() {
         return Ok(None);
     }
-    let head = BlockHead::decode(head)?;
+    let head = BlockHead::decode(head).map_err(ExchangeError::BlockHead)?;
     if head.len() > max_bytes {
-        return Err(format!("a client's message has more than {max_bytes} bytes"));
+        return Err(Violation::MessageTooLarge { max_bytes });
     }
 
     let mut bytes = vec![0; head.len()];

@@ -9,10 +9,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::append::{self, AppendContext};
 use super::client_limits::Reservation;
-use super::context::{ServerContext, Violation, check_role};
+use super::context::{ServerContext, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
 use super::in_process::Relay;
 use super::large_meta::ClientVersion;
+use super::violation::Violation;
 use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
     forward, keys, snapshots, subscribe,
@@ -76,9 +77,9 @@ pub(super) async fn serve<S: Service>(
             return call::serve(context, caller, kind, appends, send, recv).await;
         }
         Some(StreamKind::Hello | StreamKind::Leader | StreamKind::NumberedAppend) => {
-            return Err("a stream of this kind is not expected here".to_owned().into());
+            return Err(Violation::UnexpectedStream);
         }
-        None => return Err(format!("a stream of the unknown kind {kind}").into()),
+        None => return Err(Violation::UnknownStream { kind }),
     }
     Ok(())
 }
@@ -264,11 +265,11 @@ async fn read_request<S>(
     context: &ServerContext<S>,
     reading: &Semaphore,
     mut recv: quinn::RecvStream,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, Violation> {
     // Fails only if the semaphore is closed, which never happens.
     let _slot = reading.acquire().await;
     let message = tokio::time::timeout(context.handshake_timeout, read_message(&mut recv)).await;
-    message.unwrap_or_else(|_| Err(format!("a request did not end within {:?}", context.handshake_timeout)))
+    message.unwrap_or(Err(Violation::RequestTimeout(context.handshake_timeout)))
 }
 
 /// Reads the first byte of a stream, which gives the stream's kind. `None` if the stream has ended
@@ -282,23 +283,23 @@ pub(super) async fn read_kind(recv: &mut quinn::RecvStream) -> Option<u8> {
 /// Reads the only message of a stream; `None` if the client has reset the stream.
 ///
 /// The bytes are copied, so that an incomplete message does not keep whole packets in memory.
-pub(super) async fn read_message(recv: &mut quinn::RecvStream) -> Result<Option<Vec<u8>>, String> {
+pub(super) async fn read_message(recv: &mut quinn::RecvStream) -> Result<Option<Vec<u8>>, Violation> {
     let mut bytes = Vec::new();
     loop {
         match recv.read_chunk(MAX_REQUEST_BYTES, true).await {
             Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
             Ok(None) => return Ok(Some(bytes)),
             Err(ReadError::Reset(_)) => return Ok(None),
-            Err(cause) => return Err(cause.to_string()),
+            Err(cause) => return Err(cause.into()),
         }
         if bytes.len() > MAX_REQUEST_BYTES {
-            return Err(format!("a client's message has more than {MAX_REQUEST_BYTES} bytes"));
+            return Err(Violation::MessageTooLarge { max_bytes: MAX_REQUEST_BYTES });
         }
     }
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    wire::decode::<MAX_REQUEST_BYTES, T>(bytes).map_err(|cause| cause.to_string())
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Violation> {
+    Ok(wire::decode::<MAX_REQUEST_BYTES, T>(bytes)?)
 }
 
 pub(super) async fn write_message<T: Serialize>(send: &mut quinn::SendStream, message: &T) {

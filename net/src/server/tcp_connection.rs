@@ -22,7 +22,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::append::{self, AppendContext};
 use super::connection::{DRAIN, welcome_for};
-use super::context::{ServerContext, Violation};
+use super::context::ServerContext;
+use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, LeaderView, Origin, Request, Response, Service, call, streams};
 use crate::framing::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
 use crate::framing::tcp_frames::{Frame, FrameReader, FrameWriter, Kind, REQUESTS_MAX, read_greeting};
@@ -158,10 +159,10 @@ impl<S: Service> Incoming<S> {
         if let Some(event) = self.put_back.take() {
             return event;
         }
-        self.read().await.unwrap_or_else(|sentence| Event::Closed(Err(sentence.into())))
+        self.read().await.unwrap_or_else(|violation| Event::Closed(Err(violation)))
     }
 
-    async fn read(&mut self) -> Result<Event, String> {
+    async fn read(&mut self) -> Result<Event, Violation> {
         loop {
             while self.requests.len() > REQUESTS_MAX {
                 self.requests.join_next().await;
@@ -177,7 +178,7 @@ impl<S: Service> Incoming<S> {
                 Kind::Appends => return Ok(Event::Appends { id, bytes: body }),
                 Kind::EndOfAppends => return Ok(Event::EndOfAppends { id }),
                 Kind::Alive => continue,
-                Kind::Leader => return Err("a frame of this kind is not expected here".to_owned()),
+                Kind::Leader => return Err(Violation::UnexpectedFrame),
                 Kind::Request if is_newer_request(&body) => Asked::NewerRequest,
                 Kind::Request => Asked::Request(streams::decode(&body)?),
                 Kind::Operation => Asked::Operation(body),

@@ -19,8 +19,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::append::{self, AppendContext};
 use super::client_limits::Reservation;
-use super::connection::caller_of;
-use super::context::{ServerContext, Violation};
+use super::connection::{AuthenticationError, caller_of};
+use super::context::ServerContext;
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::tcp_connection::{self, ConnectionContext};
 use super::{Caller, ErrorCode, Failure, Origin, Service, tcp_executor};
@@ -150,17 +150,17 @@ async fn run_handshake<S>(
     slot: HandshakeSlot,
 ) -> Option<Authenticated> {
     let handshake = async {
-        append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
+        append_io::prepare(&stream)?;
         // An error or a timeout is ignored here: the TLS handshake that follows reports the cause.
         let _ = tokio::time::timeout(CLIENT_HELLO_WAIT, confirm_arrival(&mut stream)).await;
         slot.wait_in_queue().await;
 
-        let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
+        let stream = acceptor.accept(stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
-        let address = stream.get_ref().0.peer_addr().map_err(|cause| cause.to_string())?;
+        let verified = Verified::of_chain(chain)?;
+        let address = stream.get_ref().0.peer_addr()?;
         let trusted = context.tls.trust_from(address.ip(), chain);
-        Ok::<_, String>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
+        Ok::<_, AuthenticationError>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
     };
 
     let mut draining = context.draining.clone();
@@ -265,11 +265,11 @@ async fn serve_client<S: Service>(parties: Arc<ConnectionContext<S>>, stream: Tl
         append::serve_checked(context, caller, &appends, send, recv).await
     };
 
-    if let Err(Violation { sentence, is_deliberate }) = ended {
-        if is_deliberate {
+    if let Err(violation) = ended {
+        if violation.is_deliberate() {
             context.client_limits.add_violation(&caller.name);
         }
-        context.log(|more| tracing::warn!(client = %caller.name, "connection closed: {sentence}{more}"));
+        context.log(|more| tracing::warn!(client = %caller.name, "connection closed: {violation}{more}"));
     }
 }
 

@@ -11,18 +11,19 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
 use x509_parser::oid_registry::OID_EC_P256;
 use x509_parser::x509::X509Version;
 
 use super::identity::dates;
-use super::{Dates, Identity, UnixTime, server_name, verifier};
+use super::{Dates, Identity, IdentityError, UnixTime, server_name, verifier};
 
 /// Certificates in DER, the holder's first.
 pub(super) type Chain = [CertificateDer<'static>];
 
-pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ChainError> {
     let parsed = x509_parser::parse_x509_certificate(der);
-    parsed.map(|(_, certificate)| certificate).map_err(|cause| format!("a certificate cannot be parsed: {cause}"))
+    parsed.map(|(_, certificate)| certificate).map_err(ChainError::Parse)
 }
 
 /// The subject of a certificate, for messages.
@@ -76,9 +77,9 @@ pub(super) fn may_sign(der: &[u8]) -> bool {
 }
 
 /// Checks that each of the authorities in `links` may sign certificates.
-pub(super) fn check_signers(links: &[CertificateDer<'_>]) -> Result<(), String> {
+pub(super) fn check_signers(links: &[CertificateDer<'_>]) -> Result<(), ChainError> {
     match links.iter().find(|link| !may_sign(link)) {
-        Some(link) => Err(format!("the authority {:?} lacks the key usage keyCertSign", subject(link))),
+        Some(link) => Err(ChainError::CannotSign { subject: subject(link) }),
         None => Ok(()),
     }
 }
@@ -116,10 +117,10 @@ pub(super) fn not_before(chain: &Chain) -> UnixTime {
 /// Checks the order of the certificates in a file, and returns the chain to present. The result
 /// omits a root certificate at the end. Once the chain reaches one of `authorities`, it also omits
 /// any unrelated certificates that follow.
-pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a Chain, String> {
+pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a Chain, ChainError> {
     let Some(first) = file.first() else { return Ok(file) };
     if is_authority(first) && !file.iter().all(is_authority) {
-        return Err(format!("the certificates are in the wrong order: {:?} is an authority; {ORDER}", subject(first)));
+        return Err(ChainError::AuthorityFirst { subject: subject(first) });
     }
 
     let is_link = |pair: &&Chain| !is_self_issued(&pair[0]) && names_issuer(&pair[0], &pair[1]);
@@ -130,9 +131,9 @@ pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a C
         let issuer = issuer(last)?;
         if is_self_issued(last) || rest.iter().any(|later| names_issuer(last, later)) {
             let misplaced = subject(&rest[0]);
-            return Err(format!("the intermediates are in the wrong order: {misplaced:?} is misplaced; {ORDER}"));
+            return Err(ChainError::WrongOrder { misplaced });
         }
-        return Err(format!("the intermediate {issuer:?} is missing; {ORDER}"));
+        return Err(ChainError::MissingIntermediate { issuer });
     }
 
     let has_root = linked.len() > 1 && is_self_issued(last);
@@ -140,34 +141,34 @@ pub(super) fn in_order<'a>(file: &'a Chain, authorities: &Chain) -> Result<&'a C
 }
 
 /// The name of a certificate's issuer, for messages.
-pub(super) fn issuer(der: &[u8]) -> Result<String, String> {
+pub(super) fn issuer(der: &[u8]) -> Result<String, ChainError> {
     Ok(parse(der)?.issuer().to_string())
 }
 
 /// Checks that each of `links` is valid at `now`. `kind` is what messages call them.
-pub(super) fn check_dates(links: &Chain, kind: &str, now: UnixTime) -> Result<(), String> {
+pub(super) fn check_dates(links: &Chain, kind: &'static str, now: UnixTime) -> Result<(), ChainError> {
     for link in links {
-        let Dates { not_before, not_after } = dates(link).map_err(|cause| cause.to_string())?;
+        let Dates { not_before, not_after } = dates(link)?;
         if now > not_after {
-            return Err(format!("the {kind} {:?} expired at {not_after}; get a current one", subject(link)));
+            return Err(ChainError::Expired { subject: subject(link), kind, not_after });
         }
         if now < not_before {
-            return Err(format!("the {kind} {:?} is valid from {not_before} on; check the clock", subject(link)));
+            return Err(ChainError::NotYetValid { subject: subject(link), kind, not_before });
         }
     }
     Ok(())
 }
 
 /// Checks that a certificate has what `net/PROTOCOL.md` requires of its holder, besides the URI.
-pub(super) fn check_holder(leaf: &CertificateDer<'_>, identity: &Identity) -> Result<(), String> {
+pub(super) fn check_holder(leaf: &CertificateDer<'_>, identity: &Identity) -> Result<(), ChainError> {
     let parsed = parse(leaf)?;
-    let lacks = |what: &str| Err(format!("the certificate of {identity} lacks {what}; have it issued with that"));
+    let lacks = |usage| Err(ChainError::MissingUsage { identity: identity.clone(), usage });
     if matches!(identity, Identity::Authority { .. }) || parsed.is_ca() {
-        return Err("it is the certificate of an authority (CA:TRUE), not of a node or a client".to_owned());
+        return Err(ChainError::IsAuthority);
     }
 
     if let Err(cause) = ParsedCertificate::try_from(leaf) {
-        return Err(verifier::unsupported(&cause).map_or_else(|| verifier::reason(&cause), str::to_owned));
+        return Err(ChainError::Unsupported(cause));
     }
 
     let usages = parsed.extended_key_usage().ok().flatten().map(|extension| extension.value);
@@ -184,36 +185,33 @@ pub(super) fn check_holder(leaf: &CertificateDer<'_>, identity: &Identity) -> Re
     }
     let curve = parsed.public_key().algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
     if curve != Some(OID_EC_P256) {
-        return Err(format!(
-            "the key of {identity} is not for ECDSA with P-256, which receipts need; `graven certs node --request` \
-             makes one"
-        ));
+        return Err(ChainError::WrongCurve(identity.clone()));
     }
     let name = server_name(&node.name);
-    if names_host(leaf, &name) { Ok(()) } else { lacks(&format!("the DNS name {name}")) }
+    if names_host(leaf, &name) { Ok(()) } else { Err(ChainError::MissingName { identity: identity.clone(), name }) }
 }
 
 /// Checks that one of `authorities` vouches for a chain at the time `moment`, as a handshake does.
-pub(super) fn verify(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), String> {
-    let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
-    let cluster = Identity::of_certificate(leaf).map_err(|cause| cause.to_string())?.cluster();
-    let verifier = verifier::of_clients(&store(authorities), cluster).map_err(|cause| cause.to_string())?;
-    verifier.verify_client_cert(leaf, intermediates, moment.into()).map(drop).map_err(|cause| verifier::reason(&cause))
+pub(super) fn verify(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), ChainError> {
+    let (leaf, intermediates) = chain.split_first().ok_or(ChainError::Empty)?;
+    let cluster = Identity::of_certificate(leaf)?.cluster();
+    let verifier = verifier::of_clients(&store(authorities), cluster)?;
+    verifier.verify_client_cert(leaf, intermediates, moment.into()).map(drop).map_err(ChainError::Rejected)
 }
 
 /// Like [`verify`], for the ordered chain of a file, with two more checks. A node's chain must also
 /// be valid for a TLS server. And the chain must meet the authority's path length constraint, which
 /// rustls ignores but curl enforces.
-pub(super) fn verify_file(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), String> {
-    let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+pub(super) fn verify_file(chain: &Chain, authorities: &Chain, moment: UnixTime) -> Result<(), ChainError> {
+    let (leaf, intermediates) = chain.split_first().ok_or(ChainError::Empty)?;
     verify(chain, authorities, moment)?;
 
     if let Ok(Identity::Node(node)) = Identity::of_certificate(leaf) {
-        let name = ServerName::try_from(server_name(&node.name)).map_err(|cause| cause.to_string())?;
+        let name = ServerName::try_from(server_name(&node.name))?;
         let verifier = verifier::of_servers(&store(authorities), node.cluster, Arc::default());
         let verified =
             verifier.and_then(|verifier| verifier.verify_server_cert(leaf, intermediates, &name, &[], moment.into()));
-        verified.map_err(|cause| verifier::reason(&cause))?;
+        verified.map_err(ChainError::Rejected)?;
     }
 
     let anchor = chain.iter().enumerate().find_map(|(below, link)| {
@@ -223,7 +221,7 @@ pub(super) fn verify_file(chain: &Chain, authorities: &Chain, moment: UnixTime) 
     let parsed = parse(authority)?;
     match parsed.basic_constraints().ok().flatten().and_then(|constraints| constraints.value.path_len_constraint) {
         Some(allowed) if below > allowed as usize => {
-            Err(format!("the authority {:?} allows {allowed} intermediates, and there are {below}", subject(authority)))
+            Err(ChainError::PathTooLong { subject: subject(authority), allowed, below })
         }
         _ => Ok(()),
     }
@@ -236,6 +234,60 @@ pub(super) fn store(authorities: &Chain) -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
-pub(super) const ORDER: &str = "put the holder's certificate first, and after each certificate that of its issuer";
+/// A defect of a certificate or its chain.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChainError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Name(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    Verifier(#[from] rustls::Error),
+    #[error("{}", verifier::reason(.0))]
+    Rejected(rustls::Error),
+    #[error("{}", verifier::unsupported(.0).map_or_else(|| verifier::reason(.0), str::to_owned))]
+    Unsupported(rustls::Error),
+    #[error("there is no certificate")]
+    Empty,
+    #[error("a certificate cannot be parsed: {0}")]
+    Parse(x509_parser::nom::Err<X509Error>),
+    #[error("the authority {subject:?} lacks the key usage keyCertSign")]
+    CannotSign { subject: String },
+    #[error("the certificates are in the wrong order: {subject:?} is an authority; {ORDER}")]
+    AuthorityFirst { subject: String },
+    #[error("the {kind} {subject:?} expired at {not_after}; get a current one")]
+    Expired { subject: String, kind: &'static str, not_after: UnixTime },
+    #[error("the {kind} {subject:?} is valid from {not_before} on; check the clock")]
+    NotYetValid { subject: String, kind: &'static str, not_before: UnixTime },
+    #[error("the authority {subject:?} allows {allowed} intermediates, and there are {below}")]
+    PathTooLong { subject: String, allowed: u32, below: usize },
+    #[error("the intermediates are in the wrong order: {misplaced:?} is misplaced; {ORDER}")]
+    WrongOrder { misplaced: String },
+    #[error("the intermediate {issuer:?} is missing; {ORDER}")]
+    MissingIntermediate { issuer: String },
+    #[error("it is the certificate of an authority (CA:TRUE), not of a node or a client")]
+    IsAuthority,
+    #[error(
+        "the key of {0} is not for ECDSA with P-256, which receipts need; `graven certs node --request` \
+             makes one"
+    )]
+    WrongCurve(Identity),
+    #[error("the certificate of {identity} lacks {usage}; have it issued with that")]
+    MissingUsage { identity: Identity, usage: &'static str },
+    #[error("the certificate of {identity} lacks the DNS name {name}; have it issued with that")]
+    MissingName { identity: Identity, name: String },
+    #[error("the certificate lacks the extended key usage serverAuth; have it issued with that")]
+    PortLacksServerAuth,
+    #[error("the certificate lacks the key usage digitalSignature; have it issued with that")]
+    PortLacksDigitalSignature,
+    #[error("a certificate was signed by another issuer of the same name; use the right intermediates")]
+    BadSignature,
+    #[error("the issuer {issuer:?} is not a given root, so an intermediate is missing; {ORDER}")]
+    UnknownIssuer { issuer: String },
+    #[error("{why}; a port would still present it, so check it with `openssl verify`")]
+    PortUnsupported { why: &'static str },
+}
+
+const ORDER: &str = "put the holder's certificate first, and after each certificate that of its issuer";
 /// Upper bound on the duration of a TLS handshake. It exceeds the handshake timeout of every port.
 const HANDSHAKE_SECONDS_MAX: i64 = 60;

@@ -6,7 +6,7 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error};
 
-use super::chain::{self, Chain};
+use super::chain::{self, Chain, ChainError};
 use super::credentials::{parse_certificates, read_small};
 use super::identity::dates;
 use super::{Dates, Identity, Role, TlsError, UnixTime, verifier};
@@ -194,6 +194,7 @@ pub fn inspect<P: AsRef<Path>>(
                 Ok(identity) => (identity.kind(), Some(check_identity_chain(links, identity, &authorities, now))),
                 Err(_) => ("unknown", None),
             };
+            let verdict = verdict.map(|verdict| verdict.map_err(|cause| cause.to_string()));
             let chain = verdict.filter(|verdict| verdict.is_err() || !authorities.is_empty());
             let report =
                 CertReport { file: file.clone(), identity, not_before, not_after, expired: now > not_after, chain };
@@ -206,7 +207,12 @@ pub fn inspect<P: AsRef<Path>>(
 
 /// Checks the chain in a node's or client's certificate file. Does not check the validity period of
 /// the leaf certificate.
-fn check_identity_chain(file: &Chain, identity: &Identity, authorities: &Chain, now: UnixTime) -> Result<(), String> {
+fn check_identity_chain(
+    file: &Chain,
+    identity: &Identity,
+    authorities: &Chain,
+    now: UnixTime,
+) -> Result<(), ChainError> {
     let links = chain::needed(chain::in_order(file, authorities)?, authorities);
     chain::check_holder(&links[0], identity)?;
     chain::check_dates(&links[1..], "intermediate", now)?;
@@ -215,20 +221,24 @@ fn check_identity_chain(file: &Chain, identity: &Identity, authorities: &Chain, 
 
 /// Checks the certificates in a port's file, and returns those to present. `authorities` may be
 /// empty: a node does not know which roots the port's clients trust.
-pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: UnixTime) -> Result<&'a Chain, String> {
+pub(super) fn check_port_chain<'a>(
+    file: &'a Chain,
+    authorities: &Chain,
+    now: UnixTime,
+) -> Result<&'a Chain, ChainError> {
     let links = chain::in_order(file, authorities)?;
-    let (leaf, intermediates) = links.split_first().ok_or("there is no certificate")?;
+    let (leaf, intermediates) = links.split_first().ok_or(ChainError::Empty)?;
     chain::check_dates(&links[..1], "certificate", now)?;
     chain::check_dates(intermediates, "intermediate", now)?;
     chain::check_signers(intermediates)?;
 
     let parsed = chain::parse(leaf)?;
     if parsed.extended_key_usage().ok().flatten().is_some_and(|usages| !usages.value.server_auth) {
-        return Err("the certificate lacks the extended key usage serverAuth; have it issued with that".to_owned());
+        return Err(ChainError::PortLacksServerAuth);
     }
     // TLS 1.3 needs the key usage `digitalSignature`. Java enforces that, and OpenSSL does not.
     if parsed.key_usage().ok().flatten().is_some_and(|usage| !usage.value.digital_signature()) {
-        return Err("the certificate lacks the key usage digitalSignature; have it issued with that".to_owned());
+        return Err(ChainError::PortLacksDigitalSignature);
     }
 
     let last = &links[links.len() - 1..];
@@ -239,19 +249,17 @@ pub(super) fn check_port_chain<'a>(file: &'a Chain, authorities: &Chain, now: Un
     });
     match verified {
         Ok(()) => Ok(links),
-        Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
-            Err("a certificate was signed by another issuer of the same name; use the right intermediates".to_owned())
-        }
+        Err(Error::InvalidCertificate(CertificateError::BadSignature)) => Err(ChainError::BadSignature),
         // Without known roots, accept a chain that rustls cannot verify. The port's clients may
         // support more than rustls does, and verify the chain themselves.
         Err(_) if authorities.is_empty() => Ok(links),
         Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             let issuer = chain::issuer(&last[0])?;
-            Err(format!("the issuer {issuer:?} is not a given root, so an intermediate is missing; {}", chain::ORDER))
+            Err(ChainError::UnknownIssuer { issuer })
         }
         Err(cause) => match verifier::unsupported(&cause) {
-            Some(why) => Err(format!("{why}; a port would still present it, so check it with `openssl verify`")),
-            None => Err(verifier::reason(&cause)),
+            Some(why) => Err(ChainError::PortUnsupported { why }),
+            None => Err(ChainError::Rejected(cause)),
         },
     }
 }

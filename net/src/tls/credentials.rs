@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::{
     ClientIdentity, Dates, Identity, IdentityError, NodeIdentity, UnixTime,
-    chain::{self, Chain},
+    chain::{self, Chain, ChainError},
     format::{other_format, separate_sections},
     identity::dates,
     key,
@@ -355,7 +355,7 @@ impl Credentials {
 
     fn parse(files: &TlsFiles, [ca, certificate, key]: &[Vec<u8>; 3], now: UnixTime) -> Result<Self, TlsError> {
         let file = || files.certificate.clone();
-        let unusable = |why| TlsError::Unusable { file: file(), why };
+        let unusable = |cause: ChainError| TlsError::Unusable { file: file(), why: cause.to_string() };
         let authorities = parse_authorities(&files.ca, ca)?;
         let in_file = parse_certificates(&files.certificate, certificate)?;
         let links = chain::in_order(&in_file, &authorities).map_err(unusable)?;
@@ -372,10 +372,14 @@ impl Credentials {
             return Err(TlsError::Expired { file: file(), identity, not_after });
         }
         chain::check_dates(intermediates, "intermediate", now)
-            .map_err(|why| TlsError::IntermediateNotCurrent { file: file(), why })?;
+            .map_err(|cause| TlsError::IntermediateNotCurrent { file: file(), why: cause.to_string() })?;
         chain::check_holder(leaf, &identity).map_err(unusable)?;
 
-        let not_signed = |reason| TlsError::NotSigned { certificate: file(), ca: files.ca.clone(), reason };
+        let not_signed = |cause: ChainError| TlsError::NotSigned {
+            certificate: file(),
+            ca: files.ca.clone(),
+            reason: cause.to_string(),
+        };
         chain::verify_file(links, &authorities, now).map_err(not_signed)?;
         let anchor = anchor_of(links, &authorities, now).unwrap_or_default();
 

@@ -64,7 +64,7 @@ impl Holder {
         };
         let mut holder = holder.map_err(|cause| unusable(cause.to_string()))?;
 
-        let parsed = chain::parse(leaf).map_err(unusable)?;
+        let parsed = chain::parse(leaf).map_err(|cause| unusable(cause.to_string()))?;
         let names = parsed.subject_alternative_name().ok().flatten();
         for host in names.iter().flat_map(|names| &names.value.general_names).filter_map(host_in) {
             holder.add_name(host);

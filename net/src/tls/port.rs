@@ -11,7 +11,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
-use super::chain::{self, Chain};
+use super::chain::{self, Chain, ChainError};
 use super::check::check_port_chain;
 use super::credentials::parse_certificates;
 use super::identity::dates;
@@ -220,13 +220,14 @@ impl TlsIdentity {
         [certificate, key]: &[Vec<u8>; 2],
         previous: &Chain,
     ) -> Result<Arc<CertifiedKey>, TlsError> {
-        let unusable = |why| TlsError::Unusable { file: files.certificate.clone(), why };
+        let unusable =
+            |cause: ChainError| TlsError::Unusable { file: files.certificate.clone(), why: cause.to_string() };
         let in_file = parse_certificates(&files.certificate, certificate)?;
         let now = UnixTime::now();
         let ordered = chain::in_order(&in_file, &[]).map_err(unusable)?;
         chain::check_dates(&ordered[..1], "certificate", now)
             .and_then(|()| chain::check_dates(&ordered[1..], "intermediate", now))
-            .map_err(|why| TlsError::PortNotCurrent { file: files.certificate.clone(), why })?;
+            .map_err(|cause| TlsError::PortNotCurrent { file: files.certificate.clone(), why: cause.to_string() })?;
         let chain = check_port_chain(&in_file, &[], now).map_err(unusable)?;
 
         // Detect a missing intermediate in a file with only one certificate. Refuse the file if the
@@ -236,8 +237,7 @@ impl TlsIdentity {
         let mut intermediates = previous.iter().skip(1).chain(node.key.cert.iter().skip(1));
         let is_issuer = |known: &&CertificateDer<'_>| chain.iter().all(|leaf| chain::names_issuer(leaf, known));
         if let Some(missing) = intermediates.find(is_issuer).filter(|_| chain.len() == 1) {
-            let missing = chain::subject(missing);
-            return Err(unusable(format!("the intermediate {missing:?} is missing; {}", chain::ORDER)));
+            return Err(unusable(ChainError::MissingIntermediate { issuer: chain::subject(missing) }));
         }
         Ok(Arc::new(key::pair(chain, &files.certificate, &files.key, key)?))
     }

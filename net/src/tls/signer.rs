@@ -41,8 +41,8 @@ impl OutsideRoot {
             let next = "name only the root, and put intermediates after each node's and client's certificate";
             return Err(unusable(format!("it holds {} certificates; {next}", roots.len())));
         }
-        chain::check_dates(&roots, "authority", UnixTime::now()).map_err(unusable)?;
-        chain::check_signers(&roots).map_err(unusable)?;
+        chain::check_dates(&roots, "authority", UnixTime::now()).map_err(|cause| unusable(cause.to_string()))?;
+        chain::check_signers(&roots).map_err(|cause| unusable(cause.to_string()))?;
 
         let pem = key::sections(&text).into_iter().find(|section| section.starts_with("-----BEGIN CERTIFICATE-----"));
         pem.map(|pem| OutsideRoot { pem }).ok_or_else(|| TlsError::Empty { file: file.to_owned() })

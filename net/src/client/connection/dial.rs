@@ -15,7 +15,8 @@ use tokio::task::JoinSet;
 
 use super::link::{Connection, Link, exchange};
 use super::probe;
-use super::tcp_dial::{greet_over_tcp, greet_over_tcp_or_quic};
+use super::tcp_dial::{TcpError, greet_over_tcp, greet_over_tcp_or_quic};
+use crate::framing::error::ExchangeError;
 use crate::in_process::InProcess;
 use crate::task::boxed;
 use crate::tls::{Alert, Credentials, TlsError, TlsIdentity, UnixTime, server_name};
@@ -41,7 +42,7 @@ impl Route {
         matches!(self, Route::Network(_))
     }
 
-    async fn resolve(&self, name: &str, address: &str) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve(&self, name: &str, address: &str) -> Result<Vec<SocketAddr>, resolve::ResolveError> {
         match self {
             Route::Network(_) => resolve::lookup(address).await,
             Route::InProcess(local) => Ok(Vec::from_iter(local.address_of(name))),
@@ -99,7 +100,7 @@ pub(crate) async fn dial(
         let message = format!("node {name} at {address} cannot be reached: {cause}");
         Failure::refused(ErrorCode::Unavailable, message).with("node", name).with("address", address)
     };
-    let addresses = route.resolve(name, address).await.map_err(|cause| unavailable(&cause))?;
+    let addresses = route.resolve(name, address).await.map_err(|cause| unavailable(&cause.to_string()))?;
 
     let mut attempts = JoinSet::new();
     for socket in addresses.into_iter().take(ADDRESSES_MAX) {
@@ -122,7 +123,7 @@ pub(crate) async fn dial(
 
     let mut failure = unavailable("its host name has no address");
     while let Some(attempt) = attempts.join_next().await {
-        match attempt.unwrap_or_else(|cause| Err(DialError::Other(cause.to_string()))) {
+        match attempt.unwrap_or_else(|cause| Err(DialError::Unreachable(cause.into()))) {
             Ok(Greeted { connection, welcome, not_after }) if welcome.name == name => {
                 let view = watch::Sender::new(LeaderView::default());
                 return Ok(Link {
@@ -147,13 +148,13 @@ pub(crate) async fn dial(
                 failure = Failure::refused(ErrorCode::Unauthenticated, message).with("node", name);
             }
             Err(DialError::Refused(refused)) => return Err(refused),
-            Err(DialError::Other(cause)) if failure.code != ErrorCode::Unauthenticated => {
-                failure = unavailable(&cause);
+            Err(DialError::Unreachable(cause)) if failure.code != ErrorCode::Unauthenticated => {
+                failure = unavailable(&cause.to_string());
             }
             Err(DialError::Busy(cause)) if failure.code != ErrorCode::Unauthenticated => {
                 failure = unavailable(&cause).with(BUSY, 1u64);
             }
-            Err(DialError::Other(_) | DialError::Busy(_)) => {}
+            Err(DialError::Unreachable(_) | DialError::Busy(_)) => {}
         }
     }
     Err(failure)
@@ -179,7 +180,28 @@ pub(crate) enum DialError {
     /// The node takes no further connection of this client at present.
     Busy(String),
     /// A temporary failure, for example a timeout.
-    Other(String),
+    Unreachable(Unreachable),
+}
+
+/// Why a dial did not reach the node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unreachable {
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Connect(#[from] quinn::ConnectError),
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    #[error(transparent)]
+    Wire(#[from] wire::WireError),
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
+    #[error(transparent)]
+    Tcp(#[from] TcpError),
+    #[error("{quic}, and over TCP: {tcp}")]
+    Both { quic: Box<Unreachable>, tcp: TcpError },
+    #[error("no answer from {address} within {} ms", .waited.as_millis())]
+    NoAnswer { address: SocketAddr, waited: Duration },
 }
 
 fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::TransportConfig> {
@@ -221,13 +243,14 @@ pub(crate) async fn greet_over_quic(target: &Target) -> Result<Greeted, DialErro
         let connecting = route
             .endpoint()
             .connect_with(config, address, &server_name(route.answering(name)))
-            .map_err(|cause| DialError::Other(cause.to_string()))?;
+            .map_err(|cause| DialError::Unreachable(cause.into()))?;
         let connection = connecting.await.map_err(|cause| DialError::of(&cause))?;
 
-        let hello = wire::encode::<MAX_MESSAGE_BYTES>(&hello()).map_err(|cause| DialError::Other(cause.to_string()))?;
+        let hello =
+            wire::encode::<MAX_MESSAGE_BYTES>(&hello()).map_err(|cause| DialError::Unreachable(cause.into()))?;
         let answer = async {
-            let (mut send, recv) = connection.open_bi().await.map_err(|cause| cause.to_string())?;
-            send.write_all(&[StreamKind::Hello as u8]).await.map_err(|cause| cause.to_string())?;
+            let (mut send, recv) = connection.open_bi().await?;
+            send.write_all(&[StreamKind::Hello as u8]).await?;
             exchange(send, recv, hello).await
         };
 
@@ -240,14 +263,16 @@ pub(crate) async fn greet_over_quic(target: &Target) -> Result<Greeted, DialErro
             // Checks whether the close reason says that the node refused the client's certificate.
             // In TLS 1.3 the client's handshake completes before the node has verified the client,
             // so such a refusal shows up only here.
-            Err(cause) => Err(connection.close_reason().map_or(DialError::Other(cause), |cause| DialError::of(&cause))),
+            Err(cause) => Err(connection
+                .close_reason()
+                .map_or(DialError::Unreachable(cause.into()), |cause| DialError::of(&cause))),
         }
     };
 
     tokio::select! {
         greeted = greet => greeted,
         waited = dial_timeout(route, address) => {
-            Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis())))
+            Err(DialError::Unreachable(Unreachable::NoAnswer { address, waited}))
         }
     }
 }
@@ -290,7 +315,7 @@ impl DialError {
             Some(Alert { sentence, .. }) => {
                 DialError::Unauthenticated(format!("it refuses this client's certificate: {sentence}"))
             }
-            None => DialError::Other(cause.to_string()),
+            None => DialError::Unreachable(cause.clone().into()),
         }
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::link::{Link, TransportChoice};
 use super::pool::ConnectionPool;
+use crate::framing::error::ExchangeError;
 use crate::lock::lock;
 use crate::task;
 
@@ -171,12 +172,12 @@ impl ConnectionPool {
         link: &Link,
         chosen: Option<&str>,
         answer: impl Future<Output = T>,
-    ) -> Result<T, String> {
+    ) -> Result<T, ExchangeError> {
         tokio::select! {
             biased;
             answer = answer => Ok(answer),
             () = self.missed_leader_change(link), if chosen.is_none() => {
-                Err("silent while another node leads".to_owned())
+                Err(ExchangeError::StaleNode)
             }
         }
     }

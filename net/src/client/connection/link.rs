@@ -3,6 +3,7 @@
 //! QUIC carries everything. TCP carries appends, at less cost, and the requests that precede them.
 //! So a client that only appends needs only a TCP connection.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use graven_protocol::{CLOSE_DONE, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYT
 use tokio::sync::{OnceCell, watch};
 
 use super::tcp::TcpConnection;
+use crate::framing::error::ExchangeError;
 use crate::framing::tcp_frames::Kind;
 use crate::tls::UnixTime;
 use crate::transport::{LONG_PATH_BYTES, bandwidth_delay_bytes};
@@ -61,10 +63,10 @@ impl Link {
     }
 
     /// The link's QUIC connection. Fails for a TCP link, so request the link with [`TransportChoice::Quic`].
-    pub(crate) fn quic(&self) -> Result<&quinn::Connection, String> {
+    pub(crate) fn quic(&self) -> Result<&quinn::Connection, ExchangeError> {
         match &self.connection {
             Connection::Quic(quic) => Ok(quic),
-            Connection::Tcp(_) => Err("the request needs QUIC".to_owned()),
+            Connection::Tcp(_) => Err(ExchangeError::NeedsQuic),
         }
     }
 
@@ -140,11 +142,11 @@ impl Link {
         *self.can_forward.get_or_init(ask).await
     }
 
-    pub(crate) async fn open(&self, kind: StreamKind) -> Result<(quinn::SendStream, quinn::RecvStream), String> {
-        let (mut send, recv) = self.quic()?.open_bi().await.map_err(|cause| cause.to_string())?;
+    pub(crate) async fn open(&self, kind: StreamKind) -> Result<(quinn::SendStream, quinn::RecvStream), ExchangeError> {
+        let (mut send, recv) = self.quic()?.open_bi().await?;
         let kinds = [StreamKind::Forward as u8, kind as u8];
         let kinds = if self.is_forwarded { &kinds[..] } else { &kinds[1..] };
-        send.write_all(kinds).await.map_err(|cause| cause.to_string())?;
+        send.write_all(kinds).await?;
         Ok((send, recv))
     }
 
@@ -152,22 +154,45 @@ impl Link {
     ///
     /// # Errors
     /// The connection was lost. The node may have received the request.
-    pub(crate) async fn unary(&self, request: &Request) -> Result<Response, String> {
-        let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(|cause| cause.to_string())?;
+    pub(crate) async fn unary(&self, request: &Request) -> Result<Response, UnaryError> {
+        let request = wire::encode::<MAX_MESSAGE_BYTES>(request)?;
         let answer = async {
             if let Some(tcp) = self.tcp() {
                 let response = tcp.ask(Kind::Request, request.into()).await?;
-                return wire::decode::<MAX_MESSAGE_BYTES, _>(&response).map_err(|cause| cause.to_string());
+                return Ok(wire::decode::<MAX_MESSAGE_BYTES, _>(&response)?);
             }
             let (send, recv) = self.open(StreamKind::Unary).await?;
             exchange(send, recv, request).await
         };
-        answer.await.map_err(|cause| self.lost(&cause))
+        answer.await.map_err(|cause| UnaryError::Link(self.error(cause)))
     }
 
-    pub(crate) fn lost(&self, cause: &str) -> String {
-        format!("lost node {} at {}: {cause}", self.name, self.address)
+    pub(crate) fn error<E>(&self, cause: E) -> LinkError<E> {
+        LinkError { name: self.name.clone(), address: self.address.clone(), cause }
     }
+
+    /// The text of [`Link::error`], for failures and notices.
+    pub(crate) fn lost(&self, cause: impl Display) -> String {
+        self.error(cause).to_string()
+    }
+}
+
+/// The error of [`Link::unary`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnaryError {
+    #[error(transparent)]
+    Encode(#[from] wire::WireError),
+    #[error(transparent)]
+    Link(#[from] LinkError),
+}
+
+/// An error on a link, with the node's name and address.
+#[derive(Debug, thiserror::Error)]
+#[error("lost node {name} at {address}: {cause}")]
+pub(crate) struct LinkError<E = ExchangeError> {
+    name: String,
+    address: String,
+    cause: E,
 }
 
 pub(crate) enum Connection {
@@ -212,14 +237,14 @@ pub(crate) async fn exchange<T: serde::de::DeserializeOwned>(
     send: quinn::SendStream,
     mut recv: quinn::RecvStream,
     message: Vec<u8>,
-) -> Result<T, String> {
+) -> Result<T, ExchangeError> {
     let mut send = ResetOnDrop(send);
-    send.0.write_chunk(message.into()).await.map_err(|cause| cause.to_string())?;
+    send.0.write_chunk(message.into()).await?;
     // Fails only if the node has stopped the stream. Reading the answer then reveals why.
     let _ = send.0.finish();
 
-    let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
-    wire::decode::<MAX_MESSAGE_BYTES, T>(&answer).map_err(|cause| cause.to_string())
+    let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await?;
+    Ok(wire::decode::<MAX_MESSAGE_BYTES, T>(&answer)?)
 }
 
 /// Resets the QUIC send stream on drop. By default quinn would finish the stream, and the node

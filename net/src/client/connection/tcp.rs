@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::framing::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
+use crate::framing::error::ExchangeError;
 use crate::framing::tcp_frames::{Frame, FrameReader, FrameWriter, Kind, REQUESTS_MAX};
 use crate::lock::lock;
 use crate::{task, wire};
@@ -102,14 +103,15 @@ impl TcpConnection {
     ///
     /// # Errors
     /// The connection was lost. The node may have received the request.
-    pub(crate) async fn ask(&self, kind: Kind, request: Bytes) -> Result<Bytes, String> {
+    pub(crate) async fn ask(&self, kind: Kind, request: Bytes) -> Result<Bytes, ExchangeError> {
         let shared = &self.shared;
-        let permit = shared.request_permits.clone().acquire_owned().await.map_err(|_| shared.reason())?;
+        let ended = || ExchangeError::TcpEnded { reason: shared.reason() };
+        let permit = shared.request_permits.clone().acquire_owned().await.map_err(|_| ended())?;
 
         let (reply, replied) = oneshot::channel();
         let id = {
             let mut recipients = lock(&shared.recipients);
-            let recipients = recipients.as_mut().ok_or_else(|| shared.reason())?;
+            let recipients = recipients.as_mut().ok_or_else(ended)?;
             let id = recipients.next_id();
             recipients.requests.insert(id, PendingRequest { reply, sent_at: Instant::now(), _permit: permit });
             id
@@ -119,7 +121,7 @@ impl TcpConnection {
         // cancelled. Otherwise its permit would leak, because only the reply frees the permit.
         shared.is_awaiting.store(true, Ordering::Relaxed);
         shared.send_in_background(kind, id, request);
-        replied.await.map_err(|_| shared.reason())
+        replied.await.map_err(|_| ended())
     }
 
     /// The node's latest leader announcement; `None` before the first.
@@ -178,18 +180,18 @@ impl Shared {
             let frame = match frames.next().await {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return "its TCP connection has ended".to_owned(),
-                Err(sentence) => return sentence,
+                Err(cause) => return cause.to_string(),
             };
             self.has_heard.store(true, Ordering::Relaxed);
             self.is_awaiting.store(false, Ordering::Relaxed);
 
-            if let Err(sentence) = self.deliver(frame).await {
-                return sentence;
+            if let Err(cause) = self.deliver(frame).await {
+                return cause.to_string();
             }
         }
     }
 
-    async fn deliver(&self, Frame { kind, id, body }: Frame) -> Result<(), String> {
+    async fn deliver(&self, Frame { kind, id, body }: Frame) -> Result<(), ExchangeError> {
         match kind {
             Kind::Appends => {
                 // Answers on an abandoned stream are dropped: they say nothing about the appends
@@ -206,14 +208,14 @@ impl Shared {
             }
             Kind::Request | Kind::Operation => {
                 let pending = lock(&self.recipients).as_mut().and_then(|recipients| recipients.requests.remove(&id));
-                let pending = pending.ok_or("it has answered a request that was not sent")?;
+                let pending = pending.ok_or(ExchangeError::UnsolicitedAnswer)?;
 
                 let mut round_trip = lock(&self.round_trip);
                 *round_trip = pending.sent_at.elapsed().min(*round_trip);
                 let _ = pending.reply.send(body);
             }
             Kind::Leader => {
-                let view = wire::decode::<MAX_MESSAGE_BYTES, _>(&body).map_err(|cause| cause.to_string())?;
+                let view = wire::decode::<MAX_MESSAGE_BYTES, _>(&body)?;
                 self.announcements.send_replace(Some(view));
             }
             Kind::Alive => {}

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{Connect, TlsConnector};
 
-use super::dial::{BUSY_DIAL_TIMEOUT, DIAL_TIMEOUT, DialError, Greeted, Target, greet_over_quic, hello};
+use super::dial::{BUSY_DIAL_TIMEOUT, DIAL_TIMEOUT, DialError, Greeted, Target, Unreachable, greet_over_quic, hello};
 use super::link::Connection;
 use super::probe;
 use super::tcp::TcpConnection;
@@ -44,9 +44,14 @@ enum Stage {
     Answered,
 }
 
-enum TcpError {
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TcpError {
+    #[error("its TCP port is closed")]
     PortClosed,
-    Other(String),
+    #[error("no answer")]
+    NoAnswer,
+    #[error("{}", sentence(&.0.to_string()))]
+    Io(io::Error),
 }
 
 /// Connects to the node and exchanges the hello messages, over TCP or else over QUIC.
@@ -78,8 +83,7 @@ pub(crate) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, D
         // would connect first when the node is back, but appends prefer TCP, so the client would
         // need a second handshake.
         if Instant::now() >= deadline {
-            let waited = DIAL_TIMEOUT.as_millis();
-            return Err(DialError::Other(format!("no answer from {} within {waited} ms", target.socket)));
+            return Err(DialError::Unreachable(Unreachable::NoAnswer { address: target.socket, waited: DIAL_TIMEOUT }));
         }
         let retry_at = Instant::now() + backoff.next_pause().mul_f32(rand::random_range(0.5..1.5));
         tokio::time::sleep_until(retry_at.min(deadline)).await;
@@ -88,10 +92,7 @@ pub(crate) async fn greet_over_tcp_or_quic(target: &Target) -> Result<Greeted, D
 
 pub(crate) async fn greet_over_tcp(target: &Target) -> Result<Greeted, DialError> {
     let stage = watch::Sender::new(Stage::Connecting);
-    attempt(target, &stage).await.map_err(|cause| match cause {
-        TcpError::PortClosed => DialError::Other("its TCP port is closed".to_owned()),
-        TcpError::Other(cause) => DialError::Other(cause),
-    })
+    attempt(target, &stage).await.map_err(|cause| DialError::Unreachable(cause.into()))
 }
 
 /// Resolves when the TCP dial is so slow that QUIC should be dialled too. The module's
@@ -147,7 +148,9 @@ async fn is_udp_port_closed(target: &Target) -> bool {
 /// `Other`.
 fn with_cause(error: DialError, cause: TcpError) -> DialError {
     match (error, cause) {
-        (DialError::Other(quic), TcpError::Other(tcp)) => DialError::Other(format!("{quic}, and over TCP: {tcp}")),
+        (DialError::Unreachable(quic), tcp @ (TcpError::NoAnswer | TcpError::Io(_))) => {
+            DialError::Unreachable(Unreachable::Both { quic: Box::new(quic), tcp })
+        }
         (error, _) => error,
     }
 }
@@ -157,8 +160,8 @@ async fn attempt(target: &Target, stage: &watch::Sender<Stage>) -> Result<Greete
     match timeout(BUSY_DIAL_TIMEOUT, Box::pin(greet(target, stage))).await {
         Ok(Ok(greeted)) => Ok(greeted),
         Ok(Err(cause)) if cause.kind() == io::ErrorKind::ConnectionRefused => Err(TcpError::PortClosed),
-        Ok(Err(cause)) => Err(TcpError::Other(sentence(&cause.to_string()))),
-        Err(_) => Err(TcpError::Other("no answer".to_owned())),
+        Ok(Err(cause)) => Err(TcpError::Io(cause)),
+        Err(_) => Err(TcpError::NoAnswer),
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::send_once::{Reply, send_once};
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::{Ack, Client, Inner, RequestError};
+use crate::framing::error::ExchangeError;
 use crate::framing::replies;
 use crate::framing::tcp_frames::Kind;
 
@@ -40,10 +41,10 @@ impl Client {
         let link = self.inner.pool.link_to(node).await?;
         let envelope = operation::seal(operation)?;
 
-        let lost = |cause: String| Failure::refused(ErrorCode::Unavailable, link.lost(&cause));
+        let lost = |cause: ExchangeError| Failure::refused(ErrorCode::Unavailable, link.lost(&cause));
         let answer =
             tokio::time::timeout(self.inner.pool.timeout, exchange(link.clone(), StreamKind::Operation, envelope));
-        match answer.await.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(lost)? {
+        match answer.await.unwrap_or(Err(ExchangeError::NoAnswer)).map_err(lost)? {
             Reply::Done(reply) => Ok(operation::decode_reply::<O>(&reply)?),
             Reply::Failed(failure) => Err(failure.into()),
             Reply::NotLeader(_) => Err(Failure::leader_changed().into()),
@@ -151,7 +152,11 @@ impl Inner {
     }
 }
 
-fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'static, Result<Reply<Bytes>, String>> {
+fn exchange(
+    link: Arc<Link>,
+    kind: StreamKind,
+    request: Bytes,
+) -> BoxFuture<'static, Result<Reply<Bytes>, ExchangeError>> {
     Box::pin(async move {
         // The node's feature level is checked before sending, because an older node closes the
         // connection when it sees an unknown kind of stream.

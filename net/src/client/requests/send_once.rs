@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::client::connection::link::{Link, TransportChoice, exchange};
 use crate::client::connection::pool::ConnectionPool;
+use crate::framing::error::ExchangeError;
 use crate::wire;
 
 /// A refused request is retried only if at least this much time remains until the deadline.
@@ -26,7 +27,7 @@ pub(crate) enum Reply<T> {
 impl<T> Reply<T> {
     /// The reply for a request that was never sent, because no stream could be opened. The
     /// request can be retried safely.
-    pub(crate) fn not_sent(link: &Link, cause: &str) -> Reply<T> {
+    pub(crate) fn not_sent(link: &Link, cause: &ExchangeError) -> Reply<T> {
         Reply::Failed(Failure::refused(ErrorCode::Unavailable, link.lost(cause)))
     }
 }
@@ -79,7 +80,7 @@ pub(crate) async fn send_once<T, F>(
     unknown: impl Fn(&str) -> Failure,
 ) -> Result<T, Failure>
 where
-    F: Future<Output = Result<Reply<T>, String>>,
+    F: Future<Output = Result<Reply<T>, ExchangeError>>,
 {
     let mut refused = None;
     loop {
@@ -91,7 +92,7 @@ where
             let answer = async {
                 tokio::select! {
                     answer = exchange(link.clone()) => answer,
-                    () = pool.superseded_while_silent(&link) => Err("another node leads".to_owned()),
+                    () = pool.superseded_while_silent(&link) => Err(ExchangeError::Superseded),
                 }
             };
             match timeout_at(deadline, answer).await {

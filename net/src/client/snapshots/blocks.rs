@@ -1,6 +1,5 @@
 //! Opens the QUIC stream of a snapshot transfer, and reads the blocks that a node sends on it.
 
-use std::fmt;
 use std::sync::Arc;
 
 use graven_protocol::levels::NAMES_LEVEL;
@@ -9,7 +8,8 @@ use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::connection::link::Link;
+use crate::client::connection::link::{Link, LinkError};
+use crate::framing::error::ExchangeError;
 use crate::wire;
 
 /// The receiving half of a snapshot upload or download, which reads blocks and verifies their CRC.
@@ -22,40 +22,42 @@ pub(super) async fn open(
     link: Arc<Link>,
     kind: StreamKind,
     message: &[u8],
-) -> Result<(quinn::SendStream, Incoming), String> {
+) -> Result<(quinn::SendStream, Incoming), Failure> {
     if link.feature_level < NAMES_LEVEL {
-        return Err(format!("node {} does not support snapshots; upgrade it first", link.name));
+        return Err(unavailable(format!("node {} does not support snapshots; upgrade it first", link.name)));
     }
-    let lost = |cause: &dyn fmt::Display| link.lost(&cause.to_string());
-    let (mut send, recv) = link.open(kind).await.map_err(|cause| lost(&cause))?;
-    send.write_all(message).await.map_err(|cause| lost(&cause))?;
+    let (mut send, recv) = link.open(kind).await.map_err(|cause| unavailable(link.lost(cause)))?;
+    send.write_all(message).await.map_err(|cause| unavailable(link.lost(cause)))?;
     Ok((send, Incoming { link, recv }))
 }
 
 impl Incoming {
-    pub(super) async fn next(&mut self) -> Result<(BlockHead, Vec<u8>), String> {
-        let lost = |cause: &dyn fmt::Display| self.link.lost(&cause.to_string());
+    pub(super) async fn next(&mut self) -> Result<(BlockHead, Vec<u8>), LinkError> {
+        self.read_block().await.map_err(|cause| self.link.error(cause))
+    }
+
+    async fn read_block(&mut self) -> Result<(BlockHead, Vec<u8>), ExchangeError> {
         let mut head = [0; BLOCK_BYTES];
-        self.recv.read_exact(&mut head).await.map_err(|cause| lost(&cause))?;
-        let head = BlockHead::decode(head).map_err(|cause| lost(&cause))?;
+        self.recv.read_exact(&mut head).await?;
+        let head = BlockHead::decode(head).map_err(ExchangeError::BlockHead)?;
 
         let mut bytes = vec![0; head.len()];
-        self.recv.read_exact(&mut bytes).await.map_err(|cause| lost(&cause))?;
+        self.recv.read_exact(&mut bytes).await?;
         if !head.holds(&bytes) {
-            return Err(lost(&"the checksum of a block does not match"));
+            return Err(ExchangeError::BlockChecksum);
         }
         Ok((head, bytes))
     }
 
-    pub(super) async fn message<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+    pub(super) async fn message<T: DeserializeOwned>(&mut self) -> Result<T, LinkError> {
         match self.next().await? {
             (BlockHead::Message { .. }, bytes) => self.decode(&bytes),
-            _ => Err(self.link.lost("a message is missing")),
+            _ => Err(self.link.error(ExchangeError::MissingMessage)),
         }
     }
 
-    pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, String> {
-        wire::decode::<MAX_MESSAGE_BYTES, T>(bytes).map_err(|cause| self.link.lost(&cause.to_string()))
+    pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, LinkError> {
+        wire::decode::<MAX_MESSAGE_BYTES, T>(bytes).map_err(|cause| self.link.error(cause.into()))
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
 use crate::client::connection::link::TransportChoice;
+use crate::framing::error::ExchangeError;
 use crate::lock::lock;
 use crate::task;
 
@@ -181,7 +182,7 @@ impl Download {
                 None => self.resume(deadline).await?,
             };
 
-            let silent = incoming.link.lost("it stopped sending the snapshot");
+            let silent = incoming.link.error(ExchangeError::DownloadStalled);
             let link = incoming.link.clone();
             let block = self.inner.pool.unless_node_is_stale(&link, self.node.as_deref(), incoming.next());
             let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
@@ -200,9 +201,9 @@ impl Download {
                     Ok(GetAnswer::Failed(failure)) if may_succeed_elsewhere(&failure) => failure.message,
                     Ok(GetAnswer::Failed(failure)) => return Err(failure),
                     Ok(_) => incoming.link.lost("an unexpected second start"),
-                    Err(lost) => lost,
+                    Err(lost) => lost.to_string(),
                 },
-                Err(lost) => lost,
+                Err(lost) => lost.to_string(),
             };
 
             tracing::debug!("{lost}; continuing with chunk {}", self.chunk);
@@ -292,8 +293,7 @@ fn connect<'a>(
                 asked = Some(link.name.clone());
 
                 let link = pool.dedicated_link(&link).await?;
-                let (mut send, mut incoming) =
-                    open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
+                let (mut send, mut incoming) = open(link, StreamKind::GetSnapshot, &message).await?;
                 // Fails only if the node has stopped the stream. The node's answer, which is read
                 // next, gives the reason.
                 let _ = send.finish();
@@ -302,7 +302,7 @@ fn connect<'a>(
                     Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
                     Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
                     Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
-                    Ok(Err(lost)) => Err(unavailable(lost)),
+                    Ok(Err(lost)) => Err(unavailable(lost.to_string())),
                     Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
                 }
             };

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 
 use super::blocks::{Incoming, encode, open, unavailable};
 use crate::client::Inner;
-use crate::client::connection::link::Link;
+use crate::client::connection::link::{Link, LinkError};
 use crate::framing::chunk_writer::split;
+use crate::framing::error::ExchangeError;
 
 /// A snapshot upload that the leader has accepted, before any data is sent.
 pub(super) struct Upload {
@@ -37,18 +38,18 @@ impl Upload {
             }
 
             let attempt = async {
-                let link = pool.leader_link().await.map_err(|failure| failure.message)?;
+                let link = pool.leader_link().await.map_err(|failure| unavailable(failure.message))?;
                 let link = tokio::select! {
                     biased;
                     () = std::future::ready(()), if link.is_forwarded => link,
-                    link = pool.dedicated_link(&link) => link.map_err(|failure| failure.message)?,
-                    () = pool.superseded(&link) => return Err("another node leads now".to_owned()),
+                    link = pool.dedicated_link(&link) => link.map_err(|failure| unavailable(failure.message))?,
+                    () = pool.superseded(&link) => return Err(unavailable("another node leads now")),
                 };
 
                 let (send, mut incoming) = open(link.clone(), StreamKind::PutSnapshot, &message).await?;
                 let answer = tokio::select! {
-                    answer = incoming.message::<PutAnswer>() => answer?,
-                    () = pool.superseded_while_silent(&link) => return Err("another node leads now".to_owned()),
+                    answer = incoming.message::<PutAnswer>() => answer.map_err(|lost| unavailable(lost.to_string()))?,
+                    () = pool.superseded_while_silent(&link) => return Err(unavailable("another node leads now")),
                 };
                 Ok((Upload { send, incoming }, answer))
             };
@@ -61,7 +62,7 @@ impl Upload {
                 }
                 Ok(Ok((_, PutAnswer::Failed(failure)))) => return Err(failure),
                 Ok(Ok(_)) => last_failure = Some(unavailable("the leader answered before the snapshot was sent")),
-                Ok(Err(sentence)) => last_failure = Some(unavailable(sentence)),
+                Ok(Err(failure)) => last_failure = Some(failure),
                 Err(_) => {}
             }
 
@@ -126,7 +127,7 @@ impl Upload {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => {
                     let early = tokio::time::timeout(REASON_TIMEOUT, &mut answer).await;
-                    let silent = || Err(link.lost("it stopped reading the snapshot"));
+                    let silent = || Err(link.error(ExchangeError::UploadStalled));
                     return early_end(early.unwrap_or_else(|_| silent()), &link);
                 }
             }
@@ -150,7 +151,7 @@ impl Upload {
 }
 
 /// The result of an upload whose data was sent completely.
-fn upload_result(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
+fn upload_result(answer: Result<PutAnswer, LinkError>, link: &Link) -> Result<SnapshotInfo, Failure> {
     match answer {
         Ok(PutAnswer::Done(info)) => Ok(info),
         Ok(PutAnswer::Failed(failure)) => Err(failure),
@@ -168,7 +169,7 @@ fn upload_result(answer: Result<PutAnswer, String>, link: &Link) -> Result<Snaps
 
 /// The error for an upload that ended before all data was sent, because the node answered early or
 /// the connection was lost.
-fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
+fn early_end(answer: Result<PutAnswer, LinkError>, link: &Link) -> Result<SnapshotInfo, Failure> {
     match answer {
         Ok(PutAnswer::Failed(failure)) => Err(failure),
         Ok(PutAnswer::NotLeader(_)) => {

@@ -451,8 +451,8 @@ impl SubscriptionTask {
         let node = self.options.node.clone();
         let opening = pool.unless_node_is_stale(&link, node.as_deref(), self.open_reader(link.clone()));
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT, opening).await;
-        let opened = opened.unwrap_or_else(|_| Err("the subscription was not answered".to_owned()));
-        let (reader, from) = opened.map_err(End::Lost)??;
+        let opened = opened.map_err(|_| End::Lost("the subscription was not answered".to_owned()))?;
+        let (reader, from) = opened.map_err(|cause| End::Lost(cause.to_string()))??;
 
         self.position.begin(from);
         self.begun = true;
@@ -600,7 +600,11 @@ impl SubscriptionTask {
     }
 
     async fn unless_node_is_stale<T>(&self, link: &Link, read: impl Future<Output = Result<T, End>>) -> Result<T, End> {
-        self.inner.pool.unless_node_is_stale(link, self.options.node.as_deref(), read).await.map_err(End::Lost)?
+        self.inner
+            .pool
+            .unless_node_is_stale(link, self.options.node.as_deref(), read)
+            .await
+            .map_err(|cause| End::Lost(cause.to_string()))?
     }
 
     /// Reads and verifies a frame; `None` if it contains no requested record.
@@ -617,7 +621,7 @@ impl SubscriptionTask {
         let frame = Frame::from_parts(&head, Body::from_chunks(body)).map_err(|cause| damage(&cause.to_string()))?;
         frame.verify(None).and_then(|()| frame.check_groups()).map_err(|cause| damage(&cause.to_string()))?;
 
-        let range = self.position.frame(&frame).map_err(|sentence| damage(&sentence))?;
+        let range = self.position.frame(&frame).map_err(|cause| damage(&cause.to_string()))?;
         let Some(range) = range else { return Ok(None) };
 
         // A start in the future resolves to the present end. Only the client can skip the records

@@ -34,7 +34,7 @@ impl Position {
     /// Checks that the log entry `frame` follows the previous entry without a gap, and advances the
     /// position. Returns the range of offsets to deliver, or `None` if the entry has no record to
     /// deliver.
-    pub(crate) fn frame(&mut self, frame: &Frame) -> Result<Option<Range<u64>>, String> {
+    pub(crate) fn frame(&mut self, frame: &Frame) -> Result<Option<Range<u64>>, OffsetError> {
         let header = frame.header();
         let base = header.base_offset;
         let end = header.next_offset();
@@ -43,13 +43,13 @@ impl Position {
         if let Some(expected) = previous_end
             && (base < expected || base > expected && !self.has_gaps)
         {
-            return Err(format!("a frame starts at offset {base}, the one before it ended at {expected}"));
+            return Err(OffsetError::Discontinuous { base, expected });
         }
 
         self.maybe_pass(base);
         let next = self.next.unwrap_or(base);
         if base > next {
-            return Err(format!("offsets {next} to {} are missing", base - 1));
+            return Err(OffsetError::Missing { next, last: base - 1 });
         }
 
         if header.kind != Kind::Records {
@@ -84,4 +84,13 @@ impl Position {
         self.next = Some(to);
         Some(next..to)
     }
+}
+
+/// A frame that does not continue the subscription.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OffsetError {
+    #[error("a frame starts at offset {base}, the one before it ended at {expected}")]
+    Discontinuous { base: u64, expected: u64 },
+    #[error("offsets {next} to {last} are missing")]
+    Missing { next: u64, last: u64 },
 }

@@ -110,7 +110,7 @@ impl BulkClient {
         let failed = |reason: String| DialError::Unreachable(reason).named(&config);
         // Fails before dialling if this node's own certificate cannot be used.
         crypto(tls).map_err(|cause| cause.named(&config))?;
-        let addresses = resolve::lookup(&config.address).await.map_err(failed)?;
+        let addresses = resolve::lookup(&config.address).await.map_err(|cause| failed(cause.to_string()))?;
 
         let mut last = failed("its host name has no address".to_owned());
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
@@ -440,7 +440,7 @@ impl Blocks {
         loop {
             let head = self.buffer.first_chunk::<BLOCK_HEAD_BYTES>().copied();
             if let Some(head) = head {
-                let (tag, len) = decode_block_head(head).map_err(|reason| self.malformed(&reason))?;
+                let (tag, len) = decode_block_head(head).map_err(|cause| self.malformed(&cause.to_string()))?;
                 if self.buffer.len() >= BLOCK_HEAD_BYTES + len {
                     let block = self.buffer.split_to(BLOCK_HEAD_BYTES + len).freeze();
                     return self.take(tag, block.slice(BLOCK_HEAD_BYTES..));

@@ -20,12 +20,12 @@ use super::{
     BATCH_BYTES, BulkIdentity, BulkSource, CONNECTIONS_MAX, FrameRange, Refusal, SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOTS_MAX, STREAMS_MAX, SnapshotReader, SnapshotWanted, WRITE_STALL,
 };
-use crate::framing::chunk_writer::{ChunkBuffer, write_all};
+use crate::framing::chunk_writer::{ChunkBuffer, ChunkWriteError, write_all};
 use crate::lock::lock;
-use crate::peer::hello::{Claims, HELLO_BYTES_MAX, write_message};
+use crate::peer::hello::{Claims, HELLO_BYTES_MAX, HelloError, write_message};
 use crate::peer::{self, Roster};
 use crate::task::{JoinHandle, boxed};
-use crate::tls::{Identity, Verified};
+use crate::tls::{Identity, IdentityError, Verified};
 use crate::transport::bandwidth_delay_bytes;
 use crate::{task, wire};
 
@@ -63,21 +63,21 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
     };
     let verified = match certificate_of(&connection) {
         Ok(verified) => verified,
-        Err(sentence) => {
-            tracing::info!(address = %connection.remote_address(), "fetch refused: {sentence}");
-            connection.close(CLOSE_UNAUTHENTICATED.into(), sentence.as_bytes());
+        Err(cause) => {
+            tracing::info!(address = %connection.remote_address(), "fetch refused: {cause}");
+            connection.close(CLOSE_UNAUTHENTICATED.into(), cause.to_string().as_bytes());
             return;
         }
     };
 
     match tokio::time::timeout(bulk.handshake_timeout, answer_hello(&bulk, &connection, &verified)).await {
         Ok(Ok(())) => {}
-        Ok(Err(sentence)) => {
-            tracing::info!(from = %verified.identity, "fetch refused: {sentence}");
+        Ok(Err(cause)) => {
+            tracing::info!(from = %verified.identity, "fetch refused: {cause}");
             // Wait for the other side to close first: closing now could discard the refusal before
             // it is delivered.
             let _ = tokio::time::timeout(REFUSAL_WAIT, connection.closed()).await;
-            connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
+            connection.close(CLOSE_PROTOCOL.into(), cause.to_string().as_bytes());
             return;
         }
         Err(_) => {
@@ -104,17 +104,42 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
     }
 }
 
-fn certificate_of(connection: &Connection) -> Result<Verified, String> {
-    let verified = Verified::of(connection).map_err(|cause| cause.to_string())?;
+/// Why a fetch was refused or ended early.
+#[derive(Debug, thiserror::Error)]
+enum ServeError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Hello(#[from] HelloError),
+    #[error(transparent)]
+    Wire(#[from] wire::WireError),
+    #[error(transparent)]
+    Write(#[from] ChunkWriteError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error("{0}")]
+    Refused(peer::Refusal),
+    #[error("{0} cannot fetch, only nodes of the cluster can; use the client protocol")]
+    NotANode(Identity),
+    #[error("no request in time")]
+    RequestTimeout,
+    #[error("the checkpoint cannot be read: {0}")]
+    Checkpoint(std::io::Error),
+}
+
+fn certificate_of(connection: &Connection) -> Result<Verified, ServeError> {
+    let verified = Verified::of(connection)?;
     match verified.identity {
         Identity::Node(_) => Ok(verified),
-        other => Err(format!("{other} cannot fetch, only nodes of the cluster can; use the client protocol")),
+        other => Err(ServeError::NotANode(other)),
     }
 }
 
-async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified) -> Result<(), String> {
-    let (mut send, mut receive) = connection.accept_bi().await.map_err(|cause| cause.to_string())?;
-    let hello = PREAMBLE.read::<Hello>(&mut receive).await.map_err(|cause| cause.to_string())?;
+async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified) -> Result<(), ServeError> {
+    let (mut send, mut receive) = connection.accept_bi().await?;
+    let hello = PREAMBLE.read::<Hello>(&mut receive).await?;
     let local = bulk.source.local();
     let admitted = hello.and_then(|hello| admit(&hello, verified, local, &bulk.source.roster()));
 
@@ -124,8 +149,8 @@ async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified)
         }
         Err(refusal) => Reply::Refused(refusal.clone()),
     };
-    write_message::<HELLO_BYTES_MAX>(&mut send, &reply).await.map_err(|cause| cause.to_string())?;
-    admitted.map_err(|refusal| refusal.to_string())
+    write_message::<HELLO_BYTES_MAX>(&mut send, &reply).await?;
+    admitted.map_err(ServeError::Refused)
 }
 
 /// Checks that the sender of `hello` may fetch. The sender must be a member according to this
@@ -171,19 +196,19 @@ async fn serve_stream(bulk: Arc<Bulk>, slot: Option<OwnedSemaphorePermit>, mut s
             let _ = send.finish();
             let _ = tokio::time::timeout(WRITE_STALL, send.stopped()).await;
         }
-        Err(sentence) => {
-            tracing::debug!("fetch ended: {sentence}");
+        Err(cause) => {
+            tracing::debug!("fetch ended: {cause}");
             let _ = send.reset(CLOSE_PROTOCOL.into());
         }
     }
 }
 
-async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> Result<(), String> {
+async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> Result<(), ServeError> {
     let request = wire::read_prefixed::<REQUEST_BYTES_MAX, Request>(&mut receive);
     let request = match tokio::time::timeout(bulk.handshake_timeout, request).await {
         Ok(Ok(request)) => request,
         Ok(Err(cause)) => return write(send, refusal_block(&Refusal::Malformed(cause.to_string())).into()).await,
-        Err(_) => return Err("no request in time".to_owned()),
+        Err(_) => return Err(ServeError::RequestTimeout),
     };
 
     let refused = match request {
@@ -216,7 +241,7 @@ async fn send_frames(
     send: &mut SendStream,
     mut wanted: FrameRange,
     max_bytes: u64,
-) -> Result<Option<Refusal>, String> {
+) -> Result<Option<Refusal>, ServeError> {
     if wanted.first == 0 || wanted.last < wanted.first {
         return Ok(Some(Refusal::Malformed(format!("entries {} to {}", wanted.first, wanted.last))));
     }
@@ -247,7 +272,12 @@ async fn send_frames(
     Ok(None)
 }
 
-async fn send_checkpoint(bulk: &Bulk, send: &mut SendStream, meta: &[u8], at: u64) -> Result<Option<Refusal>, String> {
+async fn send_checkpoint(
+    bulk: &Bulk,
+    send: &mut SendStream,
+    meta: &[u8],
+    at: u64,
+) -> Result<Option<Refusal>, ServeError> {
     let source = bulk.source.clone();
     let place = meta.to_vec();
     let reader = match blocking(move || source.checkpoint_from(&place)).await? {
@@ -258,7 +288,7 @@ async fn send_checkpoint(bulk: &Bulk, send: &mut SendStream, meta: &[u8], at: u6
     let size = reader.size();
     let mut at = if reader.meta() == meta && at <= size { at } else { 0 };
     let head = CheckpointHead { meta: reader.meta().to_vec(), size, at };
-    let head = wire::encode::<CHECKPOINT_HEAD_BYTES_MAX>(&head).map_err(|cause| cause.to_string())?;
+    let head = wire::encode::<CHECKPOINT_HEAD_BYTES_MAX>(&head)?;
     write(send, block(Tag::Checkpoint, &head).into()).await?;
 
     let reader = Arc::new(Mutex::new(reader));
@@ -269,7 +299,7 @@ async fn send_checkpoint(bulk: &Bulk, send: &mut SendStream, meta: &[u8], at: u6
             let mut bytes = vec![0; len];
             lock(&reader).read_at(at, &mut bytes).map(|()| bytes)
         });
-        let bytes = read.await?.map_err(|cause| format!("the checkpoint cannot be read: {cause}"))?;
+        let bytes = read.await?.map_err(ServeError::Checkpoint)?;
         write(send, Bytes::copy_from_slice(&block_head(Tag::Bytes, len))).await?;
         write(send, bytes.into()).await?;
         at += len as u64;
@@ -277,7 +307,7 @@ async fn send_checkpoint(bulk: &Bulk, send: &mut SendStream, meta: &[u8], at: u6
     Ok(None)
 }
 
-async fn send_snapshot_list(bulk: &Bulk, send: &mut SendStream) -> Result<Option<Refusal>, String> {
+async fn send_snapshot_list(bulk: &Bulk, send: &mut SendStream) -> Result<Option<Refusal>, ServeError> {
     let source = bulk.source.clone();
     let heads = match blocking(move || source.snapshots()).await? {
         Ok(heads) => heads,
@@ -299,7 +329,7 @@ async fn send_snapshot(
     head: Vec<u8>,
     chunk: u64,
     max_chunks: u64,
-) -> Result<Option<Refusal>, String> {
+) -> Result<Option<Refusal>, ServeError> {
     let source = bulk.source.clone();
     let begun = head.clone();
     let reader = match blocking(move || source.snapshot(wanted, &begun)).await? {
@@ -310,7 +340,7 @@ async fn send_snapshot(
     let chunks = reader.chunks();
     let first = if reader.head() == head && chunk <= chunks { chunk } else { 0 };
     let head = SnapshotHead { head: reader.head().to_vec(), chunks, chunk: first };
-    let head = wire::encode::<SNAPSHOT_BLOCK_BYTES_MAX>(&head).map_err(|cause| cause.to_string())?;
+    let head = wire::encode::<SNAPSHOT_BLOCK_BYTES_MAX>(&head)?;
     write(send, block(Tag::Snapshot, &head).into()).await?;
 
     let reader = Arc::new(Mutex::new(reader));
@@ -320,7 +350,7 @@ async fn send_snapshot(
     let mut transfer = bulk.transfers.begin();
     for number in first..end {
         let Some(reading) = next.take() else { break };
-        let chunk = match reading.await.map_err(|cause| cause.to_string())? {
+        let chunk = match reading.await? {
             Ok(chunk) => chunk,
             Err(refusal) => return Ok(Some(refusal)),
         };
@@ -347,12 +377,12 @@ fn read_chunk(reader: &Arc<Mutex<Box<dyn SnapshotReader>>>, number: u64) -> Join
     })
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    task::spawn_blocking(work).await.map_err(|cause| cause.to_string())
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServeError> {
+    Ok(task::spawn_blocking(work).await?)
 }
 
-async fn write(send: &mut SendStream, bytes: Bytes) -> Result<(), String> {
-    write_all(send, bytes, WRITE_STALL).await.map_err(|cause| cause.to_string())
+async fn write(send: &mut SendStream, bytes: Bytes) -> Result<(), ServeError> {
+    Ok(write_all(send, bytes, WRITE_STALL).await?)
 }
 
 /// Send window of a connection with a nearby node: 512 KiB for each of [`STREAMS_MAX`] requests.

@@ -125,14 +125,23 @@ pub(crate) fn block(tag: Tag, bytes: &[u8]) -> Vec<u8> {
     [&block_head(tag, bytes.len())[..], bytes].concat()
 }
 
+/// An invalid block head.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BlockHeadError {
+    #[error("a block of the unknown kind {tag}")]
+    UnknownKind { tag: u8 },
+    #[error("a block of {len} bytes, the limit of its kind ({tag:?}) is {}", .tag.limit())]
+    TooLarge { tag: Tag, len: usize },
+}
+
 /// Decodes a block's type and content length, and checks the length against the limit for that
 /// type.
-pub(crate) fn decode_block_head(bytes: [u8; BLOCK_HEAD_BYTES]) -> Result<(Tag, usize), String> {
+pub(crate) fn decode_block_head(bytes: [u8; BLOCK_HEAD_BYTES]) -> Result<(Tag, usize), BlockHeadError> {
     let [tag, len @ ..] = bytes;
-    let tag = Tag::of(tag).ok_or_else(|| format!("a block of the unknown kind {tag}"))?;
+    let tag = Tag::of(tag).ok_or(BlockHeadError::UnknownKind { tag })?;
     let len = usize::try_from(u32::from_le_bytes(len)).unwrap_or(usize::MAX);
     if len > tag.limit() {
-        return Err(format!("a block of {len} bytes, the limit of its kind ({tag:?}) is {}", tag.limit()));
+        return Err(BlockHeadError::TooLarge { tag, len });
     }
     Ok((tag, len))
 }

@@ -325,7 +325,8 @@ async fn superseded(
                 Err(
                     DialError::TimedOut { .. }
                     | DialError::Resolve { .. }
-                    | DialError::Config(_)
+                    | DialError::Tls(_)
+                    | DialError::Connect(_)
                     | DialError::NotRenewed,
                 ) => {
                     peer.set_dialled(connection.remote_address());
@@ -402,7 +403,7 @@ async fn dial(
     };
     let credentials = context.tls.current();
     let crypto = credentials.quic_client_noting(ALPN_PEER, answered.clone());
-    let crypto = crypto.map_err(|cause| DialError::Config(cause.to_string()))?;
+    let crypto = crypto.map_err(|cause| DialError::Tls(Box::new(cause)))?;
     let mut config = quinn::ClientConfig::new(crypto);
     config.transport_config(transport);
     let connecting = {
@@ -410,7 +411,7 @@ async fn dial(
         let _entered = peer.sender(lane).map(Handle::enter);
         context.endpoint.connect_with(config, address, &server_name(&entry.name))
     };
-    let connecting = connecting.map_err(|cause| DialError::Config(cause.to_string()))?;
+    let connecting = connecting.map_err(DialError::Connect)?;
 
     let run_handshake = async {
         let connection = match timeout(DIAL_TIMEOUT, connecting).await? {
@@ -511,7 +512,7 @@ async fn send_hello(
 /// only.
 async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<SocketAddr, DialError> {
     let failed = |what: String| DialError::Resolve { address: address.to_owned(), what };
-    let found = crate::resolve::lookup(address).await.map_err(failed)?;
+    let found = crate::resolve::lookup(address).await.map_err(|cause| failed(cause.to_string()))?;
     // Use the socket's bound address, not the configured address: on a host without IPv6 the socket
     // falls back to IPv4.
     let ours = context.endpoint.local_addr().unwrap_or(context.config.listen);
@@ -600,8 +601,10 @@ enum DialError {
     Failed { address: SocketAddr, cause: String },
     #[error("{address}: {what}")]
     Resolve { address: String, what: String },
-    #[error("{0}")]
-    Config(String),
+    #[error(transparent)]
+    Tls(Box<crate::tls::TlsError>),
+    #[error(transparent)]
+    Connect(quinn::ConnectError),
     #[error("the certificates are not renewed yet")]
     NotRenewed,
 }
