@@ -270,8 +270,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Like [`Replica::pin_for_upload`], but called before the replica gets its first input. It keeps a
-    /// starting node from deleting entries that are not uploaded to the bucket yet.
+    /// Like [`Replica::pin_for_upload`], but called before the replica gets its first input. It
+    /// keeps a starting node from deleting entries that are not uploaded to the bucket yet.
     pub fn pin_for_upload_at_startup(&mut self, after: Index, checkpoints_max: usize) {
         self.checkpoints.hold = Some(UploadPin { after, checkpoints_max });
     }

@@ -1,5 +1,5 @@
-//! One client's TCP connection after its TLS handshake: the hello, then [frames](crate::framing::tcp_frames)
-//! of appends and requests.
+//! One client's TCP connection after its TLS handshake: the hello, then
+//! [frames](crate::framing::tcp_frames) of appends and requests.
 //!
 //! The frames may be read on the protocol thread ([`super::tcp_executor`]), which runs Raft and
 //! must not be held up for long. So requests, leader announcements and heartbeats run as tasks on

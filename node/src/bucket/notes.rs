@@ -52,8 +52,8 @@ pub(crate) struct RestoreWindow {
     pub(crate) earliest_ms: u64,
 }
 
-/// A file with the last known restorable time range ([`RestoreWindow`]) of one cluster's folder in the
-/// bucket.
+/// A file with the last known restorable time range ([`RestoreWindow`]) of one cluster's folder in
+/// the bucket.
 #[derive(Debug)]
 pub(crate) struct ExtentFile {
     note: ChecksummedFile,

@@ -1,5 +1,6 @@
 //! The handle to the replicated log: the queue to the protocol thread, and the state of the cluster
-//! that this thread publishes. The functions of [`crate::requests::ask`] make requests through the handle.
+//! that this thread publishes. The functions of [`crate::requests::ask`] make requests through the
+//! handle.
 
 use std::sync::{Arc, OnceLock};
 

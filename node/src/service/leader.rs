@@ -68,8 +68,8 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
 ) -> Result<T, Failure> {
     // Whether an earlier attempt may have succeeded.
     let is_unsure = AtomicBool::new(false);
-    // Classifies each attempt for `retry_until_leader`: `Err(_)` is retried, while `Ok(Err(_))` is a final
-    // failure.
+    // Classifies each attempt for `retry_until_leader`: `Err(_)` is retried, while `Ok(Err(_))` is
+    // a final failure.
     let classified = async || match attempt().await {
         Err(failure) if failure.code != ErrorCode::Unavailable || lacks_keys(&failure) => Ok(Err(failure)),
         Err(failure) if again == RetryPolicy::Never => Ok(Err(failure)),

@@ -1,6 +1,6 @@
 //! Scheduled records: the task that appends them to their streams when they are due. The rules for
-//! scheduled records are in [`graven_replica::features::scheduled`], and clients schedule records through
-//! [transactions](super::transactions).
+//! scheduled records are in [`graven_replica::features::scheduled`], and clients schedule records
+//! through [transactions](super::transactions).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

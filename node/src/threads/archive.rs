@@ -1,5 +1,5 @@
-//! The archive thread: runs the [archiver](graven_replica::workers::archive::archiver) of this node's
-//! archive files, and decides how often the archiver runs and verifies the archive files.
+//! The archive thread: runs the [archiver](graven_replica::workers::archive::archiver) of this
+//! node's archive files, and decides how often the archiver runs and verifies the archive files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,5 @@
-//! The bucket thread: runs the tasks of the [uploader](graven_replica::features::bucket), the verification on
-//! demand, and a last upload when the node stops.
+//! The bucket thread: runs the tasks of the [uploader](graven_replica::features::bucket), the
+//! verification on demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
 //! This tells them which entries to retain because they are not uploaded yet. It also tells them

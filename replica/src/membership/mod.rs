@@ -10,8 +10,8 @@
 //!   `inventory.rs` (which files the voters need), `machine.rs` (whether they need a machine's
 //!   state). Elsewhere: `node/src/service/cluster/members.rs`.
 //! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
-//! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/addresses/moved_members.rs` asks the
-//!   leader to write its new addresses.
+//! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/addresses/moved_members.rs`
+//!   asks the leader to write its new addresses.
 
 pub mod change;
 pub(crate) mod change_members;

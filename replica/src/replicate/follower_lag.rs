@@ -104,8 +104,8 @@ impl FollowerLags {
         known.map(|(node, watched)| (*node, watched.lag))
     }
 
-    /// Measures the replication lag of all followers, once every [`SAMPLE_EVERY_US`] while this node is the
-    /// leader.
+    /// Measures the replication lag of all followers, once every [`SAMPLE_EVERY_US`] while this
+    /// node is the leader.
     pub(crate) fn on_tick(&mut self, ctx: &Context, now: Tick) {
         if !ctx.leads() || self.looked.is_some_and(|at| now.since(at) < SAMPLE_EVERY_US) {
             return;

@@ -1,5 +1,5 @@
-//! Opens a log: reads the segments, applies the decision tables of [`crate::open::recovery`], and makes
-//! the recovered entries durable.
+//! Opens a log: reads the segments, applies the decision tables of [`crate::open::recovery`], and
+//! makes the recovered entries durable.
 //!
 //! Nothing is changed before all segments were read and accepted, so a damaged log stays as it is
 //! for inspection and repair.

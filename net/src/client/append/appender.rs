@@ -12,10 +12,10 @@ use crate::client::{AppendError, AppendOptions, Inner, NamedStream};
 /// Appends batches without waiting for each acknowledgement. Made by
 /// [`Client::appender`](crate::client::Client::appender).
 ///
-/// At most 256 batches and [`window_bytes`](crate::client::ClientConfig::window_bytes) are in flight. After
-/// a leader change or a lost connection the appender resends unacknowledged batches. If that
-/// succeeds within the timeout, every batch is stored exactly once. After an error the appender is
-/// closed, and all batches after the failed one were refused.
+/// At most 256 batches and [`window_bytes`](crate::client::ClientConfig::window_bytes) are in
+/// flight. After a leader change or a lost connection the appender resends unacknowledged batches.
+/// If that succeeds within the timeout, every batch is stored exactly once. After an error the
+/// appender is closed, and all batches after the failed one were refused.
 ///
 /// The appender keeps the last 1024 acknowledgements that were not read. Use [`Appender::split`] to
 /// read all of them in another task. Dropping the appender does not stop batches in flight;

@@ -62,7 +62,8 @@ impl Link {
         }
     }
 
-    /// The link's QUIC connection. Fails for a TCP link, so request the link with [`TransportChoice::Quic`].
+    /// The link's QUIC connection. Fails for a TCP link, so request the link with
+    /// [`TransportChoice::Quic`].
     pub(crate) fn quic(&self) -> Result<&quinn::Connection, ExchangeError> {
         match &self.connection {
             Connection::Quic(quic) => Ok(quic),

@@ -7,9 +7,9 @@
 //! A handshake costs a node as much as fifty appends, so the client dials one node at a time
 //! ([`super::search`]), and opens the second connection late ([`super::standby`]).
 //!
-//! A node can have one TCP and one QUIC connection. Each caller states its [`TransportChoice`], and a node is
-//! dialled only if no connection meets that need. The dial prefers TCP, except in two cases: the
-//! caller needs QUIC, or the client has needed QUIC before and has never appended.
+//! A node can have one TCP and one QUIC connection. Each caller states its [`TransportChoice`], and
+//! a node is dialled only if no connection meets that need. The dial prefers TCP, except in two
+//! cases: the caller needs QUIC, or the client has needed QUIC before and has never appended.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};

@@ -146,9 +146,9 @@ impl ConnectionPool {
     }
 }
 
-/// How many waits and retries without a known cause (*suspicions*) the client tolerates before it dials
-/// a second node. The client reaches this number in 1 to 3 s if its node is idle and nearby, and
-/// later if the node is busy. The number is random, so that a node's clients do not all dial at
+/// How many waits and retries without a known cause (*suspicions*) the client tolerates before it
+/// dials a second node. The client reaches this number in 1 to 3 s if its node is idle and nearby,
+/// and later if the node is busy. The number is random, so that a node's clients do not all dial at
 /// once.
 pub(crate) fn suspicions_allowed() -> u32 {
     rand::random_range(10..30)

@@ -1,5 +1,5 @@
-//! The client's side of a TCP connection after the hello: sends [frames](crate::framing::tcp_frames), and
-//! passes the node's frames to whoever waits for them.
+//! The client's side of a TCP connection after the hello: sends
+//! [frames](crate::framing::tcp_frames), and passes the node's frames to whoever waits for them.
 //!
 //! Unlike QUIC, TCP does not survive a change of the client's address, and the kernel takes long to
 //! notice that. So the node sends a heartbeat when it has nothing else to send, and the client

@@ -12,8 +12,8 @@ impl Client {
     ///
     /// Offsets in `options` and in the items are those of the log, and have gaps.
     /// [`RecordsIter::stream`](crate::client::RecordsIter::stream) and
-    /// [`RecordsIter::stream_offset`](crate::client::RecordsIter::stream_offset) tell a record's partition
-    /// and its offset there.
+    /// [`RecordsIter::stream_offset`](crate::client::RecordsIter::stream_offset) tell a record's
+    /// partition and its offset there.
     ///
     /// ```no_run
     /// # use graven_net::client::{Client, Item, Start, SubscribeOptions};
@@ -32,8 +32,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`NamedStream::subscribe`](crate::client::NamedStream::subscribe); `unavailable` if all nodes
-    /// are older than feature level 9.
+    /// As [`NamedStream::subscribe`](crate::client::NamedStream::subscribe); `unavailable` if all
+    /// nodes are older than feature level 9.
     pub async fn subscribe_topic(&self, name: &str, options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
         self.subscribe_partitions(name, Vec::new(), options).await
     }

@@ -25,8 +25,8 @@ use tokio::time::{Instant, Sleep, sleep};
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// A connection yields to other tasks after reading this many bytes. HTTP/2 buffers what it reads,
-/// so a new request must run and [reserve memory](crate::limits::unread_bodies) for its body before more
-/// data arrives.
+/// so a new request must run and [reserve memory](crate::limits::unread_bodies) for its body before
+/// more data arrives.
 const TURN_BYTES: usize = 128 << 10;
 
 /// A flag that is set while an HTTP/1.0 response without `Content-Length` is being sent. Closing

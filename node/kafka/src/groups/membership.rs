@@ -163,9 +163,9 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     Ok(Waiting::Join { id, answers })
 }
 
-/// Fails if a caller from [another team](crate::groups::teams) consumes one of `topics` in a separate group
-/// with the same name. The two groups would share their offsets. The join must follow this check
-/// without an `await` in between.
+/// Fails if a caller from [another team](crate::groups::teams) consumes one of `topics` in a
+/// separate group with the same name. The two groups would share their offsets. The join must
+/// follow this check without an `await` in between.
 async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
     let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
     let CommittedPartitions { topics: committed, may_see_all } =

@@ -157,9 +157,10 @@ impl NodeHandle {
     }
 
     /// Waits until `deadline` for the end of the transactions that currently have staged batches
-    /// for `streams`; see [`awaited`](graven_replica::features::staged::table::TransactionalIds::awaited).
-    /// Returns the end offset of each existing stream, or `None` for a stream in which such a
-    /// transaction is still open.
+    /// for `streams`; see
+    /// [`awaited`](graven_replica::features::staged::table::TransactionalIds::awaited). Returns the
+    /// end offset of each existing stream, or `None` for a stream in which such a transaction is
+    /// still open.
     pub fn settled_ends(
         &self,
         streams: BTreeMap<u64, bool>,

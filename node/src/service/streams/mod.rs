@@ -1,4 +1,5 @@
-//! Requests about streams; the replicated table of streams is [`graven_replica::features::streams::table`].
+//! Requests about streams; the replicated table of streams is
+//! [`graven_replica::features::streams::table`].
 
 mod compacted;
 pub(crate) mod feed;

@@ -1,4 +1,5 @@
-//! Requests about consumer groups; their rules are in [`graven_replica::features::groups::commands`].
+//! Requests about consumer groups; their rules are in
+//! [`graven_replica::features::groups::commands`].
 //!
 //! The methods that look up groups do not check the caller's rights, which depend on a group's
 //! topics: the Kafka port filters their results with [`Admitted::check_offsets`].

@@ -1,4 +1,5 @@
-//! Cursors of streams and work queues; their rules are in [`graven_replica::features::work::queue`].
+//! Cursors of streams and work queues; their rules are in
+//! [`graven_replica::features::work::queue`].
 
 pub(crate) mod dead_letters;
 pub(crate) mod info;

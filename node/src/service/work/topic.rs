@@ -1,4 +1,5 @@
-//! Cursors and work queues of whole topics; their rules are in [`graven_replica::features::work::topic`].
+//! Cursors and work queues of whole topics; their rules are in
+//! [`graven_replica::features::work::topic`].
 
 use std::sync::Arc;
 

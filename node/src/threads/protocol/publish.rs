@@ -180,8 +180,9 @@ impl Protocol {
         publisher.members.send_replace(members);
     }
 
-    /// Every [`PUBLISH_EVERY`], publishes the state of the peers. Also tells the leader if this node
-    /// is serving subscribers or other readers, so that the leader sends commits without delay.
+    /// Every [`PUBLISH_EVERY`], publishes the state of the peers. Also tells the leader if this
+    /// node is serving subscribers or other readers, so that the leader sends commits without
+    /// delay.
     pub(super) fn publish_peers(&mut self) {
         if self.looked.is_some_and(|at| at.elapsed() < PUBLISH_EVERY) {
             return;

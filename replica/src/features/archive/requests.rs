@@ -31,7 +31,8 @@ impl Replica {
         ArchiveTask::deferred(&self.ctx, &self.tables, until)
     }
 
-    /// Handles the result of [`Archiver::round`](crate::workers::archive::archiver::Archiver::round).
+    /// Handles the result of
+    /// [`Archiver::round`](crate::workers::archive::archiver::Archiver::round).
     pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);

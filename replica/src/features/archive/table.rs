@@ -1,4 +1,5 @@
-//! The list of [archive](crate::features::archive) files, and the pending change of that list (a [`Step`]).
+//! The list of [archive](crate::features::archive) files, and the pending change of that list (a
+//! [`Step`]).
 //!
 //! Commands are stored in `Trim` entries, which a full disk accepts. The body: version 8 (`u32`,
 //! little-endian), then one [`ArchiveCommand`] in its encoding.
@@ -206,8 +207,8 @@ pub struct FileList {
     /// The files: first those of `FileClass::Main`, then those of compacted streams. Each of the
     /// two groups is sorted by offset.
     pub files: Vec<ArchiveFile>,
-    /// The ids of the clusters whose folders in the [bucket](crate::features::bucket) hold files of this
-    /// list. Empty if the list is part of a backup to a directory.
+    /// The ids of the clusters whose folders in the [bucket](crate::features::bucket) hold files of
+    /// this list. Empty if the list is part of a backup to a directory.
     #[serde(skip)]
     pub homes: Vec<u128>,
 }

@@ -1,6 +1,7 @@
 //! The replica's side of the bucket: tasks for the uploader in `workers/bucket`, and its commands.
 //!
-//! The bucket's replicated state, in [`uploads`] and [`findings`], is stored in the archive's table.
+//! The bucket's replicated state, in [`uploads`] and [`findings`], is stored in the archive's
+//! table.
 
 pub mod findings;
 pub mod object_names;

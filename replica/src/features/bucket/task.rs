@@ -95,8 +95,8 @@ fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
 }
 
 /// A copy of this node's committed state, from which
-/// [`repair_round`](crate::workers::bucket::uploader::BucketUploader::repair_round) uploads missing or damaged objects
-/// again. Followers make such repairs too.
+/// [`repair_round`](crate::workers::bucket::uploader::BucketUploader::repair_round) uploads missing
+/// or damaged objects again. Followers make such repairs too.
 #[derive(Debug)]
 pub struct RepairTask {
     pub(crate) cluster: u128,

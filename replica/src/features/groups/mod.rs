@@ -1,4 +1,5 @@
-//! Kafka's consumer groups. Their committed offsets are stored as [stream cursors](crate::features::work).
+//! Kafka's consumer groups. Their committed offsets are stored as [stream
+//! cursors](crate::features::work).
 //!
 //! # Where the code is
 //!

@@ -1,6 +1,6 @@
 //! Kafka's consumer groups: the members after the last rebalance, and the metadata of each
-//! committed offset. The offsets themselves are [cursors](crate::features::work::table) with the group's
-//! name, so groups and cursors share one table.
+//! committed offset. The offsets themselves are [cursors](crate::features::work::table) with the
+//! group's name, so groups and cursors share one table.
 //!
 //! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
 //! `GroupBatch` in bincode's standard encoding.

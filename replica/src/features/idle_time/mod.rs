@@ -4,21 +4,22 @@
 //! use. Outages must not count towards that period: time without a leader, with all nodes stopped,
 //! or before a backup was restored. So a new leader writes an entry that postpones expiry by the
 //! time since the log's last entry
-//! ([`StreamCommand::Exclude`](crate::features::streams::table::StreamCommand::Exclude)). Because that entry
-//! is in the log, all nodes compute the same expiry times.
+//! ([`StreamCommand::Exclude`](crate::features::streams::table::StreamCommand::Exclude)). Because
+//! that entry is in the log, all nodes compute the same expiry times.
 //!
-//! A second entry ([`encode_outage`](crate::features::work::table::encode_outage)) does the same for consumer
-//! groups without members, for records that are kept for a while after they were read, and for the
-//! leases of workers. Time with a full disk is an outage too, because no use can be logged. If many
-//! table rows are affected, a series of entries ([`parts`]) replaces these two.
+//! A second entry ([`encode_outage`](crate::features::work::table::encode_outage)) does the same
+//! for consumer groups without members, for records that are kept for a while after they were read,
+//! and for the leases of workers. Time with a full disk is an outage too, because no use can be
+//! logged. If many table rows are affected, a series of entries ([`parts`]) replaces these two.
 //!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
 //! To limit that error, the leader writes timestamp entries while anything can expire. Such an
 //! entry is due when a quarter of the time from the last entry to the next expiry has passed. So
 //! each election extends a stream's life by at most that quarter.
 //!
-//! Other expiry works differently: the leader alone times leases ([`crate::features::locks::leases`]),
-//! sessions expire by log position, and records by their timestamps.
+//! Other expiry works differently: the leader alone times leases
+//! ([`crate::features::locks::leases`]), sessions expire by log position, and records by their
+//! timestamps.
 
 pub(crate) mod outages;
 pub(crate) mod parts;

@@ -1,4 +1,5 @@
-//! Proposes the entries that keep an outage from counting as [idle time](crate::features::idle_time).
+//! Proposes the entries that keep an outage from counting as [idle
+//! time](crate::features::idle_time).
 
 use graven_frame::Kind;
 use graven_protocol::levels::{IDLE_TIME_LEVEL, OUTAGE_LEVEL, OUTAGE_PARTS_LEVEL};

@@ -8,8 +8,8 @@
 //! validates them against the key table, including uncommitted changes; every node then applies the
 //! entry in the same way. Each node keeps the latest changes for clients that watch keys.
 //!
-//! A key may be bound to a lease ([`crate::features::locks::table`]). When the lease has ended, the leader
-//! deletes the key.
+//! A key may be bound to a lease ([`crate::features::locks::table`]). When the lease has ended, the
+//! leader deletes the key.
 //!
 //! Changes are stored in `Cursor` entries, because older versions can read, copy and back up only
 //! entry kinds that they know. The body, little-endian: version 2 (`u32`), number of changes

@@ -168,7 +168,8 @@ const STARTED_AT_ONCE: usize = 2048;
 const RECHECK_US: u64 = 10_000;
 
 impl Replica {
-    /// Asks the leader to renew `leases` for the client `owner`; see `crate::features::locks::leases`.
+    /// Asks the leader to renew `leases` for the client `owner`; see
+    /// `crate::features::locks::leases`.
     pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

@@ -5,8 +5,8 @@
 //! stream, the log's retention continues by *expiring* the old offsets instead:
 //!
 //! - readers of the whole log find the expired offsets trimmed;
-//! - streams without their own retention are [trimmed](crate::features::streams::trim) up to the first
-//!   unexpired offset;
+//! - streams without their own retention are [trimmed](crate::features::streams::trim) up to the
+//!   first unexpired offset;
 //! - expired records that belong to no stream count as dead, so the archive frees their space.
 //!
 //! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and

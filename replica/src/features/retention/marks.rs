@@ -17,8 +17,9 @@
 //! followed by a pause.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention (`super::stop`); `crate::features::retention::expiry` describes the exception. Retention is
-//! disabled on nodes with an embedded state machine, whose snapshots determine the trims.
+//! own retention (`super::stop`); `crate::features::retention::expiry` describes the exception.
+//! Retention is disabled on nodes with an embedded state machine, whose snapshots determine the
+//! trims.
 
 use std::collections::VecDeque;
 
@@ -401,7 +402,8 @@ impl Replica {
         self.features.retention.as_ref().filter(|marks| marks.decides(&self.ctx))?.stop.as_ref()
     }
 
-    /// Handles the result of [`SizeSurveyor::run`](crate::workers::archive::size_survey::SizeSurveyor::run).
+    /// Handles the result of
+    /// [`SizeSurveyor::run`](crate::workers::archive::size_survey::SizeSurveyor::run).
     pub fn size_surveyed(&mut self, now: Now, excess: Excess) {
         if let Some(marks) = &mut self.features.retention {
             marks.excess = Some(excess);

@@ -1,5 +1,5 @@
-//! The inputs and the result of a [survey](crate::workers::archive::size_survey::SizeSurveyor), which measures the bytes
-//! of the log that count towards `retention.bytes`.
+//! The inputs and the result of a [survey](crate::workers::archive::size_survey::SizeSurveyor),
+//! which measures the bytes of the log that count towards `retention.bytes`.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Deliveries of [scheduled records](crate::features::scheduled). The leader finds the records that are due,
-//! and appends them to their target stream in a transaction (a *move*).
+//! Deliveries of [scheduled records](crate::features::scheduled). The leader finds the records that
+//! are due, and appends them to their target stream in a transaction (a *move*).
 
 use std::sync::Arc;
 

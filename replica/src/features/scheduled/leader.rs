@@ -32,7 +32,8 @@ const CLOCK_AHEAD_MS_MAX: u64 = 250;
 /// creates the internal stream that stores the scheduled records.
 const NO_HIDDEN: &str = "schedule_of";
 
-/// The [step](crate::features::transactions::Step::Schedule) of a transaction that schedules records.
+/// The [step](crate::features::transactions::Step::Schedule) of a transaction that schedules
+/// records.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Scheduling {

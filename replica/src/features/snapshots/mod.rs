@@ -2,8 +2,8 @@
 //!
 //! # Where the code is
 //!
-//! - **Named snapshots**: `table.rs`, `files.rs`. Elsewhere: `node/src/service/storage/snapshots.rs`,
-//!   `node/src/transfer/snapshot_files.rs`.
+//! - **Named snapshots**: `table.rs`, `files.rs`. Elsewhere:
+//!   `node/src/service/storage/snapshots.rs`, `node/src/transfer/snapshot_files.rs`.
 
 pub mod files;
 mod requests;

@@ -4,8 +4,8 @@
 //! A `Staged` entry takes no offsets, so no reader sees it. The [`table`] has a row for each
 //! transactional id, which links to the staged entries of its open transaction. The leader
 //! validates each request against that row (`validate`), and aborts a transaction at its deadline
-//! (`deadlines`). The commit is a [transaction](crate::features::transactions) with the staged records and
-//! the offsets of consumer groups; a large commit takes several entries ([`copy`]).
+//! (`deadlines`). The commit is a [transaction](crate::features::transactions) with the staged
+//! records and the offsets of consumer groups; a large commit takes several entries ([`copy`]).
 //!
 //! Invariants:
 //!

@@ -16,8 +16,8 @@ pub struct Removals {
     pub in_stream: Compacted,
     /// The compacted range, in log offsets.
     pub in_log: Compacted,
-    /// The archive version ([`FileList::as_of`](crate::features::archive::table::FileList::as_of)) in which
-    /// compaction last removed tombstones of this stream.
+    /// The archive version ([`FileList::as_of`](crate::features::archive::table::FileList::as_of))
+    /// in which compaction last removed tombstones of this stream.
     pub tombstones_as_of: Index,
 }
 

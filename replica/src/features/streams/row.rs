@@ -234,7 +234,8 @@ impl Stream {
         self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
     }
 
-    /// Whether this stream holds the [scheduled](crate::features::scheduled) records of another stream.
+    /// Whether this stream holds the [scheduled](crate::features::scheduled) records of another
+    /// stream.
     pub(crate) fn is_hidden(&self) -> bool {
         self.name.starts_with('/')
     }

@@ -1,5 +1,5 @@
-//! The stream table's state for [scheduled records](crate::features::scheduled). Until they are due, a
-//! stream's scheduled records wait in its *hidden stream*, which clients cannot look up.
+//! The stream table's state for [scheduled records](crate::features::scheduled). Until they are
+//! due, a stream's scheduled records wait in its *hidden stream*, which clients cannot look up.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::scheduled::HIDDEN_PREFIX;

@@ -1,4 +1,5 @@
-//! The files of the [archive](crate::features::archive): the archiver that writes them, and their readers.
+//! The files of the [archive](crate::features::archive): the archiver that writes them, and their
+//! readers.
 //!
 //! # Where the code is
 //!
@@ -10,8 +11,8 @@
 //!   `has_expired_tombstones` makes a pass due), `compaction/policy.rs` (settings),
 //!   `packed/batch.rs` and `row.rs` (tombstones' ages), `features/topics/compaction.rs` (enabling
 //!   and disabling compaction), `features/streams/removals.rs` (what readers may have missed).
-//!   Elsewhere: `node/src/service/streams/feed.rs` (gaps); replays in `net/src/client/subscription/replay.rs`
-//!   and `node/http/src/read/replay.rs`.
+//!   Elsewhere: `node/src/service/streams/feed.rs` (gaps); replays in
+//!   `net/src/client/subscription/replay.rs` and `node/http/src/read/replay.rs`.
 //! - **Reads from the bucket**: `archiver/placement.rs` (which files stay on the disk), `remote.rs`
 //!   (index files). Elsewhere: `node/src/bucket/objects.rs` (read-ahead).
 

@@ -1,4 +1,5 @@
-//! The readers of [streams](crate::features::streams), which find their records in the log and the archive.
+//! The readers of [streams](crate::features::streams), which find their records in the log and the
+//! archive.
 //!
 //! # Where the code is
 //!

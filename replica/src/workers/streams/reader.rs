@@ -125,8 +125,8 @@ impl StreamCursor {
         StreamCursor::open_from(entries, stream, stream.first_offset(), start)
     }
 
-    /// Like [`StreamCursor::open_in`], but uses `min_offset` as the stream's first untrimmed offset,
-    /// instead of the stream's real first offset.
+    /// Like [`StreamCursor::open_in`], but uses `min_offset` as the stream's first untrimmed
+    /// offset, instead of the stream's real first offset.
     pub(crate) fn open_from(
         entries: &mut Entries<'_>,
         stream: &Stream,

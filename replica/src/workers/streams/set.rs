@@ -67,8 +67,8 @@ pub enum Misses {
     /// The reader is told that it missed trimmed records if any were at or after its current log
     /// offset.
     FromPosition,
-    /// The reader is told that it missed trimmed records if any were at or after [`Joined::min_offset`],
-    /// the first stream offset that it wants.
+    /// The reader is told that it missed trimmed records if any were at or after
+    /// [`Joined::min_offset`], the first stream offset that it wants.
     FromMinOffset,
 }
 

@@ -1,5 +1,5 @@
-//! The hidden streams in which [scheduled](crate::features::scheduled) records wait. Stream lookups for
-//! readers and clients do not return hidden streams.
+//! The hidden streams in which [scheduled](crate::features::scheduled) records wait. Stream lookups
+//! for readers and clients do not return hidden streams.
 
 use std::sync::Arc;
 
