@@ -70,3 +70,14 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, number: impl Into<u128>) {
     }
     out.push(left as u8);
 }
+
+/// Appends a string after its length (`u16`). [`read_text`] decodes it.
+pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
+    out.extend((text.len() as u16).to_le_bytes());
+    out.extend(text.as_bytes());
+}
+
+pub(crate) fn read_text(from: &mut Fields<'_>) -> Option<String> {
+    let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
+    std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
+}

@@ -33,8 +33,8 @@ use std::sync::Arc;
 use graven_frame::{Frame, Kind};
 use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 
-use crate::codec::Fields;
 use crate::codec::TableError::{self, Invalid, Malformed};
+use crate::codec::{Fields, put_text, read_text};
 use crate::histories::lifted_revision;
 use crate::membership::{Members, voids_sessions};
 use crate::shared_map::{SharedMap, SharedSet};
@@ -128,16 +128,6 @@ impl LockCommand {
             _ => return None,
         })
     }
-}
-
-fn put_text(text: &str, out: &mut Vec<u8>) {
-    out.extend((text.len() as u16).to_le_bytes());
-    out.extend(text.as_bytes());
-}
-
-fn read_text(from: &mut Fields<'_>) -> Option<String> {
-    let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
-    std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
 }
 
 fn put_name(lock: &LockName, out: &mut Vec<u8>) {

@@ -39,7 +39,7 @@ use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 use super::front::{Mark, put_retention, read_retention};
 use super::removals::Removals;
 use super::schedule::{Schedule, target_of};
-use crate::codec::Fields;
+use crate::codec::{Fields, put_text, read_text};
 use crate::offsets::{LogOffset, StreamOffset};
 use crate::shares::Owner;
 use crate::tables::tags;
@@ -355,16 +355,6 @@ fn read_producer(from: &mut Fields<'_>) -> Option<Option<Producer>> {
         return Some(None);
     }
     Some(Some(Producer { epoch: from.u64()?, sequence: from.u64()?, id: read_text(from)? }))
-}
-
-pub(super) fn put_text(text: &str, out: &mut Vec<u8>) {
-    out.extend((text.len() as u16).to_le_bytes());
-    out.extend(text.as_bytes());
-}
-
-pub(super) fn read_text(from: &mut Fields<'_>) -> Option<String> {
-    let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
-    std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
 }
 
 /// Reads a stream name. Also accepts the name of a hidden stream, which holds scheduled records.

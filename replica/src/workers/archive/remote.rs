@@ -34,23 +34,17 @@ pub trait Objects: Send + Sync {
 }
 
 /// Why an object cannot be read. Each string is a complete message.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectFault {
     /// The bucket does not answer, or refuses the request.
+    #[error("{0}")]
     Unavailable(String),
     /// The object is missing, or has other bytes than the file.
+    #[error("{0}")]
     Damaged(String),
     /// The caller has stopped waiting. The request goes on, so a later read may find the bytes.
+    #[error("the bucket has not answered yet; try again")]
     Pending,
-}
-
-impl std::fmt::Display for ObjectFault {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            ObjectFault::Unavailable(message) | ObjectFault::Damaged(message) => message,
-            ObjectFault::Pending => "the bucket has not answered yet; try again",
-        })
-    }
 }
 
 thread_local! {

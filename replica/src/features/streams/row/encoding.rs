@@ -6,8 +6,8 @@ use std::sync::Arc;
 use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource};
 
 use super::{Compaction, Limit, PRODUCER_BYTES, PRODUCERS_MAX, Rare, SOURCES_MAX, Stamp, Stream, UNUSED};
-use crate::codec::{Fields, put_varint};
-use crate::features::streams::entry::{Topic, put_text, read_name, read_text};
+use crate::codec::{Fields, put_text, put_varint, read_text};
+use crate::features::streams::entry::{Topic, read_name};
 use crate::features::streams::front::Front;
 use crate::features::streams::removals::Removals;
 use crate::features::streams::schedule::Schedule;
