@@ -119,15 +119,13 @@ mod tests {
     use graven_net::server::{ErrorCode, Failure};
     use hyper::Request;
 
-    use super::super::body::full;
+    use super::super::body::{full, typed};
     use super::*;
 
     fn endless(content_type: &'static str) -> Response<Body> {
         let frames = futures_util::stream::iter([Ok(BodyFrame::data(Bytes::from_static(b"a")))]);
         let body = StreamBody::new(frames.chain(futures_util::stream::pending())).boxed_unsync();
-        let mut response = Response::new(body);
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        response
+        typed(content_type, body)
     }
 
     /// Whether a response body of this content type ends without an error, if the caller's token is

@@ -93,11 +93,6 @@ pub fn parse_due_time(text: &str) -> Result<u64, String> {
     parse_time(text.strip_prefix('@').unwrap_or(text))
 }
 
-#[deprecated(note = "moved to `graven_net::wall_clock`")]
-pub fn now_ms() -> u64 {
-    wall_clock::now_ms()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

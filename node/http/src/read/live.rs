@@ -45,7 +45,7 @@ pub(crate) const BEGIN: &[u8] = b"retry: 1000\n\n";
 pub(crate) const COMMENT: &[u8] = b":\n\n";
 
 /// State shared by all HTTP clients that follow the log through server-sent events.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LiveEvents {
     ring: Mutex<Ring>,
     /// Wakes the HTTP clients that follow the log, when there are new events or the port stops.
@@ -69,17 +69,6 @@ struct Chunk {
     from: u64,
     to: u64,
     events: Bytes,
-}
-
-impl Default for LiveEvents {
-    fn default() -> LiveEvents {
-        LiveEvents {
-            ring: Mutex::default(),
-            changed: watch::Sender::new(()),
-            followers: AtomicUsize::new(0),
-            is_stopped: AtomicBool::new(false),
-        }
-    }
 }
 
 impl LiveEvents {
