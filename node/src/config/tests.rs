@@ -1,3 +1,6 @@
+use std::fs;
+use std::os::unix::fs::symlink;
+
 use super::*;
 
 const GOOD: &str = r#"
@@ -148,4 +151,48 @@ fn durations_need_a_unit() {
     for wrong in ["", "5", "s", "-1s", "1.5s", "1w", "99999999999999999999s"] {
         assert!(parse_duration(wrong).is_err(), "{wrong}");
     }
+}
+
+#[test]
+fn a_linked_file_belongs_to_the_node_beside_the_link_or_else_to_the_one_beside_the_file() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let at = |name: &str| temp.path().join(name);
+    for dir in ["n1", "etc"] {
+        fs::create_dir(at(dir)).expect("made");
+    }
+    fs::write(at("n1/graven.toml"), GOOD).expect("written");
+    symlink("../n1/graven.toml", at("etc/graven.toml")).expect("linked");
+    let is_in = |dir: &str| {
+        let config = NodeConfig::load(at("etc/graven.toml")).expect("good");
+        let places = [&config.data_dir, &config.tls.ca, &config.pid_file()];
+        let dir = at(dir).canonicalize().expect("there");
+        places.iter().all(|path| path.parent().expect("in one").canonicalize().expect("there") == dir)
+    };
+    assert!(is_in("etc"), "there are no files: the link counts, as it always did");
+    fs::create_dir(at("n1/data")).expect("made");
+    assert!(is_in("n1"));
+    // The link is in `etc`, and its target is in `n1`. A `peers.toml` beside the link shows
+    // that a node ran there and has lost its data directory. It must not take over `n1/data`.
+    fs::write(at("etc/peers.toml"), "").expect("written");
+    assert!(is_in("etc"));
+    fs::remove_file(at("etc/peers.toml")).expect("removed");
+    fs::write(at("etc/ca.crt"), "").expect("written");
+    assert!(is_in("etc"));
+}
+
+#[test]
+fn a_file_in_another_encoding_is_named_as_such() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let file = temp.path().join("graven.toml");
+    let error = |bytes: &[u8]| {
+        fs::write(&file, bytes).expect("written");
+        NodeConfig::load(&file).expect_err("refused").to_string()
+    };
+    let utf16: Vec<u8> = GOOD.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    let said = error(&utf16);
+    assert!(said.contains("graven.toml: line 1: the file is UTF-16; save it as UTF-8"), "{said}");
+    let said = error(&[GOOD.as_bytes(), b"# M\xfcnchen"].concat());
+    assert!(said.contains("line 12: byte 0xfc is not UTF-8"), "{said}");
+    fs::write(&file, format!("\u{feff}{GOOD}")).expect("written");
+    NodeConfig::load(&file).expect("a byte order mark is no error");
 }

@@ -17,7 +17,7 @@ use graven_net::task::Supervisor;
 use graven_net::tls::TlsIdentity;
 use graven_protocol::inventory::Shortfall;
 use graven_protocol::stream_retention::StreamRetention;
-use graven_protocol::streams::{StreamSource, StreamStart};
+use graven_protocol::streams::StreamSource;
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 pub use graven_replica::append::retries::sequence_used;
@@ -52,8 +52,6 @@ pub use crate::requests::refused::client_error;
 pub use crate::service::access::token_cache::{Digest, Resource, TokenCache};
 pub use crate::service::read::client_feed::ClientFeed;
 pub use crate::service::read::positions::{IssuedPosition, ReadPosition, lost_in_stream};
-use crate::service::read::subscriptions;
-use crate::service::read::subscriptions::Expired;
 pub use crate::service::read::subscriptions::NodeFeed;
 use crate::service::status::cluster;
 pub use crate::service::status::fields::KAFKA_ADDRESS;
@@ -214,13 +212,6 @@ impl NodeHandle {
         let context = Arc::clone(&self.context);
         let check = async move { ask::check_up_to_date(&context.log).await };
         Box::pin(async { graven_net::task::spawn(check).await.map_err(crate::disk::calls::ended)? })
-    }
-
-    /// The offset of the first record of the log that was appended at or after `time_ms`.
-    pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<LogOffset, Failure>> {
-        Box::pin(async move {
-            subscriptions::start_offset(&self.context, StreamStart::Time(time_ms), Expired::AreTrimmed).await
-        })
     }
 
     /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights

@@ -13,8 +13,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::refused::{Refused, client_error};
 use crate::context::ReplicatedLog;
-use crate::requests::input::{Input, Report};
-use crate::requests::sender::ReplicaRequest;
+use crate::requests::input::{Input, ReplicaRequest, Report};
 
 /// Runs the closure `start` on the protocol thread and waits for the replica's answer. The closure
 /// submits a request to the replica.

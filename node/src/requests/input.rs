@@ -1,5 +1,6 @@
 //! Messages to the protocol thread.
 
+use std::fmt;
 use std::time::Instant;
 
 use graven_frame::{Frame, Group};
@@ -13,12 +14,11 @@ use graven_replica::features::reports::needed_files::NeededFile;
 use graven_replica::features::reports::view::TableView;
 use graven_replica::features::retention::survey::Excess;
 use graven_replica::replicate::divergence::EntryReply;
-use graven_replica::{Rejection, Replica, StatesKept};
+use graven_replica::{Answer, Now, Rejection, Replica, RequestId, StatesKept};
 use graven_snapshot::Checkpoint;
 use tokio::sync::oneshot;
 
 use super::append_unit::Slot;
-use super::sender::ReplicaRequest;
 
 /// Capacity of the protocol thread's queue, in messages: four times the number of requests that 256
 /// clients can have in flight. The bytes of queued appends are limited separately.
@@ -166,3 +166,28 @@ impl ReplyTo {
 pub(crate) type LocalReply = Box<dyn FnOnce(Result<Placed, Rejection>) + Send>;
 
 type Call = dyn FnOnce(&mut Replica, graven_replica::Now) + Send;
+
+/// A client's request to the replica. The replica answers either immediately, or when the request's
+/// log entry is committed.
+pub(crate) struct ReplicaRequest {
+    /// The closure that the protocol thread runs to submit the request to the replica.
+    pub(crate) start: Box<Start>,
+    pub(crate) reply: oneshot::Sender<Result<Answer, Rejection>>,
+}
+
+type Start = dyn FnOnce(&mut Replica, Now, RequestId) + Send;
+
+impl ReplicaRequest {
+    pub(crate) fn new(
+        start: impl FnOnce(&mut Replica, Now, RequestId) + Send + 'static,
+    ) -> (ReplicaRequest, oneshot::Receiver<Result<Answer, Rejection>>) {
+        let (reply, answer) = oneshot::channel();
+        (ReplicaRequest { start: Box::new(start), reply }, answer)
+    }
+}
+
+impl fmt::Debug for ReplicaRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReplicaRequest")
+    }
+}

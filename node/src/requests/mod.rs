@@ -4,4 +4,3 @@ pub(crate) mod append_unit;
 pub(crate) mod ask;
 pub(crate) mod input;
 pub(crate) mod refused;
-pub(crate) mod sender;

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | fails | at once |
 //! | is refused | after a probe; not if the UDP port is closed too, because the node is down |
-//! | is not connected | when a probe sent [`HEAD_START`] later returns, or after [`QUIC_FALLBACK_DELAY`] |
-//! | is connected, and the other side is silent | after [`QUIC_FALLBACK_DELAY`] and two round trips |
+//! | is not connected | when a probe sent [`HEAD_START`] later returns, or after [`QUIC_DELAY`] |
+//! | is connected, and the other side is silent | after [`QUIC_DELAY`] and two round trips |
 //! | waits in the node's queue of handshakes | when it times out |
 //!
 //! So neither distance nor load causes a second handshake, and a blocked port costs little time.
@@ -100,7 +100,7 @@ pub(crate) async fn greet_over_tcp(target: &Target) -> Result<Greeted, DialError
 async fn head_start(target: &Target, mut stages: watch::Receiver<Stage>) {
     let probed = async {
         sleep(HEAD_START).await;
-        let _ = timeout(QUIC_FALLBACK_DELAY - HEAD_START, probe::answers(&target.socket.to_string())).await;
+        let _ = timeout(QUIC_DELAY - HEAD_START, probe::answers(&target.socket.to_string())).await;
     };
     tokio::select! {
         biased;
@@ -110,7 +110,7 @@ async fn head_start(target: &Target, mut stages: watch::Receiver<Stage>) {
 
     let stage = *stages.borrow_and_update();
     if let Stage::Connected { round_trip } = stage
-        && timeout(QUIC_FALLBACK_DELAY + 2 * round_trip, stages.changed()).await.is_err()
+        && timeout(QUIC_DELAY + 2 * round_trip, stages.changed()).await.is_err()
     {
         return;
     }
@@ -141,7 +141,7 @@ async fn race(
 }
 
 async fn is_udp_port_closed(target: &Target) -> bool {
-    timeout(QUIC_FALLBACK_DELAY, probe::answers(&target.socket.to_string())).await == Ok(false)
+    timeout(QUIC_DELAY, probe::answers(&target.socket.to_string())).await == Ok(false)
 }
 
 /// Appends the cause of the TCP failure to QUIC's error, if both errors are of the unspecific kind
@@ -224,6 +224,6 @@ async fn begin_handshake(target: &Target, socket: TcpStream) -> io::Result<Conne
 const HEAD_START: Duration = Duration::from_millis(25);
 /// How long a TCP dial waits for a response before QUIC is dialled too. The value is from RFC 8305
 /// ("Happy Eyeballs").
-const QUIC_FALLBACK_DELAY: Duration = Duration::from_millis(250);
+const QUIC_DELAY: Duration = Duration::from_millis(250);
 /// First delay before a node that is down is dialled again. It doubles until [`DIAL_TIMEOUT`].
 const BACKOFF_MIN: Duration = Duration::from_millis(50);

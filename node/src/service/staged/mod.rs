@@ -29,9 +29,8 @@ use crate::requests::append_unit::{AppendResults, Appending, UnitReply};
 use crate::requests::ask::{ask, inspect, report};
 
 use crate::handle::NodeHandle;
-use crate::requests::input::Input;
+use crate::requests::input::{Input, ReplicaRequest};
 use crate::requests::refused::client_error;
-use crate::requests::sender::ReplicaRequest;
 
 /// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);

@@ -164,12 +164,6 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().map(|stream| (stream.next_offset(), stream.info.is_closed))
     }
 
-    /// The stream's current state; `None` if the stream was dropped. [`StreamFeed::changed`] waits
-    /// for a later state.
-    pub fn stream(&mut self) -> Option<Arc<Stream>> {
-        self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
-    }
-
     /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
     pub fn may_have_gaps(&self) -> bool {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
@@ -201,12 +195,6 @@ impl StreamFeed {
         if self.reports_gaps && from < to {
             self.unsent.push_back(FeedItem::Trimmed { from: from.0, to: to.0 });
         }
-    }
-
-    /// Waits until the stream differs from the last state that this feed has seen.
-    pub async fn changed(&mut self) {
-        // Cannot fail: the sender lives as long as `followed`.
-        let _ = self.followed.stream.changed().await;
     }
 
     /// Fails if a tombstone at or after the offset `next` was removed since the last call.

@@ -10,9 +10,8 @@ use tracing::debug;
 
 use super::Protocol;
 use super::publish::leader_view;
-use crate::requests::input::{PendingAppend, ReplyTo};
+use crate::requests::input::{PendingAppend, ReplicaRequest, ReplyTo};
 use crate::requests::refused::client_error;
-use crate::requests::sender::ReplicaRequest;
 
 /// A request that the replica has not answered yet.
 pub(super) enum Pending {

@@ -6,7 +6,7 @@ use graven_replica::{Answer, Now, Rejection};
 use tokio::sync::oneshot;
 
 use super::Protocol;
-use crate::requests::sender::ReplicaRequest;
+use crate::requests::input::ReplicaRequest;
 
 /// A leadership transfer in progress, started because the node is shutting down.
 pub(super) struct SteppingDown {

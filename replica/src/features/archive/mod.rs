@@ -21,12 +21,6 @@
 //!   neither in the log nor in the archive here, is an error (`RecordReadError::Missing`).
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
-//!
-//! # Where the code is
-//!
-//! - **The archive**: `table.rs` (the list of files), `holders.rs` (who has them), `timing.rs`
-//!   (the schedule), `requests.rs`. The files are written and read in `workers/archive`.
-//!   Elsewhere: `node/src/threads/archive.rs`, `node/src/service/storage/archive.rs`.
 
 pub(crate) mod encoding;
 pub mod holders;

@@ -1,10 +1,6 @@
 //! Leases, locks and elections.
 //!
-//! # Where the code is
-//!
-//! - **Locks**: `table.rs` (queues and fences), `commands.rs` (requests), `leases.rs` (expiry).
-//!   Elsewhere: `node/src/service/locks.rs`; the client renews in `net/src/client/locks/lease.rs`;
-//!   `bin/cli/src/guard/mod.rs` kills a command whose lock is lost.
+//! The command kills a program whose lock is lost in `bin/cli/src/guard`.
 
 pub mod commands;
 pub(crate) mod leases;

@@ -1,10 +1,7 @@
 //! `Replica` methods that read the replicated tables: streams, locks, cursors, keys and others.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::features::keys::table::Keys;
 use crate::features::locks::table::Locks;
-use crate::features::producers::KafkaProducer;
 use crate::features::streams::table::Streams;
 use crate::features::tokens::table::Tokens;
 use crate::offsets::LogOffset;
@@ -23,13 +20,6 @@ impl Replica {
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.tables.streams
-    }
-
-    /// The state of the idempotent Kafka producers that write to the given `streams`, grouped by
-    /// stream id.
-    #[must_use]
-    pub fn kafka_producers(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
-        self.tables.producers.visible().of_streams(streams)
     }
 
     /// Ids of the streams with changes that became visible to readers since the last call; `None`

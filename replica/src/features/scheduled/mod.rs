@@ -20,13 +20,6 @@
 //! - The hidden stream keeps its records forever, so retention and the archive spare the batches.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
-//!
-//! # Where the code is
-//!
-//! - **Scheduled records**: `leader.rs` (admission), `batch.rs` (bytes);
-//!   `features/scheduled/deliveries.rs` (moves), `workers/mover.rs` (the heaps);
-//!   `streams/schedule.rs`, `streams/table/hidden.rs`. Elsewhere: `node/src/service/scheduled.rs`
-//!   moves them; requests are transactions, over HTTP from `node/http/src/append/schedule.rs`.
 
 pub(crate) mod batch;
 pub mod deliveries;

@@ -16,11 +16,7 @@
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/kafka.md`.
 //!
-//! # Where the code is
-//!
-//! - **Kafka's transactions**: `table.rs`, `validate.rs` (requests), `copy.rs` (commits),
-//!   `deadlines.rs`. Elsewhere: `node/src/service/staged/`; `node/kafka/src/transactions/mod.rs`,
-//!   `end_order.rs`.
+//! Kafka's requests are decoded in `node/kafka/src/transactions`.
 
 pub mod copy;
 pub(crate) mod deadlines;

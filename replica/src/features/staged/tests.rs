@@ -202,7 +202,7 @@ fn records_and_offsets_appear_with_the_commit_in_one_entry_and_never_after_an_ab
     shop.act(shop.offsets(6)).expect("open");
     assert_eq!([shop.abort(), shop.abort(), shop.commit()], [Ok(()), Ok(()), refused(Refusal::WrongState)]);
     assert_eq!((shop.ends(), shop.committed(), shop.ids().summary(0)), ([3, 1], Some(5), Default::default()));
-    assert!(shop.node.replica.kafka_producers(&[1, 2].into()).is_empty(), "the copy has no producer");
+    assert!(shop.node.replica.table_view().kafka_producers(&[1, 2].into()).is_empty(), "the copy has no producer");
 }
 
 #[test]

@@ -5,12 +5,7 @@
 //! transaction waits in the same fair queue as appends. The leader validates every step against the
 //! tables, including uncommitted changes, and logs either all steps or none (`validate`).
 //!
-//! # Where the code is
-//!
-//! - **Transactions**: `validate.rs` (conditions, the entry), `entry.rs`, `outline.rs` (retries),
-//!   `work/transaction.rs` (cursors). Elsewhere: `node/src/service/transactions.rs` (rights, names,
-//!   limits); JSON in `node/src/render/transactions.rs`; sessions in
-//!   `net/src/client/transactions.rs`; `bin/cli/src/records/work/output.rs` for `--to`.
+//! The changes of cursors are checked in `features/work/transaction.rs`.
 
 pub mod entry;
 mod outline;
