@@ -165,7 +165,7 @@ impl ReplyTo {
 /// Receives the answer to an append of the embedding program, on the protocol thread.
 pub(crate) type LocalReply = Box<dyn FnOnce(Result<Placed, Rejection>) + Send>;
 
-type Call = dyn FnOnce(&mut Replica, graven_replica::Now) + Send;
+type Call = dyn FnOnce(&mut Replica, Now) + Send;
 
 /// A client's request to the replica. The replica answers either immediately, or when the request's
 /// log entry is committed.

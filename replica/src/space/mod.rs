@@ -7,7 +7,7 @@
 //! | tight | they do not | everything that finishes work or frees space: see [`Demand`] |
 //! | full | no segment can be allocated | a few commands that free space: see `reserve` |
 //!
-//! `account` decides what is admitted, `obligations` says what must stay free, and a [`HoldSurvey`]
+//! `account` decides what is admitted, `obligations` says what must stay free, and a `HoldSurvey`
 //! lists what keeps old data. The state *full* is tracked by [`graven_raft::ClusterSpace`].
 //! Reasons: `docs/decisions/space.md`.
 //!

@@ -1,7 +1,7 @@
 //! Computes how far the log's retention may delete, and which snapshot or stream blocks it there.
 //!
 //! Automatic trims, the measurement of the log's size and the reports to operators all call
-//! [`reach`], so they cannot disagree.
+//! `reach`, so they cannot disagree.
 
 use crate::effect::values::SnapshotMeta;
 use crate::features::list::Tables;
@@ -44,7 +44,7 @@ impl StopCause {
     }
 }
 
-/// How far the log's retention may delete, and what blocks it; the result of [`reach`].
+/// How far the log's retention may delete, and what blocks it; the result of `reach`.
 #[derive(Debug)]
 pub(crate) struct RetentionBound {
     /// Records before this offset may be deleted, if the log's retention applies to them.

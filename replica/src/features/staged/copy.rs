@@ -2,7 +2,7 @@
 //! readers. The commit reads them back and appends them to their streams, in one or more *parts*.
 //!
 //! The replica does no I/O, so its host does the reading. The host asks how far the commit has come
-//! ([`Progress`]), reads the next [`Part`] with a [`Copier`], and submits it with
+//! ([`Progress`]), reads the next [`Part`] with a `Copier`, and submits it with
 //! [`Replica::copy`]. A part is accepted only if the commit has not advanced since the part was
 //! read, so concurrent and repeated copies cause no duplicates.
 
@@ -42,7 +42,7 @@ pub struct Progress {
     /// transaction.
     pub begun: Index,
     /// Log index of the transaction's last staged entry. That entry must be readable on this node
-    /// before a [`Copier`] can start.
+    /// before a `Copier` can start.
     pub last: Index,
     pub(crate) copied: Index,
     pub(crate) bytes: u64,

@@ -81,7 +81,7 @@ pub enum Action {
     },
     Abort(ProducerEpoch),
     /// Gives up copying the transaction that was opened at this log index, because its staged
-    /// entries are lost; see [`copy::CopyError::Lost`].
+    /// entries are lost; see `CopyError::Lost`.
     Abandon(Index),
 }
 

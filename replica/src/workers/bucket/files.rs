@@ -1,5 +1,5 @@
 //! The task that uploads backup manifests (called *bases*), archive files and named snapshots. It
-//! also deletes unneeded objects, in [sweeps](super::sweep).
+//! also deletes unneeded objects, in sweeps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;

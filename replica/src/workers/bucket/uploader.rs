@@ -1,4 +1,4 @@
-//! The state that the uploader's three tasks share. One task uploads the [log](super::log). A
+//! The state that the uploader's three tasks share. One task uploads the log. A
 //! second uploads everything else, so that large files do not delay the recovery point. A third
 //! [repairs](super::repair) objects.
 

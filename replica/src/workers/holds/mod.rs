@@ -1,8 +1,8 @@
 //! Lists the *holds*: the reasons why data stays on this node's disk, each with its size.
 //!
-//! The reasons come from the code that frees space: [`LiveRecords`] says who keeps a record,
-//! [`Slowest`] which cursor keeps it, and `retention/stop.rs` what has stopped retention. The sizes
-//! come from the [disk](super::archive::footprint), and are summed up by topic.
+//! The reasons come from the code that frees space: `LiveRecords` says who keeps a record,
+//! `Slowest` which cursor keeps it, and `retention/stop.rs` what has stopped retention. The sizes
+//! come from the disk, and are summed up by topic.
 //!
 //! | step | needs | takes |
 //! |---|---|---|
@@ -120,7 +120,7 @@ impl Consumer {
 
 impl Replica {
     /// Captures the state outside the tables that explains why data stays on the disk. The result
-    /// becomes part of a [`HoldSurvey`].
+    /// becomes part of a `HoldSurvey`.
     #[must_use]
     pub fn hold_inputs(&self) -> HoldInputs {
         let follower = |(node, index): (NodeId, Index)| Some((self.members()?.by_id(node.0)?.name.clone(), index));
