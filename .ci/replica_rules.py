@@ -157,7 +157,7 @@ def check_direction(sources: list[Source]) -> Iterator[str]:
                 used.append((place, f"{name}::{member.rstrip('(')}", owners[name].get(member, LOG)))
 
         for place, what, part in used:
-            is_feature = part == FEATURES or (part == LIST and what.split("::")[2] not in LIST_EXPORTS)
+            is_feature = part == FEATURES or (part == LIST and LIST_EXPORTS.isdisjoint(what.split("::")[2:3]))
             if (is_feature and source.part == LOG) or (part == WORKERS and source.part != WORKERS):
                 yield f"{place}: {source.part} may not use {part}: {what}"
 

@@ -4,7 +4,7 @@
 //!
 //! | part | module | content |
 //! |---|---|---|
-//! | Raft's transport | `peer` | messages and entries between nodes |
+//! | Raft's transport, in the folder `raft` | `peer` | messages and entries between nodes |
 //! | | `bulk` | fetching frames, checkpoints and snapshots from another node |
 //! | graven's clients | [`client`] | the client library |
 //! | | `server` | the node's listener for clients |

@@ -124,7 +124,7 @@ struct Work {
     known_commit: u64,
     /// False if the damage is a missing segment file, so that there is nothing to quarantine.
     file_exists: bool,
-    /// The lowest [`Seen::lowest_offset`] of all segments.
+    /// The lowest [`ScanSummary::lowest_offset`] of all segments.
     lowest_later_offset: u64,
     /// The base of a reset record that must follow the kept bytes.
     reset: Option<LogBase>,
@@ -267,7 +267,7 @@ fn place_of<D: Disk>(
 
 /// The highest hard state and entry index in the part of the log that a salvage removes.
 #[derive(Default)]
-struct Seen {
+struct ScanSummary {
     hard_state: HardState,
     highest_index: u64,
     /// The lowest offset at which an entry begins; 0 if there is a reset.
@@ -277,8 +277,8 @@ struct Seen {
 /// Searches a segment for intact hard states and entry headers, starting at file position `from`.
 /// If the header block is lost, hard states left over in a recycled file count too: keeping an old
 /// vote is harmless, but losing a vote is unsafe.
-fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenError> {
-    let mut seen = Seen { lowest_offset: u64::MAX, ..Seen::default() };
+fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<ScanSummary, OpenError> {
+    let mut seen = ScanSummary { lowest_offset: u64::MAX, ..ScanSummary::default() };
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
     let salt = found.good().filter(|_| found.is_own()).map(|opening| opening.salt);
 

@@ -179,9 +179,9 @@ impl<S: Service> Incoming<S> {
                 Kind::EndOfAppends => return Ok(Event::EndOfAppends { id }),
                 Kind::Alive => continue,
                 Kind::Leader => return Err(Violation::UnexpectedFrame),
-                Kind::Request if is_newer_request(&body) => Asked::NewerRequest,
-                Kind::Request => Asked::Request(streams::decode(&body)?),
-                Kind::Operation => Asked::Operation(body),
+                Kind::Request if is_newer_request(&body) => DecodedRequest::NewerRequest,
+                Kind::Request => DecodedRequest::Request(streams::decode(&body)?),
+                Kind::Operation => DecodedRequest::Operation(body),
             };
 
             while self.requests.try_join_next().is_some() {}
@@ -191,7 +191,7 @@ impl<S: Service> Incoming<S> {
     }
 }
 
-enum Asked {
+enum DecodedRequest {
     Request(Request),
     /// A request from a newer client, of a kind that this build does not know.
     NewerRequest,
@@ -200,14 +200,16 @@ enum Asked {
 
 /// Executes a request or an operation, with the same checks and limits as over QUIC, and sends the
 /// reply.
-async fn answer<S: Service>(parties: Arc<ConnectionContext<S>>, shared: Arc<Shared>, id: u32, asked: Asked) {
+async fn answer<S: Service>(parties: Arc<ConnectionContext<S>>, shared: Arc<Shared>, id: u32, asked: DecodedRequest) {
     let ConnectionContext { context, caller, origin, .. } = &*parties;
     let origin = context.service.audits().then_some(*origin);
 
     let response = match asked {
-        Asked::Request(request) => Origin::scope(origin, streams::answer(context, caller.clone(), request)).await,
-        Asked::NewerRequest => streams::unknown_request(),
-        Asked::Operation(envelope) => {
+        DecodedRequest::Request(request) => {
+            Origin::scope(origin, streams::answer(context, caller.clone(), request)).await
+        }
+        DecodedRequest::NewerRequest => streams::unknown_request(),
+        DecodedRequest::Operation(envelope) => {
             let permit = streams::acquire_permit(context, caller).await;
             let answer = Origin::scope(origin, async { context.service.operate(caller.clone(), envelope).await });
             let Some(reply) = call::encode_reply(answer.await, OPERATION_BYTES_MAX) else { return };

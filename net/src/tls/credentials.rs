@@ -1,35 +1,25 @@
 //! The certificate and key of a node or client: loaded from files, replaced at run time, and used
 //! in rustls configurations.
 
-use std::{
-    any::Any,
-    fmt, fs, io,
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, OnceLock},
-};
+use std::any::Any;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::{fmt, fs, io};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
-    client::Resumption,
-    pki_types::{
-        CertificateDer,
-        pem::{self, PemObject},
-    },
-    server::NoServerSessionStorage,
-    sign::CertifiedKey,
-};
+use rustls::client::Resumption;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
-use super::{
-    ClientIdentity, Dates, Identity, IdentityError, NodeIdentity, UnixTime,
-    chain::{self, Chain, ChainError},
-    format::{other_format, separate_sections},
-    identity::dates,
-    key,
-    reload::{Seen, read_all},
-    verifier,
-};
+use super::chain::{self, Chain, ChainError};
+use super::format::{other_format, separate_sections};
+use super::identity::dates;
+use super::reload::{FileContents, read_all};
+use super::{ClientIdentity, Dates, Identity, IdentityError, NodeIdentity, UnixTime, key, verifier};
 use crate::lock::lock;
 use crate::text_file::{wide_encoding, without_mark};
 
@@ -55,7 +45,7 @@ pub struct TlsIdentity {
 struct Shared {
     files: TlsFiles,
     current: watch::Sender<Arc<Credentials>>,
-    seen: Mutex<Seen<3>>,
+    seen: Mutex<FileContents<3>>,
     #[cfg(feature = "peer")]
     ports: [super::port::PortState; 2],
     #[cfg(feature = "peer")]
@@ -77,7 +67,7 @@ impl TlsIdentity {
         let shared = Shared {
             files,
             current,
-            seen: Mutex::new(Seen::new(contents)),
+            seen: Mutex::new(FileContents::new(contents)),
             #[cfg(feature = "peer")]
             ports: Default::default(),
             #[cfg(feature = "peer")]

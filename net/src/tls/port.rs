@@ -15,7 +15,7 @@ use super::chain::{self, Chain, ChainError};
 use super::check::check_port_chain;
 use super::credentials::parse_certificates;
 use super::identity::dates;
-use super::reload::{Seen, read_all};
+use super::reload::{FileContents, read_all};
 use super::{Credentials, Dates, Drain, Reload, TlsError, TlsIdentity, UnixTime, key};
 use crate::lock::lock;
 
@@ -105,7 +105,7 @@ pub(super) struct PortState {
 struct OwnChain {
     files: PortFiles,
     current: Mutex<Arc<CertifiedKey>>,
-    seen: Mutex<Seen<2>>,
+    seen: Mutex<FileContents<2>>,
 }
 
 /// A port's cached TLS configuration, with the credentials and the chain from which it was built.
@@ -124,7 +124,7 @@ impl TlsIdentity {
     pub fn present(&self, port: Port, files: PortFiles) -> Result<(), TlsError> {
         let contents = read_all([&files.certificate, &files.key])?;
         let current = Mutex::new(self.parse_pair(&files, &contents, &[])?);
-        self.port(port).own.get_or_init(|| OwnChain { files, current, seen: Mutex::new(Seen::new(contents)) });
+        self.port(port).own.get_or_init(|| OwnChain { files, current, seen: Mutex::new(FileContents::new(contents)) });
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use super::{Reload, TlsError};
 
 /// What the most recent reload found in a set of `N` files. Contents are compared, not timestamps,
 /// so it does not matter how a file or a symbolic link was replaced.
-pub(super) struct Seen<const N: usize> {
+pub(super) struct FileContents<const N: usize> {
     /// The contents of each file when it was last read, valid or not.
     contents: [Vec<u8>; N],
     /// Why the latest contents were rejected; `None` if they are in use.
@@ -16,9 +16,9 @@ pub(super) struct Seen<const N: usize> {
     unreadable: Option<String>,
 }
 
-impl<const N: usize> Seen<N> {
-    pub(super) fn new(contents: [Vec<u8>; N]) -> Seen<N> {
-        Seen { contents, invalid: None, unreadable: None }
+impl<const N: usize> FileContents<N> {
+    pub(super) fn new(contents: [Vec<u8>; N]) -> FileContents<N> {
+        FileContents { contents, invalid: None, unreadable: None }
     }
 
     /// Calls `replace` with the file contents in `read`, unless the same contents are already in
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn rejected_files_are_used_once_they_have_become_valid() {
-        let mut seen = Seen::new([b"old".to_vec()]);
+        let mut seen = FileContents::new([b"old".to_vec()]);
         let new = || Ok([b"new".to_vec()]);
         let too_early = |_: &[Vec<u8>; 1]| Err(TlsError::Empty { file: "node.crt".into() });
         assert!(seen.reload(new(), too_early).is_err());

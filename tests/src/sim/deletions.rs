@@ -40,17 +40,17 @@ impl Cluster {
             self.are_copies_blocked = true;
             self.delete_files(away, loses_checkpoints);
             self.fill_writers(40);
-            self.run_with_roll_calls(NOTICED_US)?;
+            self.run_with_file_checks(NOTICED_US)?;
             self.check_doctor()?;
             self.are_copies_blocked = false;
 
             if let Some(node) = away {
                 self.schedule(self.now_us, Event::Start { node });
             }
-            self.run_with_roll_calls(NOTICED_US)?;
+            self.run_with_file_checks(NOTICED_US)?;
             self.healed_at = Some(self.now_us);
             self.settle()?;
-            self.run_with_roll_calls(2 * NOTICED_US)?;
+            self.run_with_file_checks(2 * NOTICED_US)?;
             self.running().try_for_each(|(node, process)| check_files(node, process))?;
         }
         self.is_scrub_paused = false;
@@ -176,7 +176,7 @@ impl Cluster {
         }
     }
 
-    fn run_with_roll_calls(&mut self, us: u64) -> Checked {
+    fn run_with_file_checks(&mut self, us: u64) -> Checked {
         let until = self.now_us + us;
         while self.now_us < until {
             let pause = self.rng.below(NOTICED_US / 4);

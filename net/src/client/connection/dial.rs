@@ -272,7 +272,7 @@ pub(crate) async fn greet_over_quic(target: &Target) -> Result<Greeted, DialErro
     tokio::select! {
         greeted = greet => greeted,
         waited = dial_timeout(route, address) => {
-            Err(DialError::Unreachable(Unreachable::NoAnswer { address, waited}))
+            Err(DialError::Unreachable(Unreachable::NoAnswer { address, waited }))
         }
     }
 }
