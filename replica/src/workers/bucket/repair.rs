@@ -45,7 +45,7 @@ pub struct Repairs {
 
 impl Repairs {
     /// Schedules the objects of these files to be checked next; see
-    /// [`RecordReader::take_suspects`](crate::workers::archive::reader::RecordReader::take_suspects).
+    /// [`take_suspects`](crate::workers::archive::reader::RecordReader::take_suspects).
     pub fn suspect(&mut self, files: BTreeSet<FileId>) {
         self.suspects.extend(files.into_iter().map(Name::Archive));
     }
