@@ -1,7 +1,7 @@
 """Provokes findings of `graven doctor` on real nodes, each beside the healthy state that is most like it.
 
-Two findings have only their healthy state here, and unit tests in bin/cli/src/cluster/doctor: `archive_list_full` needs over
-120,000 archive files, and `not_compacted` needs a topic that a program from before 0.1.3 has created.
+Two findings have only their healthy state here, and unit tests in bin/cli/src/cluster/doctor: `archive_list_full`
+needs over 120,000 archive files, and `not_compacted` needs a topic that a program from before 0.1.3 has created.
 """
 
 import json
