@@ -1,4 +1,4 @@
-//! The bucket thread: runs the tasks of the [uploader](graven_replica::features::bucket), the
+//! The bucket thread: runs the tasks of the [uploader](graven_replica::workers::bucket), the
 //! verification on demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.

@@ -1,4 +1,4 @@
-//! Files and memory maps, and the workarounds for single file systems.
+//! Files and memory maps, and workarounds for XFS and btrfs.
 
 pub(crate) mod borrow;
 #[cfg(target_os = "linux")]

@@ -269,7 +269,8 @@ mod tests {
 
     #[test]
     fn the_time_in_which_a_node_was_not_asked_does_not_count_as_silence() {
-        let (mut heard, start) = (BrokerProbe::default(), Instant::now());
+        let mut heard = BrokerProbe::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         heard.on_answer(None, at(0));
         heard.on_silence(at(1));
