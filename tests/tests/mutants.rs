@@ -1,5 +1,5 @@
-//! The deliberate bugs in `tests/mutants` still fit the sources. With `GRAVEN_LONG=1`, each is also
-//! built and must be found by its command.
+//! The deliberate bugs in `tests/mutants` still fit the sources. With the feature `all-tests` and
+//! `GRAVEN_LONG=1`, each is also built and must be found by its command.
 
 #[path = "common/skip.rs"]
 mod skip;
@@ -22,6 +22,7 @@ fn every_mutant_applies() {
 }
 
 #[test]
+#[cfg(feature = "all-tests")]
 fn in_a_long_run_every_mutant_is_found() {
     if std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1") {
         mutants("--all");
