@@ -13,7 +13,6 @@ import json
 import os
 import platform
 import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -125,6 +124,12 @@ def build_release(command: str, target: Path) -> Path:
     return target / "release"
 
 
+def commit_of(graven: Path) -> str | None:
+    """The last commit of the checkout in which the program was built."""
+    found = re.search(r"\(([0-9a-f]{8})", output([graven, "--version"]))
+    return found[1] if found else None
+
+
 def machine(work: Path) -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     filesystem = output(["df", "--output=fstype", work]).split()[-1]
@@ -232,7 +237,6 @@ def main() -> None:
     if "zones" in names and "pauses" not in names:
         names.append("pauses")
     measured = {name: program_of(name, options.programs) for name in names}
-    commit = subprocess.getoutput(f"git -C {shlex.quote(str(ROOT))} describe --always --dirty 2>/dev/null")
     options.work.mkdir(parents=True, exist_ok=True)
     peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)
     # Before all measurements. The section reports a failure.
@@ -250,8 +254,8 @@ def main() -> None:
             bench = Bench(programs, Path(scratch), rounds, options.tiny, options.baseline)
             SECTIONS[name][0](bench, peers, figures)
         origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
-        if not options.programs:
-            origin["commit"] = commit
+        if name != "wal":
+            origin["commit"] = commit_of(measured[name])
         results[name] = origin | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
