@@ -155,7 +155,7 @@ pub(crate) fn every_crash(script: &Script, seed: u64, effort: Effort) -> Result<
 /// Crashes at every call of creating a log: afterwards there is none, or a complete one.
 pub(crate) fn every_crash_of_creation() -> Result<u64, String> {
     let mut crashes = 0;
-    for cut in 0..8 {
+    for cut in 0..100 {
         let disk = SimDisk::new(cut);
         disk.power_off_after(cut);
         let created = Wal::create(disk.clone(), IDENTITY, options(), &[first()]).is_ok();
@@ -179,8 +179,12 @@ pub(crate) fn every_crash_of_creation() -> Result<u64, String> {
                 Err(error) => return Err(format!("{context}: {error}")),
             }
         }
+
+        if created {
+            return Ok(crashes);
+        }
     }
-    Ok(crashes)
+    Err("no creation ended before the power cut".to_owned())
 }
 
 #[test]
