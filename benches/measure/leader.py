@@ -38,17 +38,19 @@ class Layout:
     nodes: int
     mtu: int
     loads: tuple[str, ...]
+    retention: str = "200M"
 
     def name(self, load: str) -> str:
         return f"{load} {self.nodes} {self.mtu}"
 
 
 LAYOUTS = [
-    Layout(3, 1500, tuple(LOADS)),
+    Layout(3, 1500, ("bulk", "single")),
     Layout(5, 1500, ("bulk",)),
-    # At this rate the short retention would overtake Kafka's consumers.
     Layout(3, 9000, ("bulk", "single")),
     Layout(5, 9000, ("bulk",)),
+    # This load ends by reading its topic from the start, so the nodes must retain all of it.
+    Layout(3, 1500, ("kafka",), retention="900M"),
 ]
 COMPARED = [Layout(nodes, 1500, ("bulk",)) for nodes in (3, 5)]
 
@@ -65,7 +67,8 @@ class Nodes:
         self.host = Host("127.0.0.1", processes)
         self.host.run("ip", "link", "set", "lo", "mtu", str(layout.mtu))
 
-        settings = ["--set=retention.bytes=200M", "--set=raft.election_ms=1000", "--set=wal.segment_bytes=64M"]
+        retention = f"--set=retention.bytes={layout.retention}"
+        settings = [retention, "--set=raft.election_ms=1000", "--set=wal.segment_bytes=64M"]
         command: list[Word] = [bench.program("graven"), "dev", "-q", "--dir", home / "dev", f"--nodes={layout.nodes}"]
         dev = self.host.start(*command, *settings, *options, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         processes.callback(dev.wait)
@@ -133,18 +136,26 @@ def measure_defaults(bench: Bench, figures: Figures, prefix: str) -> None:
             figures.add(prefix + name, cluster.measure(f"{load} --seconds {bench.size(2)}")["records_per_second"])
 
 
+def compare_defaults(bench: Bench, baseline: Bench, figures: Figures) -> None:
+    """Measures both versions in alternating order, because a run can slow down the next one."""
+    versions = [(bench, ""), (baseline, "baseline ")]
+    for _ in range(bench.size(ROUNDS)):
+        for version, prefix in versions:
+            measure_defaults(version, figures, prefix)
+        versions.reverse()
+
+
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     baseline = replace(bench, programs=bench.baseline) if bench.baseline else None
+    if baseline:
+        compare_defaults(bench, baseline, figures)
+
     for number in range(bench.size(ROUNDS) if baseline else bench.rounds):
         # The comparison may have more rounds than the other figures.
         for layout in LAYOUTS if number < bench.rounds else COMPARED:
             measure_ceilings(bench, figures, layout, "", SEPARATE_PORTS, SEPARATE_SENDERS)
             if baseline and (bulk := replace(layout, loads=("bulk",))) in COMPARED:
                 measure_ceilings(baseline, figures, bulk, "baseline ", SEPARATE_PORTS)
-
-        if baseline:
-            measure_defaults(bench, figures, "")
-            measure_defaults(baseline, figures, "baseline ")
 
 
 def busiest(figures: Figures, name: str, roles: tuple[str, ...]) -> tuple[float | str, str]:
