@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+use graven_test_support::is_long;
 use graven_wal::{Disk, DiskFile, DiskMap, Identity, Options, PrepareState, RealDisk, Wal};
 use tempfile::TempDir;
 
@@ -409,7 +410,7 @@ fn recovery(criterion: &mut Criterion) {
 
 fn recovery_of_a_large_log(_: &mut Criterion) {
     const BATCH_BYTES: usize = 16 << 10;
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some() && !is_test();
+    let is_long = is_long() && !is_test();
     // The last segment, which is scanned, is half full.
     let segments = if is_long { 256.5 } else { 16.5 };
     let bytes = (segments * scale().file_bytes as f64) as usize;

@@ -58,7 +58,7 @@ mod tests {
     /// With `GRAVEN_LONG=1`, this test runs a hundred times as many cases.
     #[test]
     fn randomly_changed_states_and_manifests_are_decoded_or_refused() {
-        let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
+        let cases = if graven_test_support::is_long() { 300_000 } else { 3000 };
         let targets: [Target; 7] = [
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v1")),
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v2")),

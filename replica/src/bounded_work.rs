@@ -9,6 +9,7 @@ mod fill;
 
 use graven_frame::Kind;
 use graven_raft::{Index, LogId, Message, NodeId, Term};
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 
 use self::fill::{HOUR_MS, Rows, add_other_tables, archive_file, filled, put, scattered_puts, submit};
@@ -34,7 +35,7 @@ fn no_input_takes_more_work_with_larger_tables() {
         assert!(many.steps < steps_max, "{input}: {few:?} with {FEW} rows in each table, {many:?} with {MANY}");
     }
 
-    if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") {
+    if is_long() {
         work_of_inputs(Rows::LIMITS);
     }
 }

@@ -78,7 +78,7 @@ mod changed_files {
     /// Random inputs for the fuzzer's entry points; a hundred times as many with `GRAVEN_LONG=1`.
     #[test]
     fn randomly_changed_files_do_no_harm() {
-        let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
+        let cases = if graven_test_support::is_long() { 300_000 } else { 3000 };
         let targets: [Target; 4] = [
             (fuzzing::checkpoint, CHECKPOINT.to_vec()),
             (fuzzing::snapshot, SNAPSHOT.to_vec()),

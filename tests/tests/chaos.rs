@@ -1,23 +1,15 @@
 //! Fault injection into a cluster of real processes, at smoke size; `GRAVEN_LONG=1` runs half an
 //! hour. `GRAVEN_CHAOS_SEED` sets the seed.
 
-#[path = "common/child.rs"]
-mod child;
-#[path = "common/skip.rs"]
-mod skip;
-#[path = "common/watchdog.rs"]
-mod watchdog;
-
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use graven_test_support::{is_long, isolated, skipped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-use crate::child::isolated;
 
 /// Enough for about one fault of each kind. `.ci/run` also runs a full minute.
 const SMOKE_SECONDS: u64 = 12;
@@ -52,17 +44,13 @@ fn run(arguments: &[&str]) -> (bool, Value) {
     assert_eq!(report["violations"], serde_json::json!([]));
     assert_eq!(temp.path().read_dir().expect("directory exists").count(), 0, "nothing is left");
     for (_, why) in told.lines().filter_map(|line| line.split_once("SKIPPED ")) {
-        skip::skipped(why);
+        skipped(why);
     }
     (told.contains("SKIPPED"), report)
 }
 
 fn seed() -> String {
     std::env::var("GRAVEN_CHAOS_SEED").unwrap_or_else(|_| "1".to_owned())
-}
-
-fn is_long() -> bool {
-    std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1")
 }
 
 /// A run with all kinds of faults and calls loses, duplicates, skips and reorders nothing.
@@ -139,16 +127,16 @@ impl Running {
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("chaos starts");
         let mut lines = BufReader::new(child.stderr.take().expect("piped"));
         let mut line = String::new();
-        let mut skipped = false;
+        let mut has_skipped = false;
         while !line.contains(sign) {
             line.clear();
             if lines.read_line(&mut line).expect("readable") == 0 {
-                assert!(skipped && child.wait().expect("child exits").success(), "the run ended early");
+                assert!(has_skipped && child.wait().expect("child exits").success(), "the run ended early");
                 return None;
             }
             if let Some((_, why)) = line.split_once("SKIPPED ") {
-                skip::skipped(why.trim_end());
-                skipped = true;
+                skipped(why.trim_end());
+                has_skipped = true;
             }
         }
         // Read on, or the process would block on a full pipe.

@@ -3,17 +3,11 @@
 
 #![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 
-#[path = "common/child.rs"]
-mod child;
-#[path = "common/watchdog.rs"]
-mod watchdog;
-
 use std::thread;
 
+use graven_test_support::isolated;
 use graven_tests::trace::TraceTo;
 use graven_tests::{Settings, run};
-
-use crate::child::isolated;
 
 /// One seed of almost every profile.
 const SEEDS: std::ops::Range<u64> = 0..13;

@@ -1,6 +1,7 @@
 //! Profiles that run only by name: trims by size and age with one clock that is wrong by years,
 //! scheduled records among trims, cold copies, and changes of voters during slow copies.
 
+use graven_test_support::is_long;
 use graven_tests::profile::Profile;
 use graven_tests::report::Stats;
 use graven_tests::{Settings, run};
@@ -28,7 +29,7 @@ fn a_majority_of_the_new_voters_has_every_snapshot_and_state() {
 }
 
 fn run_seeds(profile: Profile, seeds: u64) {
-    let seeds = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 10 * seeds } else { seeds };
+    let seeds = if is_long() { 10 * seeds } else { seeds };
     let settings = Settings { profile: Some(profile), ..Settings::default() };
     let mut sum = Stats::default();
     for seed in 0..seeds {

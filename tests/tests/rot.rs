@@ -1,13 +1,14 @@
 //! Clusters with bit rot in the log of one node at a time: the log is repaired from the others, and
 //! no reader receives a wrong byte.
 
+use graven_test_support::is_long;
 use graven_tests::lab::{self, Pace, Setting};
 use graven_tests::profile::Profile;
 use graven_tests::report::Stats;
 use graven_tests::{Settings, run};
 
 fn heals(profile: Profile, seeds: u64) {
-    let seeds = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 10 * seeds } else { seeds };
+    let seeds = if is_long() { 10 * seeds } else { seeds };
     let settings = Settings { profile: Some(profile), ..Settings::default() };
     let mut sum = Stats::default();
     for seed in 0..seeds {

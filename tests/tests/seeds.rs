@@ -1,6 +1,7 @@
 //! Some short runs; `GRAVEN_LONG=1` runs a hundred times as many. The `sim` command runs
 //! any number.
 
+use graven_test_support::is_long;
 use graven_tests::report::Stats;
 use graven_tests::{Settings, run};
 
@@ -8,7 +9,7 @@ use graven_tests::{Settings, run};
 const SEEDS: u64 = if cfg!(feature = "all-tests") { 50 } else { 5 };
 
 fn seeds(quarter: u64) {
-    let times = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 100 } else { 1 };
+    let times = if is_long() { 100 } else { 1 };
     let mut sum = Stats::default();
     for seed in (quarter..4 * SEEDS * times).step_by(4) {
         let outcome = run(seed, &Settings { steps: 9_000, ..Settings::default() });

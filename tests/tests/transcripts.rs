@@ -1,12 +1,10 @@
 //! Runs the transcripts of this tree and, if one is given, of another folder, and proves that the
 //! comparison can fail.
 
-#[path = "common/skip.rs"]
-mod skip;
-
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use graven_test_support::skipped;
 use graven_tests::transcript::{FileReport, Kind, Report, run_folder, run_text};
 
 fn show(report: &Report) {
@@ -29,7 +27,7 @@ fn own_folder() -> PathBuf {
 #[test]
 fn transcripts_of_a_folder_from_outside_hold() {
     let Some(folder) = env::var_os("GRAVEN_TRANSCRIPTS") else {
-        return skip::skipped("GRAVEN_TRANSCRIPTS names no folder of transcripts");
+        return skipped("GRAVEN_TRANSCRIPTS names no folder of transcripts");
     };
     let report = run_folder(Path::new(&folder)).expect("GRAVEN_TRANSCRIPTS names a readable directory");
     show(&report);

@@ -1,13 +1,7 @@
 //! Shared by tests that start the binary: commands with a deadline, clusters in a temporary
 //! directory, polling of conditions.
 
-#[path = "../../../tests/tests/common/child.rs"]
-mod child;
 mod ports;
-#[path = "../../../tests/tests/common/skip.rs"]
-pub(crate) mod skip;
-#[path = "../../../tests/tests/common/watchdog.rs"]
-pub(crate) mod watchdog;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,13 +12,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use graven::{Client, ClientConfig};
+use graven_test_support::{isolated, watch};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub(crate) use self::child::isolated;
 pub(crate) use self::ports::free_base_port;
-use self::watchdog::watch;
 
 /// Deadline for any command of a test, on a busy machine with one slow core.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(150);

@@ -6,8 +6,9 @@ use std::ops::Range;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread;
 
+use graven_test_support::watch;
+
 use super::wait_for;
-use super::watchdog::watch;
 
 /// The port range of the process tests. It lies below the ports of `graven bench` and the system's
 /// ephemeral ports.

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use crate::bare_cluster::{Bare, skipped, works};
-use crate::common::{Done, finish, isolated, run, wait_for};
+use graven_test_support::{isolated, skipped};
+
+use crate::bare_cluster::{Bare, works};
+use crate::common::{Done, finish, run, wait_for};
 
 /// Gives each node the ports of the next one, and updates the client file.
 fn rotate(bare: &Bare, nodes: u16) {

@@ -5,11 +5,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use graven::{Item, Start};
+use graven_test_support::{isolated, skipped};
 use serde_json::Value;
 
 use crate::backup::{TINY_SEGMENTS, restore_command, restored, rfc3339};
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Dev, Done, connect, finish, isolated, run, wait_for};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
+use crate::common::{Dev, Done, connect, finish, run, wait_for};
 use crate::http::has_curl;
 use crate::member::new_node;
 

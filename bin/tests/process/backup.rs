@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use graven::{Item, Start};
+use graven_test_support::{isolated, skipped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
-use crate::bare_cluster::{Bare, can_trace, lines, skipped, works};
-use crate::common::{Dev, Done, connect, finish, free_base_port, graven, isolated, now_ms, run, wait_for};
+use crate::bare_cluster::{Bare, can_trace, lines, works};
+use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, run, wait_for};
 use crate::member::Load;
 
 /// Makes a hundred segments from a few megabytes.

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use graven_test_support::{is_long, isolated};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub(crate) use crate::common::skip::skipped;
-use crate::common::{self, Done, finish, graven, is_running, isolated, signal, wait_for, wait_for_exit};
+use crate::common::{self, Done, finish, graven, is_running, signal, wait_for, wait_for_exit};
 
 /// Overhead of ext4 in MiB, including 4 for the journal.
 const EXT4_MIB: u32 = 6;
@@ -59,9 +59,8 @@ impl Bare {
     /// test. `Err` explains why that is impossible. With GRAVEN_LONG=1 the file systems are ext4,
     /// with a journal and delayed allocation, otherwise tmpfs.
     pub(crate) fn mount(&mut self, mebibytes: &[u32]) -> Result<(), String> {
-        let is_long = std::env::var_os("GRAVEN_LONG").is_some();
         let mounts = (1..).zip(mebibytes).map(|(node, size)| {
-            let mount = if is_long {
+            let mount = if is_long() {
                 let size = size + EXT4_MIB;
                 format!(
                     "truncate -s {size}M n{node}.ext4 && mkfs.ext4 -q -b 4096 -m 0 -N 1024 -J size=4 n{node}.ext4 && mount -o loop n{node}.ext4 n{node}"

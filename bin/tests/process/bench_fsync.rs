@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use graven_test_support::skipped;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::bare_cluster::skipped;
 use crate::common::{PATIENCE, graven, run, signal, wait_for, wait_for_exit};
 
 fn fsync(dir: &Path, options: &[&str]) -> Vec<String> {

@@ -5,9 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
+use graven_test_support::isolated;
 use tempfile::tempdir;
 
-use crate::common::{self, finish, graven, isolated, run};
+use crate::common::{self, finish, graven, run};
 
 fn init(dir: &Path) -> common::Done {
     let dir = dir.to_str().expect("UTF-8");

@@ -3,13 +3,14 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Stdio};
 
+use graven_test_support::is_long;
 use rustix::process::Signal;
 
 use crate::common::{self, Dev, PATIENCE, graven, signal, wait_for, wait_for_exit};
 
 /// The amount of data: small, or large with `GRAVEN_LONG=1`.
 fn sized(smoke: usize, long: usize) -> usize {
-    if std::env::var_os("GRAVEN_LONG").is_some() { long } else { smoke }
+    if is_long() { long } else { smoke }
 }
 
 /// Numbered lines of 100 to 300 bytes.

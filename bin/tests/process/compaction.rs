@@ -4,11 +4,12 @@ use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, ChildStdout, Stdio};
 
+use graven_test_support::isolated;
 use serde_json::{Value, json};
 
 use crate::backup::{TINY_SEGMENTS, restored};
 use crate::bare_cluster::lines;
-use crate::common::{Dev, Done, client_command, finish, isolated, run};
+use crate::common::{Dev, Done, client_command, finish, run};
 use crate::http::has_curl;
 
 /// Input of `append --format json`: a record for each key, with that key and `version` as its text.

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use graven_test_support::is_long;
+
 use crate::common::{self, Dev, run, wait_for};
 use crate::repair::{
     append, checkpoints, cluster, data, entries, flip, follower, log, sealed, state, trimmed, verify_stopped,
@@ -204,7 +206,7 @@ fn a_flipped_bit_anywhere_in_a_stopped_node_costs_nothing() {
     let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
     println!("GRAVEN_SEED={seed}");
     // One round for each kind of place.
-    let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 200 } else { 11 };
+    let rounds = if is_long() { 200 } else { 11 };
     let mut state_of = seed;
     let mut random = |limit: u64| {
         // SplitMix64, so that a seed gives the same sequence everywhere.

@@ -5,7 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::ops::Range;
 use std::process::Stdio;
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace, skipped};
+use graven_test_support::skipped;
+
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace};
 use crate::common::{PATIENCE, wait_for, wait_for_exit};
 
 /// Records that a failing node acknowledged: the offset of each, and its line.

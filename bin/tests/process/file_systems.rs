@@ -4,8 +4,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped, works};
-use crate::common::{PATIENCE, isolated, wait_for};
+use graven_test_support::{isolated, skipped};
+
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, works};
+use crate::common::{PATIENCE, wait_for};
 
 /// Commands that create a btrfs of this size with the files of `node`. Copied files have checksums,
 /// so a changed byte makes a block unreadable.

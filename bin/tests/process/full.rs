@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use graven_test_support::skipped;
 use serde_json::Value;
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
 use crate::common::{Done, PATIENCE, client_command, finish, until_taken, wait_for};
 use crate::http::{Follower, has_curl};
 

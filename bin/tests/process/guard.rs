@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use graven_test_support::{isolated, skipped};
 use rustix::process::Signal;
 
-use crate::bare_cluster::{skipped, works};
-use crate::common::{Dev, PATIENCE, is_running, isolated, signal, wait_for, wait_for_exit};
+use crate::bare_cluster::works;
+use crate::common::{Dev, PATIENCE, is_running, signal, wait_for, wait_for_exit};
 
 /// `graven lock` with a command that first prints its process id and its guard's.
 struct Guarded {

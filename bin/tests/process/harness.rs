@@ -3,9 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::bare_cluster::{skipped, works};
-use crate::common::watchdog::{DEADLINE_VARIABLE, watch};
-use crate::common::{SCRIPT_PATIENCE, finish, finish_within, is_running, isolated, wait_for};
+use graven_test_support::{DEADLINE_VARIABLE, isolated, skipped, watch};
+
+use crate::bare_cluster::works;
+use crate::common::{SCRIPT_PATIENCE, finish, finish_within, is_running, wait_for};
 
 /// Variables that would redirect a client, a node or curl.
 const FOREIGN: [&str; 4] = ["GRAVEN_CLIENT", "NOTIFY_SOCKET", "http_proxy", "ALL_PROXY"];

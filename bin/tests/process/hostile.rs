@@ -19,11 +19,12 @@ use graven_net::protocol::{ALPN, Request, StreamKind};
 use graven_net::server::{Start, SubscribeRequest};
 use graven_net::tls::{ALPN_PEER, Authority, Role, Validity};
 use graven_net::wire;
+use graven_test_support::{is_long, isolated};
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinSet;
 
 use crate::attacker::{Attacker, begin_handshakes, crypto, exchange, host, rss_anon};
-use crate::common::{Dev, PATIENCE, connect, isolated, wait_for};
+use crate::common::{Dev, PATIENCE, connect, wait_for};
 
 /// Maximum number of client connections per node in these tests.
 const CONNECTIONS: usize = 64;
@@ -33,10 +34,6 @@ const QUEUE_MIB: u64 = 8;
 /// process and its caches; flow-control windows; queued appends; each connection's buffers;
 /// handshakes; subscriptions; appends from peers.
 const BOUND_MIB: u64 = 128 + 128 + 65 + 2 * CONNECTIONS as u64 + 8 + 2 * CONNECTIONS as u64 / 8 + 64;
-
-fn is_long() -> bool {
-    std::env::var_os("GRAVEN_LONG").is_some()
-}
 
 fn start() -> Dev {
     Dev::start(3, &[&format!("limits.connections={CONNECTIONS}"), &format!("limits.queue_bytes=\"{QUEUE_MIB}M\"")])

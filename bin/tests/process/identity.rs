@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use graven_test_support::isolated;
 use serde_json::Value;
 
 use crate::common::{
-    Dev, Done, PATIENCE, client_command, finish, free_base_port, graven, isolated, run, wait_for, wait_for_exit,
+    Dev, Done, PATIENCE, client_command, finish, free_base_port, graven, run, wait_for, wait_for_exit,
 };
 use crate::member::{Load, is_whole, voters};
 

@@ -1,7 +1,9 @@
 //! Subscriptions on a lagging node.
 
-use crate::bare_cluster::{skipped, works};
-use crate::common::{finish, isolated};
+use graven_test_support::{isolated, skipped};
+
+use crate::bare_cluster::works;
+use crate::common::finish;
 
 /// Runs in its own network and mount namespaces, so that nothing outside is affected. The first
 /// argument is the program. The second one names the nodes from which n3 is cut off. Prints the

@@ -6,12 +6,13 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 use graven_node::bucket::BucketError;
+use graven_test_support::{isolated, skipped};
 use rustix::process::Signal;
 
 use crate::archive::noise;
 use crate::backup::{TINY_SEGMENTS, restored};
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Dev, PATIENCE, finish, isolated, signal, wait_for};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
+use crate::common::{Dev, PATIENCE, finish, signal, wait_for};
 use crate::minio::{KEY, Minio, SECRET};
 
 /// The numbers of whole archive files and of index files in a node's directory.

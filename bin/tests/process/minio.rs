@@ -10,10 +10,10 @@ use std::thread;
 
 use graven_node::bucket::Bucket;
 use graven_node::config::{BucketSection, CredentialSource};
+use graven_test_support::{isolated, skipped};
 use tempfile::TempDir;
 
-use crate::bare_cluster::skipped;
-use crate::common::{finish, free_base_port, isolated, wait_for};
+use crate::common::{finish, free_base_port, wait_for};
 use crate::http::has_curl;
 
 pub(crate) const URL: &str = "s3://graven/test";

@@ -1,7 +1,9 @@
 //! Nodes with host names, on a network where each name has addresses of one family only.
 
-use crate::bare_cluster::{skipped, works};
-use crate::common::{finish, isolated};
+use graven_test_support::{isolated, skipped};
+
+use crate::bare_cluster::works;
+use crate::common::finish;
 
 /// Exit status of the script without the permission to create a network.
 const NO_NETWORK: i32 = 77;

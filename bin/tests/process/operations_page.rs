@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use graven_test_support::{isolated, skipped};
 use tempfile::TempDir;
 
-use crate::common::skip::skipped;
-use crate::common::{Dev, Done, finish, isolated, wait_for};
+use crate::common::{Dev, Done, finish, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/operate/operations.md");
 /// The last line of both examples. The node stays in the foreground, so the test runs this command

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace, lines, skipped, works};
-use crate::common::skip::skipped_as_long;
-use crate::common::watchdog::watch;
-use crate::common::{Done, finish, isolated, run};
+use graven_test_support::{is_long, isolated, skipped, skipped_as_long, watch};
+
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, can_trace, lines, works};
+use crate::common::{Done, finish, run};
 
 /// The published crates.
 const CRATES: [&str; 12] = [
@@ -73,7 +73,7 @@ fn the_version_names_the_commit_of_the_checkout() {
 /// Only with GRAVEN_LONG=1, because it compiles everything again.
 #[test]
 fn cargo_installs_the_program_from_a_git_url() {
-    if std::env::var_os("GRAVEN_LONG").is_none() {
+    if !is_long() {
         return skipped_as_long();
     }
     let temp = tempfile::tempdir().expect("a directory");

@@ -6,8 +6,10 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::bare_cluster::{lines, skipped, works};
-use crate::common::{finish, isolated, wait_for};
+use graven_test_support::{isolated, skipped};
+
+use crate::bare_cluster::{lines, works};
+use crate::common::{finish, wait_for};
 use crate::operations_page::Terminal;
 use crate::start::blocks;
 

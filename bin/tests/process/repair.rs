@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use graven_test_support::is_long;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -478,11 +479,10 @@ fn a_node_that_is_alone_says_at_once_what_to_do() {
 /// finds damage that no client reads.
 #[test]
 fn damage_all_over_a_large_log_is_mended_in_time() {
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some();
-    let (parts, hits) = if is_long { (16, 12) } else { (1, 2) };
-    let mut dev = Dev::start(3, if is_long { &[] } else { &["wal.segment_bytes=\"4M\""] });
+    let (parts, hits) = if is_long() { (16, 12) } else { (1, 2) };
+    let mut dev = Dev::start(3, if is_long() { &[] } else { &["wal.segment_bytes=\"4M\""] });
     let line = [&[b'r'; 8191][..], b"\n"].concat();
-    let part = line.repeat(if is_long { 8192 } else { 2048 });
+    let part = line.repeat(if is_long() { 8192 } else { 2048 });
     for _ in 0..parts {
         dev.run_with(&["append", "--batch", "32"], &part).expect(0);
     }
@@ -515,7 +515,7 @@ fn damage_all_over_a_large_log_is_mended_in_time() {
     dev.start_node(&node);
     let took = mended(&dev, hits);
     println!("{} MiB, {hits} places: whole after {took:?}", (parts * part.len()) >> 20);
-    if is_long {
+    if is_long() {
         assert!(took < Duration::from_secs(60), "{took:?}");
         // Damage between two passes of the scrubber, on a node that serves no reads.
         flip(&hit[0].0, body_of(&hit[0].1));

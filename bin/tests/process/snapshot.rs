@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 
 use graven::{Client, ErrorCode, Item, Outcome, Start, SubscribeOptions, Subscription};
 use graven_net::tls::Role;
+use graven_test_support::is_long;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::AsyncReadExt;
@@ -16,7 +17,7 @@ use crate::common::{self, Dev, PATIENCE, connect, until_taken, wait_for, wait_fo
 use crate::raw_client::connect_raw;
 
 fn sized(smoke: usize, long: usize) -> usize {
-    if std::env::var_os("GRAVEN_LONG").is_some() { long } else { smoke }
+    if is_long() { long } else { smoke }
 }
 
 fn noise(seed: u64, bytes: usize) -> Vec<u8> {
@@ -206,7 +207,7 @@ fn uploads_that_lie_or_stop_leave_nothing() {
     });
     assert_eq!((refused.code, refused.outcome), (ErrorCode::Damaged, Outcome::Refused), "{refused:?}");
     wait_for("nothing to be left", || files(&dev, "n1").is_empty().then_some(()));
-    if std::env::var_os("GRAVEN_LONG").is_some() {
+    if is_long() {
         let mut hanging = hanging_put(&dev, "a", &noise(7, 3 << 20));
         assert_eq!(wait_for_exit(&mut hanging, 2 * PATIENCE).code(), Some(3));
         let mut words = String::new();

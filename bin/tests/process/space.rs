@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
+use graven_test_support::{is_long, isolated, skipped};
 use serde_json::Value;
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Dev, Done, client_command, finish, isolated, wait_for};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
+use crate::common::{Dev, Done, client_command, finish, wait_for};
 use crate::http::has_curl;
 
 /// One node with about 15 MiB of room. `None` if the test cannot mount a disk.
@@ -244,7 +245,7 @@ fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
 
     // btrfs has the least space for its metadata if the last segment just fits, with or without its
     // slack of 256 KiB. The long test goes on through all other remainders of a segment.
-    let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 16 } else { 1 };
+    let rounds = if is_long() { 16 } else { 1 };
     for round in 0..rounds {
         fill_quota_and_consume(40 * 1024 + seed % 448 + round * 64);
     }

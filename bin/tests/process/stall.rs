@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
+use graven_test_support::{is_long, isolated, skipped, skipped_as_long};
 use rustix::process::Signal;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::skip::skipped_as_long;
-use crate::common::{PATIENCE, isolated, signal, wait_for, wait_for_exit};
+use crate::bare_cluster::{Bare, SMALL_SEGMENTS, lines};
+use crate::common::{PATIENCE, signal, wait_for, wait_for_exit};
 
 /// A leader transfers its leadership when its oldest write is this old (`disk_stall_ms`). The
 /// transfer may take twice as long again.
@@ -24,10 +24,6 @@ const MOVES_WITHIN: Duration = Duration::from_secs(3);
 /// Number of attempts, because the machine may stall in the critical moment. A machine that does so
 /// every time cannot run this test.
 const ATTEMPTS: usize = 4;
-
-fn is_long() -> bool {
-    std::env::var_os("GRAVEN_LONG").is_some()
-}
 
 /// A tracer that blocks the next call of this name in a node's log thread. Dropping it ends the
 /// tracer.

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use graven_test_support::{is_long, skipped_as_long};
+
 use crate::common::finish;
-use crate::common::skip::skipped_as_long;
 use crate::operations_page::Terminal;
 
 /// The code blocks of a page in this language.
@@ -47,7 +48,7 @@ fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
 /// Only with GRAVEN_LONG=1, because it compiles the client again.
 #[cfg_attr(feature = "all-tests", test)]
 fn the_page_for_rust_after_that_for_the_shell() {
-    if std::env::var_os("GRAVEN_LONG").is_none() {
+    if !is_long() {
         return skipped_as_long();
     }
     let mut terminal = Terminal::open();

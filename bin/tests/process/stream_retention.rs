@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use graven::{Keep, StreamAttributes, StreamChanges, StreamRetention};
+use graven_test_support::is_long;
 use serde_json::{Value, json};
 
 use crate::common::{Dev, connect, wait_for};
@@ -93,7 +94,7 @@ fn the_retention_of_the_log_spares_a_stream_with_its_own() {
 
 #[test]
 fn many_streams_cost_no_entries_until_they_expire_and_then_few() {
-    let count = if std::env::var_os("GRAVEN_LONG").is_some() { 10_000 } else { 500 };
+    let count = if is_long() { 10_000 } else { 500 };
     let dev = Dev::start(1, &[]);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use graven::Client;
+use graven_test_support::is_long;
 
 use crate::common::{Dev, Done, connect, wait_for};
 
@@ -134,10 +135,6 @@ fn a_node_that_was_away_too_long_is_given_a_checkpoint_and_holds_what_the_others
     cluster.start_node(3);
     cluster.start_node(1);
     cluster.wait_for_equal_offsets(6_120);
-}
-
-fn is_long() -> bool {
-    std::env::var_os("GRAVEN_LONG").is_some()
 }
 
 /// Appends records of this size as fast as possible.

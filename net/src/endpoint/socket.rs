@@ -358,7 +358,7 @@ mod tests {
         let address = receiver.local_addr().unwrap();
         let socket = QuicSocket::wrap(receiver, watch::Sender::new(())).unwrap();
         let (sent, read) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 500_000 } else { 20_000 };
+        let rounds = if graven_test_support::is_long() { 500_000 } else { 20_000 };
         let sending = {
             let (sent, read) = (sent.clone(), read.clone());
             std::thread::spawn(move || {

@@ -496,7 +496,7 @@ mod tests {
 
     /// The number of inputs for a smoke test; `GRAVEN_LONG=1` multiplies it by two hundred.
     fn rounds() -> u64 {
-        if std::env::var_os("GRAVEN_LONG").is_some() { 400_000 } else { 2000 }
+        if graven_test_support::is_long() { 400_000 } else { 2000 }
     }
 
     #[test]

@@ -1,11 +1,6 @@
 //! Certificates of a test cluster, and peer planes that use them.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
-#[path = "../../../tests/tests/common/skip.rs"]
-pub(crate) mod skip;
-#[path = "../../../tests/tests/common/watchdog.rs"]
-pub(crate) mod watchdog;
-
 use std::{collections::BTreeMap, fs, net::SocketAddr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
@@ -16,6 +11,7 @@ use graven_net::{
     transport::ResetKey,
 };
 use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Term};
+use graven_test_support::watch;
 use tokio::{sync::mpsc, time::timeout};
 
 pub(crate) const CLUSTER: u128 = 0x9ec5;
@@ -32,7 +28,7 @@ pub(crate) struct House {
 impl House {
     /// Also starts the deadline of the test.
     pub(crate) fn new() -> Self {
-        watchdog::watch();
+        watch();
         Self { authority: Authority::create(CLUSTER).unwrap(), dir: tempfile::tempdir().unwrap() }
     }
 

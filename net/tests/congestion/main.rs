@@ -14,13 +14,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_net::transport::{Profile, WINDOW_BYTES_MAX};
+use graven_test_support::is_long;
 use quinn_proto::{TransportConfig, VarInt};
 
 use crate::bottleneck::Path;
 use crate::network::Network;
 
 fn seeds() -> Range<u64> {
-    if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 0..4 } else { 0..1 }
+    if is_long() { 0..4 } else { 0..1 }
 }
 
 fn ours() -> Arc<TransportConfig> {

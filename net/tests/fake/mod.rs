@@ -19,9 +19,10 @@ use graven_net::server::{
     SnapshotInfo, SnapshotSink, Start, SubscribeRequest,
 };
 use graven_net::tls::{Authority, Role, TlsFiles, TlsIdentity};
+use graven_test_support::watch;
 use tokio::sync::{Notify, watch};
 
-use crate::common::{PATIENCE, watchdog};
+use crate::common::PATIENCE;
 
 /// Size of the snapshot: more than a client buffers for its reader.
 const ZEROES_CHUNKS: usize = 64;
@@ -416,7 +417,7 @@ impl Cluster {
 
     /// As [`Cluster::start`], with server settings changed by `tune`.
     pub(crate) async fn tuned(count: usize, tune: fn(&mut ServerConfig)) -> Cluster {
-        watchdog::watch();
+        watch();
         let mut cluster = Cluster {
             world: Arc::default(),
             nodes: BTreeMap::new(),

@@ -15,13 +15,13 @@ use graven_net::protocol::{
 use graven_net::server::{Start, SubscribeRequest};
 use graven_net::tls::{Authority, Issued, Role, Validity};
 use graven_net::wire;
+use graven_test_support::is_long;
 use quinn::ConnectionError;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::time::timeout;
 
 use crate::attacker::{self, Attacker, crypto, exchange, host};
 use crate::fake::{self, Cluster};
-use crate::is_long;
 use crate::long_path::until;
 
 fn with(issued: &Issued) -> Arc<QuicClientConfig> {

@@ -12,13 +12,12 @@ use graven_net::peer::{APPEND_BYTES_MAX, PeerConfig, PeerEvent, RECEIVED_BYTES_M
 use graven_net::tls::{ALPN_PEER, Authority, Role};
 use graven_net::wire;
 use graven_raft::NodeId;
+use graven_test_support::{is_long, skipped_as_long};
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::time::timeout;
 
 use crate::attacker::{self, Attacker, crypto, host};
-use crate::common::skip::skipped_as_long;
 use crate::common::{CLUSTER, House, Node, config, entry, frame, head, incarnation, message, name, roster};
-use crate::is_long;
 use crate::long_path::until;
 
 /// A TLS configuration with a valid certificate of node `id`.

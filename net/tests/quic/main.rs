@@ -45,9 +45,3 @@ mod snapshots;
 #[cfg(feature = "peer")]
 mod tcp_port;
 mod tls;
-
-/// Whether tests run at full size.
-#[cfg(feature = "peer")]
-fn is_long() -> bool {
-    std::env::var_os("GRAVEN_LONG").is_some()
-}

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use graven_raft::*;
+use graven_test_support::is_long;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -21,7 +22,7 @@ pub(crate) fn alone() -> Option<u64> {
 /// The seeds of a random test: `count` seeds from `first` on, twenty times as many with
 /// `GRAVEN_LONG=1`, a twentieth without the feature `all-tests`, or only [`alone`].
 pub(crate) fn seeds(first: u64, count: u64) -> std::ops::Range<u64> {
-    let times = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 20 } else { 1 };
+    let times = if is_long() { 20 } else { 1 };
     let count = if cfg!(feature = "all-tests") { count } else { count / 20 };
     alone().map_or(first..first + count * times, |seed| seed..seed + 1)
 }

@@ -15,6 +15,7 @@ mod writing;
 use std::hash::{BuildHasher, RandomState};
 
 use graven_snapshot::RealDisk;
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 
 use crate::model::Model;
@@ -23,8 +24,7 @@ const ROUNDS: u64 = 10;
 const CALLS_PER_ROUND: usize = 100;
 
 fn seeds(runs: u64) -> impl Iterator<Item = u64> {
-    let is_long = std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1");
-    let runs = if is_long { 50 * runs } else { runs };
+    let runs = if is_long() { 50 * runs } else { runs };
     let seeds = match std::env::var("GRAVEN_SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],
         Err(_) => (0..runs).map(|run| RandomState::new().hash_one(run)).collect(),

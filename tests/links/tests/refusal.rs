@@ -2,6 +2,8 @@
 
 use std::process::{Command, Stdio};
 
+use graven_test_support::skipped;
+
 #[test]
 fn the_emulator_leaves_a_namespace_with_a_default_route_alone() {
     let script = "ip link set lo up && ip route add default dev lo && echo routed && exec \"$0\"";
@@ -9,9 +11,7 @@ fn the_emulator_leaves_a_namespace_with_a_default_route_alone() {
     command.args(["--map-root-user", "--net", "sh", "-c", script, env!("CARGO_BIN_EXE_links")]).stdin(Stdio::null());
 
     let Some(output) = command.output().ok().filter(|output| output.stdout.starts_with(b"routed")) else {
-        eprintln!("SKIPPED: no network namespace can be set up with unshare and ip");
-        assert!(std::env::var_os("GRAVEN_NO_SKIP").is_none(), "GRAVEN_NO_SKIP is set");
-        return;
+        return skipped("no network namespace can be set up with unshare and ip");
     };
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("not the router of a test"), "{output:?}");

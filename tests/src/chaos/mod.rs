@@ -206,13 +206,10 @@ fn start_watchdog(settings: &Settings, home: &Path) -> mpsc::Sender<()> {
 /// Prints that a part of the run is skipped.
 ///
 /// # Errors
-/// `GRAVEN_NO_SKIP` is set, which forbids it.
+/// `GRAVEN_NO_SKIP=1` forbids skips.
 pub fn skip(what: &str, why: &str) -> Result<(), String> {
     eprintln!("SKIPPED {what}: {why}");
-    match std::env::var_os("GRAVEN_NO_SKIP") {
-        Some(_) => Err("GRAVEN_NO_SKIP is set: that is a failure".to_owned()),
-        None => Ok(()),
-    }
+    if graven_test_support::is_strict() { Err("GRAVEN_NO_SKIP=1 makes that a failure".to_owned()) } else { Ok(()) }
 }
 
 /// Runs the power cuts, or skips them if this machine does not support them.

@@ -28,6 +28,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_replica::{Answer, Rejection, View};
+use graven_test_support::is_long;
 
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
@@ -568,7 +569,7 @@ pub struct Setting {
 pub fn run(name: &str, setting: Setting, test: fn(&mut Lab) -> Checked) {
     let smoke = if cfg!(feature = "all-tests") { setting.seeds } else { 1 };
     let alone = std::env::var("GRAVEN_LAB_SEED").ok().and_then(|seed| seed.parse().ok());
-    let times = if std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1") { 20 } else { 1 };
+    let times = if is_long() { 20 } else { 1 };
     let seeds = alone.map_or(0..smoke * times, |seed: u64| seed..seed + 1);
     let told = alone.is_some() && std::env::var_os("GRAVEN_LAB_TRACE").is_some();
     let trace = if told { TraceTo::Output } else { TraceTo::Nothing };

@@ -19,6 +19,7 @@ use graven_replica::features::replay::ReplayedState;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, MemberRole, Members};
 use graven_snapshot::Checkpoint;
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 use graven_wal::{OpenError, Options, Wal, change_identity};
 
@@ -390,7 +391,7 @@ fn restore(seed: u64, before: Profile, made: &mut Made) -> Checked {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn a_survivor_brings_everything_that_it_held_into_its_new_cluster() {
-    let seeds = if std::env::var_os("GRAVEN_LONG").is_some() { 2_000 } else { 60 };
+    let seeds = if is_long() { 2_000 } else { 60 };
     for seed in 0..seeds {
         for before in [Profile::CRASHES, Profile::TRIMS] {
             if let Err(violation) = survive(seed, before) {
@@ -402,7 +403,7 @@ fn a_survivor_brings_everything_that_it_held_into_its_new_cluster() {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn a_cluster_made_of_a_copy_has_every_record_at_its_offset_and_every_snapshot() {
-    let seeds = if std::env::var_os("GRAVEN_LONG").is_some() { 2_000 } else { 60 };
+    let seeds = if is_long() { 2_000 } else { 60 };
     let mut made = Made::default();
     for seed in 0..seeds {
         for before in [Profile::CRASHES, Profile::TRIMS, Profile::SNAPSHOTS] {

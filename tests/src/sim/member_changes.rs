@@ -3,6 +3,7 @@
 
 use graven_replica::membership::MemberRole;
 use graven_replica::membership::change::MemberChange;
+use graven_test_support::is_long;
 
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
@@ -142,7 +143,7 @@ fn vote_of_a_wiped_node(seed: u64) -> Checked {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn a_wiped_node_is_replaced_without_stopping_appends() {
-    let stride = if std::env::var_os("GRAVEN_LONG").is_some() { 1 } else { 10 };
+    let stride = if is_long() { 1 } else { 10 };
     for steps in (0..STEPS).step_by(stride) {
         for (victim, returns) in [(None, false), (Some(1), true), (Some(2), false), (None, true)] {
             let seed = steps * 4 + victim.unwrap_or(0);
@@ -164,7 +165,7 @@ fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn a_change_survives_a_crash_between_every_two_of_its_steps() {
-    let stride = if std::env::var_os("GRAVEN_LONG").is_some() { 1 } else { 3 };
+    let stride = if is_long() { 1 } else { 3 };
     for steps in (0..STEPS).step_by(stride) {
         for (old, victim) in [(1, None), (2, Some(4)), (3, Some(1))] {
             let (seed, power) = (steps * 8 + old, steps % 2 == 0);

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use graven_test_support::is_long;
+
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
 use crate::disk_pauses::PAUSE_MAX_US;
@@ -177,8 +179,7 @@ fn at_least(figure: &str, value: f64, limit: f64) -> Checked {
 
 /// Runs `test` with the first `seeds` seeds, or twenty times as many under `GRAVEN_LONG=1`.
 fn for_seeds(seeds: u64, test: impl Fn(u64) -> Checked) {
-    let is_long = std::env::var("GRAVEN_LONG").is_ok_and(|value| value == "1");
-    for seed in 0..if is_long { 20 * seeds } else { seeds } {
+    for seed in 0..if is_long() { 20 * seeds } else { seeds } {
         if let Err(violation) = test(seed) {
             panic!("seed {seed}: {violation:?}");
         }

@@ -1,8 +1,8 @@
 //! Scrubbing and repair of sealed segments while the log is open.
 
-use crate::common::skip::skipped;
 use crate::common::{IDENTITY, first, grow, new_log, options, read_all};
 use graven_frame::Frame;
+use graven_test_support::skipped;
 use graven_wal::repair::{LogRepair, RepairError, RepairStep, SegmentRepair};
 use graven_wal::sim::SimDisk;
 use graven_wal::{

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::common::skip::skipped;
 use crate::common::{IDENTITY, base, control, first, grow, new_log, options, read_all, records};
 use graven_frame::Kind;
+use graven_test_support::skipped;
 use graven_wal::sim::SimDisk;
 use graven_wal::{
     Age, AppendError, CreateError, Disk, HardState, LogBase, OpenError, Options, PrepareState, ReadError, RealDisk,

@@ -1,9 +1,6 @@
 //! Helpers to build consecutive entries and logs.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
-#[path = "../../../tests/tests/common/skip.rs"]
-pub(crate) mod skip;
-
 use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_wal::sim::SimDisk;

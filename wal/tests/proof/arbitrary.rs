@@ -3,16 +3,16 @@
 
 use std::process::Command;
 
+use graven_test_support::{is_long, skipped};
 use graven_wal::fuzzing;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use crate::common::{control, first, records};
-use crate::{long, skipped};
 
 fn runner(cases: u32) -> TestRunner {
     let config =
-        Config { cases: if long() { cases * 100 } else { cases }, failure_persistence: None, ..Config::default() };
+        Config { cases: if is_long() { cases * 100 } else { cases }, failure_persistence: None, ..Config::default() };
     TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha))
 }
 

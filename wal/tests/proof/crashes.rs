@@ -1,11 +1,11 @@
 //! Power failures at every disk call of every script, with every subset of the unsynced changes if
 //! there are few.
 
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 use graven_wal::{HardState, OpenError, Options, Wal};
 
 use crate::common::{IDENTITY, Random, base, first, options, records};
-use crate::long;
 use crate::script::{Ended, Model, Script, look};
 
 /// The extent of a test.
@@ -20,7 +20,7 @@ pub(crate) struct Effort {
 
 impl Effort {
     pub(crate) fn of_this_run() -> Effort {
-        if long() {
+        if is_long() {
             Effort { exhaustive: 10, samples: 2000, again_every: 16 }
         } else if cfg!(feature = "all-tests") {
             Effort { exhaustive: 5, samples: 12, again_every: 24 }
@@ -198,8 +198,8 @@ fn crash_at_every_call_of_every_script_keeps_what_was_synced() {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn crash_at_every_call_of_random_workloads_keeps_what_was_synced() {
-    let seeds = if long() { 60 } else { 6 };
-    let effort = Effort { samples: if long() { 100 } else { 3 }, again_every: 40, ..Effort::of_this_run() };
+    let seeds = if is_long() { 60 } else { 6 };
+    let effort = Effort { samples: if is_long() { 100 } else { 3 }, again_every: 40, ..Effort::of_this_run() };
     for seed in 0..seeds {
         let script = Script::random(seed, 40);
         let tried = every_crash(&script, seed, effort).unwrap_or_else(|error| panic!("{error}\n{script:?}"));

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use graven_frame::{Frame, Kind};
+use graven_test_support::is_long;
 use graven_wal::sim::{SECTOR_BYTES, SimDisk};
 use graven_wal::{
     Damage, Disk, DiskFile, HardState, Identity, OpenError, Options, ReadError, SyncMethod, Wal, inspect,
 };
 
 use crate::common::{IDENTITY, control, first, grow, new_log, options};
-use crate::long;
 use crate::script::{Moment, look};
 
 /// A cleanly closed log, and the ranges of its bytes that have a meaning.
@@ -457,7 +457,7 @@ pub(crate) fn every_file(specimen: &Specimen) -> Result<u64, String> {
 }
 
 fn bits() -> Vec<u8> {
-    if long() { (0..8).collect() } else { vec![0] }
+    if is_long() { (0..8).collect() } else { vec![0] }
 }
 
 pub(crate) fn specimens() -> [Specimen; 3] {
@@ -466,7 +466,7 @@ pub(crate) fn specimens() -> [Specimen; 3] {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_bit_is_invisible_healed_or_named() {
-    let (step, spare_step) = if long() { (1, 1) } else { (3, 61) };
+    let (step, spare_step) = if is_long() { (1, 1) } else { (3, 61) };
     for specimen in specimens() {
         let counts = every_flip(&specimen, &bits(), step, spare_step).unwrap_or_else(|error| panic!("{error}"));
         println!("{counts:?}");
@@ -479,7 +479,7 @@ fn every_flipped_bit_is_invisible_healed_or_named() {
 #[cfg_attr(feature = "all-tests", test)]
 fn every_cut_file_is_named() {
     for specimen in specimens() {
-        let counts = every_cut(&specimen, if long() { 1 } else { 41 }).unwrap_or_else(|error| panic!("{error}"));
+        let counts = every_cut(&specimen, if is_long() { 1 } else { 41 }).unwrap_or_else(|error| panic!("{error}"));
         println!("{counts:?}");
         assert!(counts.keys().all(|outcome| *outcome == Outcome::Named), "{counts:?}");
     }

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use graven_frame::{Frame, Kind};
+use graven_test_support::skipped;
 use graven_wal::sim::SimDisk;
 use graven_wal::{AppendError, HardState, Options, PrepareState, RealDisk, Wal, inspect};
 
 use crate::common::{IDENTITY, control, first, read_all, records};
-use crate::skipped;
 
 /// The directory of the small file system, for the child process.
 const INSIDE: &str = "GRAVEN_SMALL_FILE_SYSTEM";

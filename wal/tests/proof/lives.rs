@@ -4,12 +4,12 @@
 //! its full length, an opening block without records, a file under its next name. The next run
 //! relies on that state, and the run after it must still open the log.
 
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 use graven_wal::{Options, Wal};
 
 use crate::common::Random;
 use crate::crashes::recover;
-use crate::long;
 use crate::script::{Ended, Model, Script, Step, look};
 
 /// Opens a copy of the disk after a crash and checks it. Returns the model for the next run.
@@ -92,7 +92,7 @@ pub(crate) fn scripts() -> Vec<Script> {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn three_power_cuts_in_a_row_leave_a_log_that_opens() {
-    let stride = if long() { 1 } else { 7 };
+    let stride = if is_long() { 1 } else { 7 };
     for script in scripts() {
         let crashes = three_lives(&script, 1, stride).unwrap_or_else(|error| panic!("{error}"));
         println!("{}: {crashes} crashes", script.name);
@@ -102,9 +102,9 @@ fn three_power_cuts_in_a_row_leave_a_log_that_opens() {
 
 #[cfg_attr(feature = "all-tests", test)]
 fn three_power_cuts_in_random_workloads_leave_a_log_that_opens() {
-    for seed in 0..if long() { 100 } else { 4 } {
+    for seed in 0..if is_long() { 100 } else { 4 } {
         let script = Script::random(seed, 30);
-        let crashes = three_lives(&script, seed, if long() { 3 } else { 23 });
+        let crashes = three_lives(&script, seed, if is_long() { 3 } else { 23 });
         println!("seed {seed}: {} crashes", crashes.unwrap_or_else(|error| panic!("{error}\n{script:?}")));
     }
 }

@@ -22,10 +22,3 @@ mod repair;
 mod rows;
 mod script;
 mod stale;
-
-use common::skip::skipped;
-
-/// Whether to run with the full sizes.
-pub(crate) fn long() -> bool {
-    std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1")
-}

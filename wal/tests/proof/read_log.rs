@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use graven_frame::{Frame, Kind};
+use graven_test_support::skipped;
 use graven_wal::{HardState, LogBase, RealDisk, Wal};
 
 use crate::common::{IDENTITY, control, first, grow, options, read_all, records};
-use crate::skipped;
 
 /// The output of the Python reader for a directory; `None` if it cannot run.
 fn other_reader(dir: &Path) -> Option<Result<Vec<String>, String>> {

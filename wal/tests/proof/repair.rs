@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use graven_frame::Frame;
+use graven_test_support::is_long;
 use graven_wal::repair::{After, Hole, LogRepair, Marker, RepairError, Repaired};
 use graven_wal::sim::{SECTOR_BYTES, SimDisk};
 use graven_wal::{LogBase, OpenError, Wal, inspect};
 
 use crate::common::{Random, records};
 use crate::damage::{Specimen, segment_files, specimens, whole};
-use crate::long;
 use crate::script::look;
 
 /// The kind of repair that was necessary.
@@ -202,7 +202,7 @@ fn every_flip(specimen: &Specimen, step: u64) -> Result<Counts, String> {
 #[cfg_attr(feature = "all-tests", test)]
 fn every_flipped_bit_is_repaired() {
     for specimen in specimens() {
-        let counts = every_flip(&specimen, if long() { 1 } else { 7 }).unwrap_or_else(|error| panic!("{error}"));
+        let counts = every_flip(&specimen, if is_long() { 1 } else { 7 }).unwrap_or_else(|error| panic!("{error}"));
         println!("{counts:?}");
         assert!(counts[&Took::Frames] > 500 && counts[&Took::NoFrames] > 500 && counts[&Took::Cut] > 10, "{counts:?}");
         assert!(!counts.contains_key(&Took::Nobodys), "{counts:?}");
@@ -234,7 +234,7 @@ fn every_lost_sector_is_repaired() {
 fn every_shorter_or_lost_file_is_repaired() {
     for specimen in specimens() {
         let names = specimen.segments();
-        let step = if long() { 1 } else { 97 };
+        let step = if is_long() { 1 } else { 97 };
         let specimen = &specimen;
         let cuts = names.iter().flat_map(|name| {
             let len = specimen.files[name].len();
@@ -266,7 +266,7 @@ fn every_shorter_or_lost_file_is_repaired() {
 fn damage_at_several_places_is_repaired() {
     for (nth, specimen) in specimens().iter().enumerate() {
         let mut random = Random(41 + nth as u64);
-        let runs = if long() { 20_000 } else { 600 };
+        let runs = if is_long() { 20_000 } else { 600 };
         let names = specimen.segments();
         let several = (0..runs).map(|run| {
             let changed = specimen.disk.copy();

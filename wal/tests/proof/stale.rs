@@ -1,13 +1,13 @@
 //! Valid records from an earlier use of a segment's file never reappear.
 
 use graven_frame::Frame;
+use graven_test_support::is_long;
 use graven_wal::sim::SimDisk;
 use graven_wal::{HardState, RealDisk, Wal};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use crate::common::{IDENTITY, Random, first, grow, new_log, options};
-use crate::long;
 use crate::script::look;
 
 const SEGMENT: &str = "0000000000000001.seg";
@@ -105,7 +105,7 @@ pub(crate) fn no_old_life_comes_back(cases: u32) -> Result<(), String> {
 
 #[test]
 fn records_of_an_earlier_life_never_come_back() {
-    no_old_life_comes_back(if long() { 50_000 } else { 600 }).unwrap_or_else(|error| panic!("{error}"));
+    no_old_life_comes_back(if is_long() { 50_000 } else { 600 }).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Checks that borrowed bytes never change, neither when their segment is trimmed nor when its file

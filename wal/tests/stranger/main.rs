@@ -20,14 +20,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use common::Random;
 use graven_frame::MAX_INDEX;
+use graven_test_support::is_long;
 
 /// Runs `test` with `count` seeds, and fails with the list of the seeds that failed.
 fn for_seeds(count: u64, test: impl Fn(u64)) {
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1");
     let count = if cfg!(feature = "all-tests") { count } else { count.div_ceil(10) };
     let seeds = match std::env::var("GRAVEN_SEED") {
         Ok(seed) => vec![seed.parse().expect("GRAVEN_SEED is a number")],
-        Err(_) => (0..if is_long { 50 * count } else { count }).collect(),
+        Err(_) => (0..if is_long() { 50 * count } else { count }).collect(),
     };
 
     let mut failed = Vec::new();

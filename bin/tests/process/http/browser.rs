@@ -6,10 +6,11 @@ use std::process::{Child, ChildStdin, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
 
+use graven_test_support::isolated;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{PATIENCE, isolated, pause, wait_for_exit};
+use crate::common::{PATIENCE, pause, wait_for_exit};
 
 /// A browser with one open page. An uncaught exception in the page fails the test.
 pub(super) struct Browser {

@@ -3,9 +3,11 @@
 use std::io::Read as _;
 use std::process::{Child, Stdio};
 
+use graven_test_support::isolated;
+
 use super::access::Secured;
 use super::has_curl;
-use crate::common::{Dev, PATIENCE, isolated, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, signal, wait_for, wait_for_exit};
 
 /// 20 MB, more than the buffers between a node and its caller hold.
 fn lines() -> Vec<u8> {

@@ -4,9 +4,10 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Stdio;
 
+use graven_test_support::{isolated, skipped};
+
 use super::{AT_ONCE, curl, has_curl, wait_for_status};
-use crate::common::skip::skipped;
-use crate::common::{Dev, isolated, wait_for};
+use crate::common::{Dev, wait_for};
 
 #[test]
 fn a_node_without_a_leader_is_alive_and_not_ready() {

@@ -32,10 +32,10 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use graven_test_support::{isolated, skipped};
 use serde_json::Value;
 
-use crate::common::skip::skipped;
-use crate::common::{Dev, PATIENCE, finish, isolated, wait_for};
+use crate::common::{Dev, PATIENCE, finish, wait_for};
 
 #[derive(Debug)]
 struct Reply {

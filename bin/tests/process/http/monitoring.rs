@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use graven_test_support::{is_long, isolated, skipped};
+
 use super::status_page::has;
-use crate::common::skip::skipped;
-use crate::common::{SCRIPT_PATIENCE, finish_within, isolated};
+use crate::common::{SCRIPT_PATIENCE, finish_within};
 
 /// The quick scenarios. The others take 90 seconds together.
 const QUICK: &[&str] = &["files", "node_down_and_no_leader", "leader_changes"];
@@ -21,7 +22,7 @@ fn alerts_fire_for_their_causes_only() {
     }
 
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/monitoring/alerts.sh");
-    let scenarios = if std::env::var_os("GRAVEN_LONG").is_some() { &[] } else { QUICK };
+    let scenarios = if is_long() { &[] } else { QUICK };
     let work = tempfile::tempdir().expect("a directory");
     let mut command = isolated("bash");
     command.arg(&script).args(scenarios).env("GRAVEN", env!("CARGO_BIN_EXE_graven")).env("WORK", work.path());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::process::Stdio;
 use std::time::Duration;
 
+use graven_test_support::is_long;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -50,8 +51,7 @@ fn disturb(dev: &Dev, workers: &mut VecDeque<Running>, start: impl Fn() -> Runni
 
 #[test]
 fn the_records_of_each_key_are_finished_in_order_while_workers_are_killed_and_paused() {
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some();
-    let (partitions, count, keys, each, lease) = if is_long { (256, 32, 512, 6, "5s") } else { (6, 3, 12, 5, "2s") };
+    let (partitions, count, keys, each, lease) = if is_long() { (256, 32, 512, 6, "5s") } else { (6, 3, 12, 5, "2s") };
     let (dev, dir) = (Dev::start(1, &[]), tempfile::tempdir().expect("a directory"));
     dev.run(&words(&format!("stream create orders --partitions {partitions}"))).expect(0);
     let lines: String = (0..keys * each).map(|at| format!("[\"key{}\",{}]\n", at % keys, at / keys)).collect();
@@ -67,7 +67,7 @@ fn the_records_of_each_key_are_finished_in_order_while_workers_are_killed_and_pa
     };
     let mut workers: VecDeque<_> = (0..count).map(|_| start()).collect();
     let go = || std::fs::write(dir.path().join("go"), "").expect("a file");
-    if is_long {
+    if is_long() {
         go();
         disturb(&dev, &mut workers, start);
     } else {

@@ -3,9 +3,11 @@
 use std::fs::File;
 use std::process::{Child, Stdio};
 
+use graven_test_support::isolated;
+
 use super::access::Secured;
 use super::has_curl;
-use crate::common::{isolated, wait_for};
+use crate::common::wait_for;
 
 /// Slow uploads, which are aborted when this is dropped.
 struct Uploads(Vec<Child>);

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use graven_test_support::{isolated, skipped};
 use serde_json::json;
 
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
-use crate::common::skip::skipped;
-use crate::common::{Dev, finish, isolated, wait_for};
+use crate::common::{Dev, finish, wait_for};
 
 /// Whether a program is installed. If not, reports the test as skipped.
 pub(super) fn has(program: &str) -> bool {

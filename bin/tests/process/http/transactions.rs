@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use graven::{Change, ErrorCode, Outcome, Transaction};
+use graven_test_support::is_long;
 use serde_json::{Value, json};
 
 use super::{curl, has_curl};
@@ -147,7 +148,7 @@ fn only_the_output_of_a_command_that_succeeds_is_stored() {
 
 #[test]
 fn each_output_is_stored_once_while_workers_and_leaders_are_killed() {
-    let (count, kills) = if std::env::var_os("GRAVEN_LONG").is_some() { (100_000, 100) } else { (400, 2) };
+    let (count, kills) = if is_long() { (100_000, 100) } else { (400, 2) };
     let mut dev = Dev::start(3, &["raft.election_ms=300"]);
     dev.run(&["stream", "create", "in", "--partitions", "3"]).expect(0);
     let start = |dev: &Dev| {

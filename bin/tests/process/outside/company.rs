@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use graven_net::tls::UnixTime;
+use graven_test_support::isolated;
 use tempfile::TempDir;
 
 use super::{has, read, text, write};
-use crate::common::{Done, finish, isolated};
+use crate::common::{Done, finish};
 
 /// Validity, in seconds from now.
 pub(super) const CURRENT: Range<i64> = -60..86_400;

@@ -6,13 +6,14 @@ use graven::members::Members;
 use graven_frame::{Body, Frame, HeaderSpec};
 use graven_net::tls;
 use graven_protocol::receipts::OUTSIDE_AUTHORITY_LEVEL;
+use graven_test_support::isolated;
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 use serde_json::json;
 
 use super::company::{CURRENT, Company};
 use super::{Site, has, read, reload, text, write};
 use crate::bare_cluster::{Bare, SMALL_SEGMENTS};
-use crate::common::{Done, client_command, finish, free_base_port, isolated, run, wait_for};
+use crate::common::{Done, client_command, finish, free_base_port, run, wait_for};
 use crate::start::blocks;
 
 const MANUAL: &str = include_str!("../../../../docs/install/certificates.md");

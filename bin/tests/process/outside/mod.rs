@@ -9,11 +9,12 @@ mod wrong_files;
 
 use std::path::Path;
 
+use graven_test_support::{isolated, skipped};
 use rustix::process::Signal;
 
 use self::company::Company;
-use crate::bare_cluster::{Bare, skipped, works};
-use crate::common::{Done, finish, free_base_port, graven, isolated, signal};
+use crate::bare_cluster::{Bare, works};
+use crate::common::{Done, finish, free_base_port, graven, signal};
 
 /// A cluster under an outside authority, with all its certificates.
 struct Site {

@@ -3,10 +3,12 @@
 use std::fs::File;
 use std::os::unix::fs::symlink;
 
+use graven_test_support::isolated;
+
 use super::company::{CURRENT, Company, EXPIRED, ISSUING, P256, POLICY, RSA, extensions};
 use super::{Site, curl, has, kcat_login, read, reload, text, write};
 use crate::bare_cluster::lines;
-use crate::common::{finish, graven, isolated, run, wait_for};
+use crate::common::{finish, graven, run, wait_for};
 use crate::work::Running;
 
 const SETTINGS: [&str; 4] = [

@@ -8,9 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use graven::{Item, Start};
+use graven_test_support::{is_long, isolated};
 
 use super::{Site, has, kcat_login, reload, text};
-use crate::common::{PATIENCE, connect, finish_within, isolated, wait_for_exit};
+use crate::common::{PATIENCE, connect, finish_within, wait_for_exit};
 use crate::work::Running;
 
 #[derive(Clone, Copy)]
@@ -111,7 +112,7 @@ fn kafka(site: &Site, scale: Scale, token: &str) {
 
 #[test]
 fn renewals_cause_no_error_and_no_election() {
-    let scale = if std::env::var_os("GRAVEN_LONG").is_some() { LONG } else { SHORT };
+    let scale = if is_long() { LONG } else { SHORT };
     // A busy machine must not cause an election. A lost connection shows in the logs instead.
     let Some(mut site) = Site::made(3, &["raft.election_ms=3000"]).filter(|_| has("kcat")) else { return };
     renew(&site, scale);

@@ -2,11 +2,12 @@
 //! state in the backup.
 
 use graven::{Client, ClientConfig};
+use graven_test_support::skipped;
 use serde_json::Value;
 
 use super::*;
 use crate::backup::{resume_backup, stopped_backup};
-use crate::bare_cluster::{can_trace, skipped};
+use crate::bare_cluster::can_trace;
 use crate::common::{Done, finish, graven, run};
 
 fn json(done: Done) -> Value {

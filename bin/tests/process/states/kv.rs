@@ -6,6 +6,7 @@ use std::time::Instant;
 use graven::MemberChange;
 use graven::init::join::JoiningNode;
 use graven::testing::Cluster;
+use graven_test_support::is_long;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use self::store::Store;
@@ -63,9 +64,8 @@ fn the_store_needs_no_walk_through_its_file_after_a_crash() {
 
 #[test]
 fn a_new_member_joins_with_a_large_state_while_puts_go_on() {
-    let is_long = std::env::var_os("GRAVEN_LONG").is_some();
-    let keys = if is_long { 2_000_000_000 } else { 4_000_000 } / VALUE_BYTES;
-    let settings: &[&str] = if is_long { &["wal.segment_bytes=64M"] } else { &copies::SETTINGS };
+    let keys = if is_long() { 2_000_000_000 } else { 4_000_000 } / VALUE_BYTES;
+    let settings: &[&str] = if is_long() { &["wal.segment_bytes=64M"] } else { &copies::SETTINGS };
     let stores = tempfile::tempdir().expect("a directory");
     let open = |name: &str| Store::open(&stores.path().join(name)).expect("created");
 
@@ -90,7 +90,7 @@ fn a_new_member_joins_with_a_large_state_while_puts_go_on() {
         admin.change_members(&MemberChange::Add(n2.as_member())).await.expect("added");
         let mut puts = 0;
         while *n2.applied().borrow() <= keys {
-            assert!(began.elapsed() < PATIENCE * if is_long { 10 } else { 1 }, "the state does not arrive");
+            assert!(began.elapsed() < PATIENCE * if is_long() { 10 } else { 1 }, "the state does not arrive");
             puts = n1.submit("busy yes").await.expect("applied");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

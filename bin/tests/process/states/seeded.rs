@@ -18,6 +18,7 @@ use graven::backup::CopyError;
 use graven::node::{NodeError, Server};
 use graven::testing::Cluster;
 use graven::{Client, If, MemberChange, Start};
+use graven_test_support::is_long;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -317,7 +318,7 @@ async fn play(members: usize) {
     println!("GRAVEN_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
 
-    let rounds = if std::env::var_os("GRAVEN_LONG").is_some() { 10 } else { 1 };
+    let rounds = if is_long() { 10 } else { 1 };
     let mut mishaps =
         [Stop, Kill, PanicInApply, UnreadableSnapshots, OnlyDaemons, FloodOfRecords, FloodOfKeys].repeat(rounds);
     mishaps.shuffle(&mut rng);

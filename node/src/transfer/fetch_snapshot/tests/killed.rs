@@ -9,6 +9,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use graven_test_support::is_long;
+
 use super::*;
 use crate::transfer::snapshot_files;
 
@@ -130,8 +132,7 @@ async fn a_process_killed_ten_times_is_given_the_state_that_it_began_with() {
 }
 
 async fn kill_ten_times(name: Name) {
-    let long = std::env::var_os("GRAVEN_LONG").is_some();
-    let size = if long { 256 * MIB } else { 44 * MIB } + 17;
+    let size = if is_long() { 256 * MIB } else { 44 * MIB } + 17;
     let house = House::new();
     let info = house.put(&[1], name.clone(), size);
     // These calls create the receiver process's certificate and its empty data directory.

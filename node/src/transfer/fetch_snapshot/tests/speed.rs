@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use graven_net::raw::{Lane, RawConnection, RawListener, RawSettings};
 use graven_net::transport::Mtu;
+use graven_test_support::is_long;
 use graven_wal::{DIRECT_BYTES, Disk as _, DiskFile as _, WriteMode};
 
 use super::*;
@@ -80,8 +81,7 @@ fn disk_alone(disk: &RealDisk, size: u64) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_speed_of_a_transfer_is_told() {
-    let long = std::env::var_os("GRAVEN_LONG").is_some();
-    let (size, rounds) = if long { (2 << 30, 5) } else { (8 * MIB, 1) };
+    let (size, rounds) = if is_long() { (2 << 30, 5) } else { (8 * MIB, 1) };
     let house = House::new();
     let info = house.put(&[1], name(), size);
     house.tls(SELF);

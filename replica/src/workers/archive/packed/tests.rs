@@ -1,6 +1,7 @@
 //! Mutation tests of the decoders of packed files and of the bucket's objects. The golden files are
 //! changed before compression and get correct checksums, so that the changes reach the decoders.
 
+use graven_test_support::is_long;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
@@ -35,7 +36,7 @@ impl Change {
 
 /// Calls `read` with 1,000 random mutations, or with 100,000 if `GRAVEN_LONG=1` is set.
 fn for_changes(read: &dyn Fn(&Change)) {
-    let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 100_000 } else { 1000 };
+    let cases = if is_long() { 100_000 } else { 1000 };
     let config = Config { cases, failure_persistence: None, ..Config::default() };
     let changes = (
         any::<Index>(),

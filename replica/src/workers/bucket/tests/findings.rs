@@ -1,5 +1,6 @@
 //! Objects that rot, vanish or are refused, and requests that fail alone.
 
+use graven_test_support::is_long;
 use graven_wal::Disk as _;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -77,7 +78,7 @@ fn run_with_faults(seed: u64, bucket: &Memory, leader: &mut Leader) -> Progress 
 
 #[test]
 fn after_random_faults_the_present_is_restored_and_a_quiet_status_is_true() {
-    let seeds = if std::env::var_os("GRAVEN_LONG").is_some() { 1000 } else { 24 };
+    let seeds = if is_long() { 1000 } else { 24 };
     let mut quiet = 0;
     for seed in 0..seeds {
         println!("seed {seed}");

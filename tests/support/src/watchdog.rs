@@ -12,7 +12,7 @@ use std::{env, fs, io, process, thread};
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
 /// The environment variable that replaces the default deadline, in seconds.
-pub(crate) const DEADLINE_VARIABLE: &str = "GRAVEN_TEST_DEADLINE_S";
+pub const DEADLINE_VARIABLE: &str = "GRAVEN_TEST_DEADLINE_S";
 /// Longer than all tests together take on a slow machine with two cores.
 const DEADLINE_S: u64 = 15 * 60;
 /// The longest test with `GRAVEN_LONG=1` builds and runs every mutant.
@@ -29,7 +29,7 @@ thread_local! {
 }
 
 /// Starts the deadline of the calling test, unless it has started already.
-pub(crate) fn watch() {
+pub fn watch() {
     WATCHDOG.with(|_| wait_if_failing());
 }
 
@@ -69,7 +69,7 @@ fn is_test(thread_name: &str) -> bool {
 fn deadline_s() -> u64 {
     match env::var(DEADLINE_VARIABLE) {
         Ok(seconds) => seconds.parse().unwrap_or_else(|error| panic!("{DEADLINE_VARIABLE}={seconds}: {error}")),
-        Err(_) if env::var_os("GRAVEN_LONG").is_some() => LONG_DEADLINE_S,
+        Err(_) if crate::is_long() => LONG_DEADLINE_S,
         Err(_) => DEADLINE_S,
     }
 }

@@ -34,7 +34,7 @@ const STANDARD_SIGNALS: u64 = (1 << 31) - 1;
 /// A replacement for [`Command::new`]. The child gets default signal dispositions, an empty signal
 /// mask, the umask 022, no stdin, and no environment variable that would change a test's result.
 /// Also starts the deadline of the test.
-pub(crate) fn isolated(program: impl AsRef<OsStr>) -> Command {
+pub fn isolated(program: impl AsRef<OsStr>) -> Command {
     watch();
     umask(Mode::WGRP | Mode::WOTH);
     let program = program.as_ref();
