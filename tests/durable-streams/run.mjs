@@ -23,7 +23,7 @@ if (!existsSync(join(dir, "node_modules", "vitest"))) {
     const installed = spawnSync("npm", ["install", "--no-audit", "--no-fund", "--no-package-lock"], { cwd: dir, encoding: "utf8", timeout: 180_000 })
     if (installed.status !== 0) {
         console.log(`SKIPPED: npm cannot install the suite: ${installed.error ?? installed.stderr.trim().split("\n")[0]}`)
-        process.exit(0)
+        process.exit(process.env.GRAVEN_NO_SKIP === "1" ? 1 : 0)
     }
 }
 

@@ -12,6 +12,7 @@ import subprocess
 import threading
 import time
 
+STRICT = os.environ.get("GRAVEN_NO_SKIP") == "1"
 LONG = os.environ.get("GRAVEN_LONG") == "1"
 SEED = int(os.environ.get("GRAVEN_SEED") or random.randrange(1 << 32))
 PATIENCE_S = int(os.environ.get("GRAVEN_PATIENCE") or (180 if LONG else 60))

@@ -94,7 +94,7 @@ QUICK = (
 
 
 def run(options, name):
-    """Runs one check, prints its result, and returns whether it passed or was skipped."""
+    """Runs one check, prints its result, and returns whether it passed. A skip passes, except in strict mode."""
     if harness.interrupted.is_set():
         return False
     check, *downloads = CHECKS[name]
@@ -116,7 +116,7 @@ def run(options, name):
         return False
     print(result + "\n", end="", flush=True)
     shutil.rmtree(home)
-    return True
+    return result.startswith("ok") or not harness.STRICT
 
 
 def main():
@@ -134,7 +134,8 @@ def main():
     if unknown := set(options.names) - CHECKS.keys():
         parser.error(f"unknown checks: {' '.join(unknown)}")
     harness.reset_inherited_state()
-    names = options.names or (list(CHECKS) if harness.LONG else QUICK)
+    # `registry` needs Karapace, which cannot be downloaded.
+    names = options.names or ([name for name in CHECKS if name != "registry"] if harness.LONG else QUICK)
     (options.work / "runs").mkdir(parents=True, exist_ok=True)
     print(f"GRAVEN_SEED={harness.SEED}", flush=True)
 

@@ -78,7 +78,7 @@ def main() -> int:
         sys.exit(f"{__doc__}\nScenarios: {', '.join(SCENARIOS)}")
     if reason := missing_prerequisite("curl", "kcat"):
         print(f"SKIPPED: {reason}")
-        return int("GRAVEN_NO_SKIP" in os.environ)
+        return int(os.environ.get("GRAVEN_NO_SKIP") == "1")
     if HOME not in os.environ:
         return run_on_tmpfs()
 

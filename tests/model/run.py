@@ -173,17 +173,23 @@ def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
     return violated
 
 
+def skip(reason: str) -> None:
+    print(f"SKIPPED: {reason}")
+    if os.environ.get("GRAVEN_NO_SKIP") == "1":
+        sys.exit(1)
+
+
 def run(options: argparse.Namespace) -> int:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     for module in ["checks", "faults", *(f"features.{it.name}" for it in pkgutil.iter_modules(features.__path__))]:
         importlib.import_module(module)
     if options.bucket is None and not s3.program():
-        print("SKIPPED: the model test's bucket needs MinIO")
+        skip("the model test's bucket needs MinIO")
         options.bucket = False
     installation = Installation(options.python, options.js)
     for language, path in vars(installation).items():
         if not path:
-            print(f"SKIPPED: a client of the model test needs --{language}")
+            skip(f"a client of the model test needs --{language}")
 
     tables = tuple(full_tables.EPISODES if "all" in (options.table or ()) else options.table or ())
     if tables:
@@ -234,8 +240,8 @@ def main() -> NoReturn:
             os.environ.pop(name, None)
         sys.exit(run(options))
     if reason := obstacle():
-        print(f"SKIPPED: the model test {reason}")
-        sys.exit(int(os.environ.get("GRAVEN_NO_SKIP") == "1"))
+        skip(f"the model test {reason}")
+        return
     os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-Bu", *sys.argv, "--in-namespaces"])
 
 

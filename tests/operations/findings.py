@@ -497,5 +497,4 @@ ALL = (
     log_front,
     compaction_lag,
     archive,
-    upgrade,
 )

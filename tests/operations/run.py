@@ -43,10 +43,11 @@ LONG = (
     crowds.crowded_leader,
     crowds.crowded_follower,
     *findings.ALL,
-    upgrade.rolling_upgrade,
     soak.soak,
 )
-SCENARIOS = {scenario.__name__: scenario for scenario in SHORT + LONG}
+# The stage `compatibility` builds the last release, and runs these by name.
+WITH_RELEASE = (findings.upgrade, upgrade.rolling_upgrade)
+SCENARIOS = {scenario.__name__: scenario for scenario in SHORT + LONG + WITH_RELEASE}
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 

@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use graven_test_support::skipped;
 use graven_tests::transcript::{FileReport, Kind, Report, run_folder, run_text};
 
 fn show(report: &Report) {
@@ -23,12 +22,25 @@ fn own_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/transcripts")
 }
 
+fn copy_own_transcripts(to: &Path) {
+    fs::create_dir(to).expect("writable directory");
+    for entry in fs::read_dir(own_folder().join("cluster")).expect("transcripts are in the repository") {
+        let entry = entry.expect("readable directory");
+        fs::copy(entry.path(), to.join(entry.file_name())).expect("writable directory");
+    }
+}
+
 /// Run as `GRAVEN_TRANSCRIPTS=DIR cargo test -p graven-tests --test transcripts -- --nocapture`.
+/// Without the variable, a nested copy of our own transcripts stands in for the folder.
 #[test]
 fn transcripts_of_a_folder_from_outside_hold() {
-    let Some(folder) = env::var_os("GRAVEN_TRANSCRIPTS") else {
-        return skipped("GRAVEN_TRANSCRIPTS names no folder of transcripts");
-    };
+    let copy = tempfile::tempdir().expect("temporary directory");
+    let folder = env::var_os("GRAVEN_TRANSCRIPTS").unwrap_or_else(|| {
+        println!("GRAVEN_TRANSCRIPTS is not set: comparing a copy of this tree's transcripts");
+        copy_own_transcripts(&copy.path().join("nested"));
+        copy.path().into()
+    });
+
     let report = run_folder(Path::new(&folder)).expect("GRAVEN_TRANSCRIPTS names a readable directory");
     show(&report);
     if let Some(failure) = report.failure() {

@@ -113,7 +113,7 @@ fn the_commands_for_what_is_built_on_the_log_work_as_printed() {
         } else if command.starts_with("graven work") {
             format!("follow 'billed hello' : {}", quoted(command))
         } else if command.contains("kcat ") && !has("kcat") {
-            eprintln!("kcat is not installed: graven appends in its place");
+            skipped("kcat is not installed: graven appends in its place");
             "echo hello | graven append --stream orders".to_owned()
         } else {
             command.to_owned()
