@@ -11,7 +11,6 @@
 //! | requests to the replica | `requests` |
 //! | shared state | `context` |
 
-#![cfg_attr(all(test, not(feature = "all-tests")), allow(dead_code, reason = "slow tests need the feature"))]
 #![cfg_attr(not(feature = "s3"), allow(dead_code, reason = "only the bucket's thread uses some of the shared state"))]
 
 mod addresses;

@@ -1,6 +1,5 @@
 //! Snapshot files: round trips, damage, power failures, full disks, and resumed transfers.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
 use std::io::{Read, Write};
@@ -281,42 +280,6 @@ fn power_cut_at_every_call_leaves_the_old_one_or_the_new_one() {
     }
 }
 
-/// Each call fails once: the final name has only a complete file, no temporary file remains, and
-/// the next attempt works.
-#[cfg_attr(feature = "all-tests", test)]
-fn any_call_that_fails_leaves_nothing_half() {
-    let bytes = body(2 * MIB + 77, 2);
-    for fault in [Fault::Io, Fault::Full, Fault::Short] {
-        for call in 1.. {
-            let disk = SimDisk::new(call);
-            if call % 4 < 2 {
-                disk.refuse_direct();
-            }
-            disk.fail_change(call, fault);
-            let expected_bytes = (call % 2 == 0).then_some(bytes.len() as u64);
-            let options = Options { expected_bytes, sync_bytes: MIB as u64, ..Options::default() };
-            let saved = write_with(&disk, header(1), &bytes, options);
-            let file = header(1).file_name();
-            match &saved {
-                Ok(_) => assert!(read(&disk, &file).unwrap() == bytes),
-                Err(error) => {
-                    assert_eq!(error.is_full(), fault == Fault::Full, "call {call}: {error}");
-                    // Only the directory's sync follows the rename.
-                    assert!(disk.names().is_empty() || disk.names() == [file.clone()], "call {call}: {disk:?}");
-                    if disk.names() == [file.clone()] {
-                        assert!(read(&disk, &file).unwrap() == bytes);
-                    }
-                }
-            }
-            if saved.is_ok() {
-                assert!(call >= 7);
-                break;
-            }
-            assert!(write(&disk, header(1), &bytes).is_ok());
-        }
-    }
-}
-
 #[test]
 fn a_writer_that_is_dropped_leaves_nothing_and_one_that_failed_takes_nothing() {
     let disk = SimDisk::new(1);
@@ -401,78 +364,6 @@ fn a_big_body_is_written_in_small_synced_steps() {
     assert_eq!(paced.iter().sum::<usize>() as u64, written.file_bytes());
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn a_receiver_killed_ten_times_asks_for_nothing_twice() {
-    let (from, to) = (SimDisk::new(1), SimDisk::new(2));
-    let bytes = body(21 * MIB + 5, 9);
-    let written = write(&from, header(1), &bytes).unwrap();
-    let sender = BodyReader::open(&from, &written.header.file_name()).unwrap();
-    let (mut lives, mut sent) = (0, 0);
-    loop {
-        let mut partial = Partial::open(&to, written.clone(), Options::default()).unwrap();
-        assert_eq!(partial.received_bytes(), (sent * MIB).min(bytes.len()) as u64);
-        sent += send(&sender, &mut partial, 2).unwrap();
-        if partial.wanted().is_none() {
-            assert_eq!(partial.finish().unwrap(), written);
-            break;
-        }
-        lives += 1;
-    }
-    assert_eq!((lives, sent), (10, 22));
-    assert!(read(&to, &written.header.file_name()).unwrap() == bytes);
-    assert_eq!(to.names().len(), 1);
-}
-
-/// Power fails at every call of a transfer: the transfer resumes, and synced chunks are not
-/// requested again.
-#[cfg_attr(feature = "all-tests", test)]
-fn power_cut_at_every_call_of_a_transfer_loses_no_more_than_a_step() {
-    let from = SimDisk::new(1);
-    let bytes = body(5 * MIB + 5, 9);
-    let written = write(&from, header(1), &bytes).unwrap();
-    let file = written.header.file_name();
-    let sender = BodyReader::open(&from, &file).unwrap();
-    // Direct writes are synced in steps that are sixteen times as large.
-    for (direct, sync_bytes) in [(true, MIB as u64 / 8), (false, 2 * MIB as u64)] {
-        let options = || Options { sync_bytes, ..Options::default() };
-        let receive = |disk: &SimDisk, taken: &mut usize| {
-            let mut partial = Partial::open(disk, written.clone(), options())?;
-            while let Some(number) = partial.wanted() {
-                partial.accept(number, &sender.encoded_chunk(number)?)?;
-                *taken += 1;
-            }
-            partial.finish()
-        };
-        for cut in 0.. {
-            let disk = SimDisk::new(cut);
-            if !direct {
-                disk.refuse_direct();
-            }
-            let mut before = 0;
-            disk.power_off_after(cut);
-            let done = receive(&disk, &mut before);
-            let disk = disk.crash(cut);
-            sweep(&disk, |info| *info == written).unwrap();
-            if done.is_ok() {
-                assert_eq!(verify(&disk, &file).unwrap(), written);
-                assert!(cut >= if direct { 20 } else { 13 }, "only {cut} calls were interrupted");
-                break;
-            }
-            let named = disk.names().contains(&file);
-            if named {
-                assert_eq!(verify(&disk, &file).unwrap(), written, "call {cut}");
-            }
-            let mut after = 0;
-            assert_eq!(receive(&disk, &mut after).unwrap(), written, "call {cut}");
-            assert!(read(&disk, &file).unwrap() == bytes);
-            let repeated = (before + after) as u64 - written.chunks();
-            // A snapshot that has its final name is fetched again, because this test does not check
-            // for it.
-            assert!(named || repeated <= 2, "call {cut}: {repeated} chunks were sent twice");
-        }
-    }
-}
-
 #[test]
 fn a_receiver_accepts_only_the_next_chunk_and_only_intact() {
     let (from, to) = (SimDisk::new(1), SimDisk::new(2));
@@ -543,75 +434,6 @@ fn a_partly_received_file_is_verified_before_it_is_resumed() {
     assert_eq!((partial.wanted(), to.names().len()), (Some(0), 1));
     partial.discard();
     assert!(to.names().is_empty());
-}
-
-/// After a failed sync none of the received bytes are used, because they cannot be told from
-/// durable ones.
-#[cfg_attr(feature = "all-tests", test)]
-fn a_receiver_starts_again_after_a_disk_error() {
-    let from = SimDisk::new(1);
-    let bytes = body(3 * MIB, 9);
-    let written = write(&from, header(1), &bytes).unwrap();
-    let sender = BodyReader::open(&from, &written.header.file_name()).unwrap();
-    for fault in [Fault::Io, Fault::Full] {
-        for call in 1.. {
-            let disk = SimDisk::new(call);
-            disk.fail_change(call, fault);
-            let options = Options { sync_bytes: MIB as u64, ..Options::default() };
-            let received = Partial::open(&disk, written.clone(), options).and_then(|mut partial| {
-                send(&sender, &mut partial, 9)?;
-                partial.finish()
-            });
-            if let Err(error) = &received {
-                assert_eq!(error.is_full(), fault == Fault::Full, "call {call}: {error}");
-                assert!(disk.names().iter().all(|name| !name.contains('.')), "call {call}: {:?}", disk.names());
-            }
-            if received.is_ok() {
-                assert!(call >= 10);
-                break;
-            }
-            let mut again = Partial::open(&disk, written.clone(), Options::default()).unwrap();
-            assert_eq!(again.wanted(), Some(0), "call {call}");
-            send(&sender, &mut again, 9).unwrap();
-            again.finish().unwrap();
-            assert!(read(&disk, &written.header.file_name()).unwrap() == bytes);
-        }
-    }
-    let disk = SimDisk::new(1);
-    disk.full(Some(2 * MIB as u64));
-    assert!(Partial::open(&disk, written, Options::default()).is_err_and(|error| error.is_full()));
-    assert!(disk.names().is_empty());
-}
-
-/// Space is freed in steps, but not of a file that is open for reading or has another name.
-#[cfg_attr(feature = "all-tests", test)]
-fn the_space_of_a_removed_snapshot_is_freed_in_steps() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = RealDisk::open(dir.path());
-    let bytes = body(40 * MIB, 3);
-    let file = header(1).file_name();
-    let removed = || {
-        let mut steps = 0;
-        remove_in_steps(&disk, &file, || steps += 1).unwrap();
-        assert!(!disk.list().unwrap().contains(&file));
-        steps
-    };
-    write(&disk, header(1), &bytes).unwrap();
-    assert_eq!(removed(), 2);
-    assert_eq!(removed(), 0, "there is none");
-
-    write(&disk, header(1), &bytes).unwrap();
-    let mut reader = BodyReader::open(&disk, &file).unwrap();
-    assert_eq!(removed(), 0, "it is open for reading");
-    let mut found = Vec::new();
-    reader.read_to_end(&mut found).unwrap();
-    assert!(found == bytes);
-
-    write(&disk, header(1), &bytes).unwrap();
-    std::fs::hard_link(dir.path().join(&file), dir.path().join("kept")).unwrap();
-    assert_eq!(removed(), 0, "it has another name");
-    std::fs::rename(dir.path().join("kept"), dir.path().join(&file)).unwrap();
-    assert!(read(&disk, &file).unwrap() == bytes);
 }
 
 #[test]
@@ -698,4 +520,186 @@ fn it_works_on_a_real_disk() {
     assert_eq!(verify(&disk, &file).unwrap(), written);
     assert!(read(&disk, &file).unwrap() == bytes);
     assert_eq!(disk.list().unwrap(), [file]);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// Each call fails once: the final name has only a complete file, no temporary file remains, and
+    /// the next attempt works.
+    #[test]
+    fn any_call_that_fails_leaves_nothing_half() {
+        let bytes = body(2 * MIB + 77, 2);
+        for fault in [Fault::Io, Fault::Full, Fault::Short] {
+            for call in 1.. {
+                let disk = SimDisk::new(call);
+                if call % 4 < 2 {
+                    disk.refuse_direct();
+                }
+                disk.fail_change(call, fault);
+                let expected_bytes = (call % 2 == 0).then_some(bytes.len() as u64);
+                let options = Options { expected_bytes, sync_bytes: MIB as u64, ..Options::default() };
+                let saved = write_with(&disk, header(1), &bytes, options);
+                let file = header(1).file_name();
+                match &saved {
+                    Ok(_) => assert!(read(&disk, &file).unwrap() == bytes),
+                    Err(error) => {
+                        assert_eq!(error.is_full(), fault == Fault::Full, "call {call}: {error}");
+                        // Only the directory's sync follows the rename.
+                        assert!(disk.names().is_empty() || disk.names() == [file.clone()], "call {call}: {disk:?}");
+                        if disk.names() == [file.clone()] {
+                            assert!(read(&disk, &file).unwrap() == bytes);
+                        }
+                    }
+                }
+                if saved.is_ok() {
+                    assert!(call >= 7);
+                    break;
+                }
+                assert!(write(&disk, header(1), &bytes).is_ok());
+            }
+        }
+    }
+
+    #[test]
+    fn a_receiver_killed_ten_times_asks_for_nothing_twice() {
+        let (from, to) = (SimDisk::new(1), SimDisk::new(2));
+        let bytes = body(21 * MIB + 5, 9);
+        let written = write(&from, header(1), &bytes).unwrap();
+        let sender = BodyReader::open(&from, &written.header.file_name()).unwrap();
+        let (mut lives, mut sent) = (0, 0);
+        loop {
+            let mut partial = Partial::open(&to, written.clone(), Options::default()).unwrap();
+            assert_eq!(partial.received_bytes(), (sent * MIB).min(bytes.len()) as u64);
+            sent += send(&sender, &mut partial, 2).unwrap();
+            if partial.wanted().is_none() {
+                assert_eq!(partial.finish().unwrap(), written);
+                break;
+            }
+            lives += 1;
+        }
+        assert_eq!((lives, sent), (10, 22));
+        assert!(read(&to, &written.header.file_name()).unwrap() == bytes);
+        assert_eq!(to.names().len(), 1);
+    }
+
+    /// Power fails at every call of a transfer: the transfer resumes, and synced chunks are not
+    /// requested again.
+    #[test]
+    fn power_cut_at_every_call_of_a_transfer_loses_no_more_than_a_step() {
+        let from = SimDisk::new(1);
+        let bytes = body(5 * MIB + 5, 9);
+        let written = write(&from, header(1), &bytes).unwrap();
+        let file = written.header.file_name();
+        let sender = BodyReader::open(&from, &file).unwrap();
+        // Direct writes are synced in steps that are sixteen times as large.
+        for (direct, sync_bytes) in [(true, MIB as u64 / 8), (false, 2 * MIB as u64)] {
+            let options = || Options { sync_bytes, ..Options::default() };
+            let receive = |disk: &SimDisk, taken: &mut usize| {
+                let mut partial = Partial::open(disk, written.clone(), options())?;
+                while let Some(number) = partial.wanted() {
+                    partial.accept(number, &sender.encoded_chunk(number)?)?;
+                    *taken += 1;
+                }
+                partial.finish()
+            };
+            for cut in 0.. {
+                let disk = SimDisk::new(cut);
+                if !direct {
+                    disk.refuse_direct();
+                }
+                let mut before = 0;
+                disk.power_off_after(cut);
+                let done = receive(&disk, &mut before);
+                let disk = disk.crash(cut);
+                sweep(&disk, |info| *info == written).unwrap();
+                if done.is_ok() {
+                    assert_eq!(verify(&disk, &file).unwrap(), written);
+                    assert!(cut >= if direct { 20 } else { 13 }, "only {cut} calls were interrupted");
+                    break;
+                }
+                let named = disk.names().contains(&file);
+                if named {
+                    assert_eq!(verify(&disk, &file).unwrap(), written, "call {cut}");
+                }
+                let mut after = 0;
+                assert_eq!(receive(&disk, &mut after).unwrap(), written, "call {cut}");
+                assert!(read(&disk, &file).unwrap() == bytes);
+                let repeated = (before + after) as u64 - written.chunks();
+                // A snapshot that has its final name is fetched again, because this test does not check
+                // for it.
+                assert!(named || repeated <= 2, "call {cut}: {repeated} chunks were sent twice");
+            }
+        }
+    }
+
+    /// After a failed sync none of the received bytes are used, because they cannot be told from
+    /// durable ones.
+    #[test]
+    fn a_receiver_starts_again_after_a_disk_error() {
+        let from = SimDisk::new(1);
+        let bytes = body(3 * MIB, 9);
+        let written = write(&from, header(1), &bytes).unwrap();
+        let sender = BodyReader::open(&from, &written.header.file_name()).unwrap();
+        for fault in [Fault::Io, Fault::Full] {
+            for call in 1.. {
+                let disk = SimDisk::new(call);
+                disk.fail_change(call, fault);
+                let options = Options { sync_bytes: MIB as u64, ..Options::default() };
+                let received = Partial::open(&disk, written.clone(), options).and_then(|mut partial| {
+                    send(&sender, &mut partial, 9)?;
+                    partial.finish()
+                });
+                if let Err(error) = &received {
+                    assert_eq!(error.is_full(), fault == Fault::Full, "call {call}: {error}");
+                    assert!(disk.names().iter().all(|name| !name.contains('.')), "call {call}: {:?}", disk.names());
+                }
+                if received.is_ok() {
+                    assert!(call >= 10);
+                    break;
+                }
+                let mut again = Partial::open(&disk, written.clone(), Options::default()).unwrap();
+                assert_eq!(again.wanted(), Some(0), "call {call}");
+                send(&sender, &mut again, 9).unwrap();
+                again.finish().unwrap();
+                assert!(read(&disk, &written.header.file_name()).unwrap() == bytes);
+            }
+        }
+        let disk = SimDisk::new(1);
+        disk.full(Some(2 * MIB as u64));
+        assert!(Partial::open(&disk, written, Options::default()).is_err_and(|error| error.is_full()));
+        assert!(disk.names().is_empty());
+    }
+
+    /// Space is freed in steps, but not of a file that is open for reading or has another name.
+    #[test]
+    fn the_space_of_a_removed_snapshot_is_freed_in_steps() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path());
+        let bytes = body(40 * MIB, 3);
+        let file = header(1).file_name();
+        let removed = || {
+            let mut steps = 0;
+            remove_in_steps(&disk, &file, || steps += 1).unwrap();
+            assert!(!disk.list().unwrap().contains(&file));
+            steps
+        };
+        write(&disk, header(1), &bytes).unwrap();
+        assert_eq!(removed(), 2);
+        assert_eq!(removed(), 0, "there is none");
+
+        write(&disk, header(1), &bytes).unwrap();
+        let mut reader = BodyReader::open(&disk, &file).unwrap();
+        assert_eq!(removed(), 0, "it is open for reading");
+        let mut found = Vec::new();
+        reader.read_to_end(&mut found).unwrap();
+        assert!(found == bytes);
+
+        write(&disk, header(1), &bytes).unwrap();
+        std::fs::hard_link(dir.path().join(&file), dir.path().join("kept")).unwrap();
+        assert_eq!(removed(), 0, "it has another name");
+        std::fs::rename(dir.path().join("kept"), dir.path().join(&file)).unwrap();
+        assert!(read(&disk, &file).unwrap() == bytes);
+    }
 }

@@ -5,7 +5,6 @@
 //! then all faults end and all requests must complete. All checkers of [`check`] run after every
 //! event.
 
-#![cfg_attr(all(test, not(feature = "all-tests")), allow(dead_code, reason = "slow tests need the feature"))]
 #![doc = include_str!("../README.md")]
 
 #[cfg(feature = "node")]

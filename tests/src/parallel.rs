@@ -86,14 +86,6 @@ mod tests {
         hashes
     }
 
-    #[cfg_attr(feature = "all-tests", test)]
-    fn any_number_of_threads_gives_the_same_runs_in_the_same_order() {
-        let alone: Vec<_> = (100..150).map(|seed| (seed, run(seed, &SETTINGS).trace_hash)).collect();
-        assert_eq!(hashes(100..150, 1), alone);
-        assert_eq!(hashes(100..150, 3), alone);
-        assert_eq!(hashes(100..102, 5), alone[..2]);
-    }
-
     #[test]
     fn ranges_without_a_seed_or_at_the_end_of_all_seeds_can_be_run() {
         assert_eq!(hashes(7..7, 2), []);
@@ -101,13 +93,26 @@ mod tests {
         assert_eq!(seeds, [u64::MAX - 2, u64::MAX - 1]);
     }
 
-    #[cfg_attr(feature = "all-tests", test)]
-    fn no_outcome_is_taken_behind_the_one_that_breaks() {
-        let mut taken = Vec::new();
-        run_in_order(0..1_000_000, NonZeroU8::new(2).expect("non-zero"), &SETTINGS, |outcome| {
-            taken.push(outcome.seed);
-            if outcome.seed == 5 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
-        assert_eq!(taken, [0, 1, 2, 3, 4, 5]);
+    #[cfg(feature = "all-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn any_number_of_threads_gives_the_same_runs_in_the_same_order() {
+            let alone: Vec<_> = (100..150).map(|seed| (seed, run(seed, &SETTINGS).trace_hash)).collect();
+            assert_eq!(hashes(100..150, 1), alone);
+            assert_eq!(hashes(100..150, 3), alone);
+            assert_eq!(hashes(100..102, 5), alone[..2]);
+        }
+
+        #[test]
+        fn no_outcome_is_taken_behind_the_one_that_breaks() {
+            let mut taken = Vec::new();
+            run_in_order(0..1_000_000, NonZeroU8::new(2).expect("non-zero"), &SETTINGS, |outcome| {
+                taken.push(outcome.seed);
+                if outcome.seed == 5 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            assert_eq!(taken, [0, 1, 2, 3, 4, 5]);
+        }
     }
 }

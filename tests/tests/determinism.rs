@@ -1,8 +1,6 @@
 //! A seed has the same trace, byte for byte, in one thread, in two parallel threads, and in two
 //! processes with different hash maps and addresses.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
-
 use std::thread;
 
 use graven_test_support::isolated;
@@ -11,23 +9,6 @@ use graven_tests::{Settings, run};
 
 /// One seed of almost every profile.
 const SEEDS: std::ops::Range<u64> = 0..13;
-
-#[cfg_attr(feature = "all-tests", test)]
-fn one_seed_run_in_two_threads_at_once_gives_the_same_trace_byte_for_byte() {
-    for seed in SEEDS {
-        let settings = Settings { steps: 4_000, trace: TraceTo::Memory, ..Settings::default() };
-        let other = thread::spawn(move || run(seed, &settings));
-        let one = run(seed, &settings);
-        let two = other.join().expect("violations do not panic");
-        assert_eq!(one.violation, None, "seed {seed}");
-        let (one_text, two_text) = (one.trace.expect("trace is recorded"), two.trace.expect("trace is recorded"));
-        let differs = one_text.lines().zip(two_text.lines()).position(|(one, two)| one != two);
-        assert_eq!(differs, None, "seed {seed}: the first line that differs");
-        assert!(one_text == two_text, "seed {seed}: one trace is longer");
-        assert!(one_text.lines().count() > 1_000, "seed {seed}: nothing happened");
-        assert_eq!(run(seed, &Settings { trace: TraceTo::Hash, ..settings }).trace_hash, one.trace_hash, "seed {seed}");
-    }
-}
 
 #[test]
 fn one_seed_run_in_two_processes_gives_the_same_bytes() {
@@ -50,4 +31,30 @@ fn one_seed_run_in_two_processes_gives_the_same_bytes() {
 fn two_seeds_give_two_traces() {
     let settings = Settings { steps: 1_000, trace: TraceTo::Hash, ..Settings::default() };
     assert_ne!(run(1, &settings).trace_hash, run(2, &settings).trace_hash);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn one_seed_run_in_two_threads_at_once_gives_the_same_trace_byte_for_byte() {
+        for seed in SEEDS {
+            let settings = Settings { steps: 4_000, trace: TraceTo::Memory, ..Settings::default() };
+            let other = thread::spawn(move || run(seed, &settings));
+            let one = run(seed, &settings);
+            let two = other.join().expect("violations do not panic");
+            assert_eq!(one.violation, None, "seed {seed}");
+            let (one_text, two_text) = (one.trace.expect("trace is recorded"), two.trace.expect("trace is recorded"));
+            let differs = one_text.lines().zip(two_text.lines()).position(|(one, two)| one != two);
+            assert_eq!(differs, None, "seed {seed}: the first line that differs");
+            assert!(one_text == two_text, "seed {seed}: one trace is longer");
+            assert!(one_text.lines().count() > 1_000, "seed {seed}: nothing happened");
+            assert_eq!(
+                run(seed, &Settings { trace: TraceTo::Hash, ..settings }).trace_hash,
+                one.trace_hash,
+                "seed {seed}"
+            );
+        }
+    }
 }

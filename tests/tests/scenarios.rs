@@ -1,7 +1,5 @@
 //! Scenarios: single faults, after which the cluster must reach a certain state.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
-
 use graven_tests::check::Checked;
 use graven_tests::cluster::Cluster;
 use graven_tests::profile::Profile;
@@ -110,48 +108,53 @@ fn a_single_node_that_crashes_keeps_what_it_acknowledged() {
     }
 }
 
-/// One disk is full, on the leader or on a follower. The cluster continues, and the node has all
-/// entries once there is free space.
-#[cfg_attr(feature = "all-tests", test)]
-fn a_cluster_with_one_full_disk_goes_on() {
-    for seed in 0..20 {
-        let mut cluster = cluster(seed, 3);
-        holds(run_until_committed(&mut cluster, 5), seed);
-        let leader = cluster.leader().expect("records were committed");
-        let full = if seed % 2 == 0 { leader } else { leader % 3 + 1 };
-        cluster.fill_disk(full, 0);
-        holds(cluster.run_until_full(full), seed);
-        holds(run_until_committed(&mut cluster, 50), seed);
-        assert_ne!(
-            cluster.leader(),
-            Some(full),
-            "seed {seed}: a node with a full disk leads although others have free space"
-        );
-        let crashes = cluster.stats.crashes;
-        cluster.free_disks();
-        cluster.heal();
-        holds(cluster.run_until_done(), seed);
-        assert_eq!(cluster.stats.crashes, crashes, "seed {seed}: without a restart");
-        assert!(!cluster.replica(full).expect("node is up").view().disk_full, "seed {seed}");
-    }
-}
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
 
-/// The disk of the leader stalls: for five seconds, after which the node is a follower, or for more
-/// than half a minute, after which its process ends.
-#[cfg_attr(feature = "all-tests", test)]
-fn a_leader_whose_disk_hangs_is_followed_by_another() {
-    for (seed, hangs, ends) in (0..3).flat_map(|seed| [(seed, 5_000_000, false), (seed, 33_000_000, true)]) {
-        let mut cluster = cluster(seed, 3);
-        holds(run_until_committed(&mut cluster, 20), seed);
-        let leader = cluster.leader().expect("records were committed");
-        cluster.hang_disk(leader, hangs);
-        holds(cluster.leadership_leaves(leader), seed);
-        holds(run_until_committed(&mut cluster, 20), seed);
-        let before = cluster.stats.crashes;
-        // Finish the writers, so that half a minute takes few events.
-        cluster.heal();
-        holds(cluster.run_for(hangs), seed);
-        assert_eq!(cluster.stats.crashes > before, ends, "seed {seed}: hung for {hangs} us");
-        holds(cluster.run_until_done(), seed);
+    /// One disk is full, on the leader or on a follower. The cluster continues, and the node has all
+    /// entries once there is free space.
+    #[test]
+    fn a_cluster_with_one_full_disk_goes_on() {
+        for seed in 0..20 {
+            let mut cluster = cluster(seed, 3);
+            holds(run_until_committed(&mut cluster, 5), seed);
+            let leader = cluster.leader().expect("records were committed");
+            let full = if seed % 2 == 0 { leader } else { leader % 3 + 1 };
+            cluster.fill_disk(full, 0);
+            holds(cluster.run_until_full(full), seed);
+            holds(run_until_committed(&mut cluster, 50), seed);
+            assert_ne!(
+                cluster.leader(),
+                Some(full),
+                "seed {seed}: a node with a full disk leads although others have free space"
+            );
+            let crashes = cluster.stats.crashes;
+            cluster.free_disks();
+            cluster.heal();
+            holds(cluster.run_until_done(), seed);
+            assert_eq!(cluster.stats.crashes, crashes, "seed {seed}: without a restart");
+            assert!(!cluster.replica(full).expect("node is up").view().disk_full, "seed {seed}");
+        }
+    }
+
+    /// The disk of the leader stalls: for five seconds, after which the node is a follower, or for more
+    /// than half a minute, after which its process ends.
+    #[test]
+    fn a_leader_whose_disk_hangs_is_followed_by_another() {
+        for (seed, hangs, ends) in (0..3).flat_map(|seed| [(seed, 5_000_000, false), (seed, 33_000_000, true)]) {
+            let mut cluster = cluster(seed, 3);
+            holds(run_until_committed(&mut cluster, 20), seed);
+            let leader = cluster.leader().expect("records were committed");
+            cluster.hang_disk(leader, hangs);
+            holds(cluster.leadership_leaves(leader), seed);
+            holds(run_until_committed(&mut cluster, 20), seed);
+            let before = cluster.stats.crashes;
+            // Finish the writers, so that half a minute takes few events.
+            cluster.heal();
+            holds(cluster.run_for(hangs), seed);
+            assert_eq!(cluster.stats.crashes > before, ends, "seed {seed}: hung for {hangs} us");
+            holds(cluster.run_until_done(), seed);
+        }
     }
 }

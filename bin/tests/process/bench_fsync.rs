@@ -97,23 +97,6 @@ fn fsync_says_everything_its_interface_names() {
     assert!(is_empty(temp.path()), "nothing stays behind");
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn fsync_full_measures_every_combination() {
-    let temp = tempdir().expect("a directory");
-    let done = run(fsync(temp.path(), &["--json", "--full"])).expect(0);
-    let report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
-    check_report(&report);
-    for method in ["pwrite+fdatasync", "dsync", "msync"] {
-        for prepared in ["nothing", "fallocate", "zero-fill", "recycled"] {
-            assert_eq!(rows(&report, "raw", method, prepared).len(), 4, "{method} {prepared}");
-        }
-    }
-    for method in ["pwrite+fdatasync", "dsync"] {
-        assert_eq!(rows(&report, "wal", method, "zero-fill").len(), 4, "{method}");
-    }
-    assert!(is_empty(temp.path()), "nothing stays behind");
-}
-
 #[test]
 fn fsync_is_tables_and_histograms_for_people() {
     let temp = tempdir().expect("a directory");
@@ -172,4 +155,26 @@ fn fsync_measures_several_writers_at_once() {
     check_report(&report);
     assert_eq!(rows(&report, "raw", "pwrite+fdatasync", "zero-fill").len(), 4, "{report}");
     assert!(is_empty(temp.path()), "nothing stays behind");
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn fsync_full_measures_every_combination() {
+        let temp = tempdir().expect("a directory");
+        let done = run(fsync(temp.path(), &["--json", "--full"])).expect(0);
+        let report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
+        check_report(&report);
+        for method in ["pwrite+fdatasync", "dsync", "msync"] {
+            for prepared in ["nothing", "fallocate", "zero-fill", "recycled"] {
+                assert_eq!(rows(&report, "raw", method, prepared).len(), 4, "{method} {prepared}");
+            }
+        }
+        for method in ["pwrite+fdatasync", "dsync"] {
+            assert_eq!(rows(&report, "wal", method, "zero-fill").len(), 4, "{method}");
+        }
+        assert!(is_empty(temp.path()), "nothing stays behind");
+    }
 }

@@ -35,30 +35,6 @@ fn wait_for_equal_offsets(dev: &Dev) -> u64 {
     })
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn status_has_the_99th_percentile_of_syncs_and_null_for_a_node_that_does_not_tell() {
-    let dev = Dev::start(3, &[]);
-    let leader = dev.leader();
-    dev.run_with(&["append"], b"one\n").expect(0);
-    let follower = dev.status()["nodes"].as_array().and_then(|nodes| {
-        nodes.iter().filter_map(|node| node["name"].as_str()).find(|name| *name != leader).map(str::to_owned)
-    });
-    dev.kill(&follower.clone().expect("three nodes"));
-    let status = dev.status();
-    for node in status["nodes"].as_array().expect("nodes") {
-        let p99_us = node.get("sync_p99_us").expect("the key is always there");
-        assert_eq!(p99_us.is_null(), node["name"].as_str() == follower.as_deref(), "{node}");
-        assert!(p99_us.is_null() || p99_us.is_u64(), "{node}");
-    }
-    let client = graven::ClientConfig::load(&dev.client).expect("a client's configuration");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let values = runtime.block_on(async {
-        graven::Client::connect(client).await.expect("connected").node_values(&leader).await.expect("values")
-    });
-    let syncs = values.metrics.into_iter().find(|(name, _)| name == "disk_wal_fsync_duration").map(|(_, value)| value);
-    assert!(matches!(&syncs, Some(graven::NodeValue::Durations(syncs)) if syncs.count() > 0), "{syncs:?}");
-}
-
 /// `graven append --acks` fed from memory; its acknowledgements are read line by line.
 struct Appending {
     child: Child,
@@ -90,25 +66,6 @@ impl Appending {
         let mut stderr = String::new();
         self.child.stderr.take().expect("piped").read_to_string(&mut stderr).expect("stderr is read");
         (status.code().unwrap_or(-1), stderr)
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn a_file_comes_back_byte_for_byte_from_every_node() {
-    let dev = Dev::start(3, &[]);
-    let text = lines(sized(5_000, 200_000));
-    dev.run_with(&["append"], &text).expect(0);
-    for node in ["n1", "n2", "n3"] {
-        let read = dev.run(&["read", "--node", node, "--format", "raw"]).expect(0);
-        assert!(read.stdout == text, "{node} gives other bytes");
-    }
-    let binary: Vec<u8> =
-        (0..sized(8 << 20, 100 << 20) as u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-    let from = wait_for_equal_offsets(&dev).to_string();
-    dev.run_with(&["append", "--chunk", "65536"], &binary).expect(0);
-    for node in ["n1", "n2", "n3"] {
-        let read = dev.run(&["read", "--node", node, "--from", &from, "--no-newline"]).expect(0);
-        assert!(read.stdout == binary, "{node} gives other bytes");
     }
 }
 
@@ -243,36 +200,6 @@ fn start_by_hand(config: &std::path::Path) -> (Child, String) {
     (child, line)
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn directories_made_by_init_work_where_they_are_moved_to() {
-    let temp = tempfile::tempdir().expect("a temporary directory");
-    let (made, hosts) = (temp.path().join("made"), temp.path().join("hosts"));
-    let base = common::free_base_port(3);
-    let mut init = graven();
-    init.arg("init").arg("--dir").arg(&made);
-    for node in 0..3 {
-        init.arg("--node").arg(format!("host{node}=127.0.0.1:{}", base + node * 10));
-    }
-    common::finish(&mut init, b"").expect(0);
-    std::fs::create_dir(&hosts).expect("a directory");
-    let mut nodes = Nodes(Vec::new());
-    for node in 0..3 {
-        let name = format!("host{node}");
-        std::fs::rename(made.join(&name), hosts.join(&name)).expect("moved");
-        let (child, line) = start_by_hand(&hosts.join(&name).join("graven.toml"));
-        nodes.0.push(child);
-        assert_eq!(line, "ready\n");
-    }
-    let client = made.join("client.toml");
-    let client = client.to_str().expect("UTF-8");
-    common::finish(graven().args(["--client", client, "append"]), b"one\ntwo\n").expect(0);
-    let read = common::run(["--client", client, "read", "--linearizable"]).expect(0);
-    assert_eq!(read.stdout, b"one\ntwo\n");
-    // A second process in the same directory is refused. The error names the first one.
-    let second = common::run(["start", "--config", hosts.join("host0/graven.toml").to_str().expect("UTF-8")]).expect(2);
-    assert!(second.stderr.contains(&nodes.0[0].id().to_string()), "{}", second.stderr);
-}
-
 #[test]
 fn leadership_goes_where_it_is_sent_while_appends_go_on() {
     let dev = Dev::start(3, &[]);
@@ -335,24 +262,6 @@ fn an_acknowledgement_costs_a_sync_on_two_of_three_nodes() {
     });
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn noise_on_both_ports_harms_nobody() {
-    let dev = Dev::start(1, &[]);
-    let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
-    let mut seed = 1_u64;
-    for _ in 0..20_000 {
-        let mut noise = [0_u8; 1200];
-        for byte in &mut noise {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            *byte = (seed >> 56) as u8;
-        }
-        for port in [dev.base_port, dev.base_port + 1] {
-            let _ = socket.send_to(&noise, ("127.0.0.1", port));
-        }
-    }
-    dev.run_with(&["append"], b"still here\n").expect(0);
-}
-
 #[test]
 fn a_record_over_the_limit_stops_the_input_there() {
     let dev = Dev::start(1, &["limits.max_record_bytes=1000"]);
@@ -364,4 +273,102 @@ fn a_record_over_the_limit_stops_the_input_there() {
     assert_eq!(error["code"], "too_large");
     assert_eq!(error["details"]["acknowledged"]["records"], 1);
     assert_eq!(dev.run(&["read"]).expect(0).stdout, b"small\n");
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn status_has_the_99th_percentile_of_syncs_and_null_for_a_node_that_does_not_tell() {
+        let dev = Dev::start(3, &[]);
+        let leader = dev.leader();
+        dev.run_with(&["append"], b"one\n").expect(0);
+        let follower = dev.status()["nodes"].as_array().and_then(|nodes| {
+            nodes.iter().filter_map(|node| node["name"].as_str()).find(|name| *name != leader).map(str::to_owned)
+        });
+        dev.kill(&follower.clone().expect("three nodes"));
+        let status = dev.status();
+        for node in status["nodes"].as_array().expect("nodes") {
+            let p99_us = node.get("sync_p99_us").expect("the key is always there");
+            assert_eq!(p99_us.is_null(), node["name"].as_str() == follower.as_deref(), "{node}");
+            assert!(p99_us.is_null() || p99_us.is_u64(), "{node}");
+        }
+        let client = graven::ClientConfig::load(&dev.client).expect("a client's configuration");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let values = runtime.block_on(async {
+            graven::Client::connect(client).await.expect("connected").node_values(&leader).await.expect("values")
+        });
+        let syncs =
+            values.metrics.into_iter().find(|(name, _)| name == "disk_wal_fsync_duration").map(|(_, value)| value);
+        assert!(matches!(&syncs, Some(graven::NodeValue::Durations(syncs)) if syncs.count() > 0), "{syncs:?}");
+    }
+
+    #[test]
+    fn a_file_comes_back_byte_for_byte_from_every_node() {
+        let dev = Dev::start(3, &[]);
+        let text = lines(sized(5_000, 200_000));
+        dev.run_with(&["append"], &text).expect(0);
+        for node in ["n1", "n2", "n3"] {
+            let read = dev.run(&["read", "--node", node, "--format", "raw"]).expect(0);
+            assert!(read.stdout == text, "{node} gives other bytes");
+        }
+        let binary: Vec<u8> =
+            (0..sized(8 << 20, 100 << 20) as u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+        let from = wait_for_equal_offsets(&dev).to_string();
+        dev.run_with(&["append", "--chunk", "65536"], &binary).expect(0);
+        for node in ["n1", "n2", "n3"] {
+            let read = dev.run(&["read", "--node", node, "--from", &from, "--no-newline"]).expect(0);
+            assert!(read.stdout == binary, "{node} gives other bytes");
+        }
+    }
+
+    #[test]
+    fn directories_made_by_init_work_where_they_are_moved_to() {
+        let temp = tempfile::tempdir().expect("a temporary directory");
+        let (made, hosts) = (temp.path().join("made"), temp.path().join("hosts"));
+        let base = common::free_base_port(3);
+        let mut init = graven();
+        init.arg("init").arg("--dir").arg(&made);
+        for node in 0..3 {
+            init.arg("--node").arg(format!("host{node}=127.0.0.1:{}", base + node * 10));
+        }
+        common::finish(&mut init, b"").expect(0);
+        std::fs::create_dir(&hosts).expect("a directory");
+        let mut nodes = Nodes(Vec::new());
+        for node in 0..3 {
+            let name = format!("host{node}");
+            std::fs::rename(made.join(&name), hosts.join(&name)).expect("moved");
+            let (child, line) = start_by_hand(&hosts.join(&name).join("graven.toml"));
+            nodes.0.push(child);
+            assert_eq!(line, "ready\n");
+        }
+        let client = made.join("client.toml");
+        let client = client.to_str().expect("UTF-8");
+        common::finish(graven().args(["--client", client, "append"]), b"one\ntwo\n").expect(0);
+        let read = common::run(["--client", client, "read", "--linearizable"]).expect(0);
+        assert_eq!(read.stdout, b"one\ntwo\n");
+        // A second process in the same directory is refused. The error names the first one.
+        let second =
+            common::run(["start", "--config", hosts.join("host0/graven.toml").to_str().expect("UTF-8")]).expect(2);
+        assert!(second.stderr.contains(&nodes.0[0].id().to_string()), "{}", second.stderr);
+    }
+
+    #[test]
+    fn noise_on_both_ports_harms_nobody() {
+        let dev = Dev::start(1, &[]);
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
+        let mut seed = 1_u64;
+        for _ in 0..20_000 {
+            let mut noise = [0_u8; 1200];
+            for byte in &mut noise {
+                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                *byte = (seed >> 56) as u8;
+            }
+            for port in [dev.base_port, dev.base_port + 1] {
+                let _ = socket.send_to(&noise, ("127.0.0.1", port));
+            }
+        }
+        dev.run_with(&["append"], b"still here\n").expect(0);
+    }
 }

@@ -8,36 +8,6 @@ use rustix::process::Signal;
 
 use crate::common::{Dev, PATIENCE, finish, is_running, signal, wait_for, wait_for_exit};
 
-#[cfg_attr(feature = "all-tests", test)]
-fn records_come_back_in_order_and_survive_a_restart_of_all() {
-    let mut dev = Dev::start(3, &["raft.election_ms=300"]);
-    let done = dev.run_with(&["append", "--json"], b"one\n\ntwo\r\nthr\0ee\n\xff\nlast").expect(0);
-    let ack: serde_json::Value = serde_json::from_slice(&done.stdout).expect("JSON");
-    assert_eq!((ack["first"].as_u64(), ack["last"].as_u64(), ack["records"].as_u64()), (Some(0), Some(5), Some(6)));
-    let expected = b"one\n\ntwo\r\nthr\0ee\n\xff\nlast\n";
-    for node in ["n1", "n2", "n3"] {
-        assert_eq!(dev.run(&["read", "--node", node]).expect(0).stdout, expected, "{node}");
-    }
-    assert!(dev.stop().success());
-    assert!(dev.node_pid("n1").is_none(), "nodes are stopped with it");
-    let ready = dev.resume(&["raft.election_ms=300"]).expect("resumes");
-    assert!(
-        ready.starts_with("ready: 3 nodes, leader n") && ready.ends_with(dev.client.to_str().expect("UTF-8")),
-        "{ready}"
-    );
-    assert_eq!(dev.run(&["read"]).expect(0).stdout, expected);
-    assert!(dev.stop().success());
-    for name in ["client.toml", "client.key"] {
-        std::fs::remove_file(dev.dir.join(name)).expect("removed");
-        dev.resume(&[]).expect("makes it again");
-        assert_eq!(dev.run(&["read"]).expect(0).stdout, expected);
-        if name == "client.toml" {
-            assert!(dev.stop().success());
-        }
-    }
-    assert_eq!(dev.run(&["read", "--from", "-2", "--format", "json"]).expect(0).text().lines().count(), 2);
-}
-
 #[test]
 fn a_second_dev_and_contradicting_flags_are_refused() {
     let mut dev = Dev::start(1, &[]);
@@ -50,33 +20,6 @@ fn a_second_dev_and_contradicting_flags_are_refused() {
         let done = dev.run(&["dev", "--dir", &dir, extra[0], extra[1]]).expect(2);
         assert!(done.stderr.contains(extra[0]), "{}", done.stderr);
     }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn a_killed_node_is_started_by_hand_and_left_alone() {
-    let mut dev = Dev::start(3, &["raft.election_ms=300"]);
-    dev.run_with(&["append"], b"before\n").expect(0);
-    let leader = dev.leader();
-    dev.kill(&leader);
-    dev.run_with(&["append"], b"while it is gone\n").expect(0);
-    dev.start_node(&leader);
-    let text = wait_for("the node to catch up", || {
-        let done = dev.run(&["read", "--node", &leader]);
-        (done.code() == 0 && done.text().lines().count() == 2).then(|| done.text())
-    });
-    assert_eq!(text, "before\nwhile it is gone\n");
-    assert!(dev.stop().success());
-    assert!(dev.node_pid(&leader).is_some(), "what was started by hand runs on");
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn nodes_notice_that_dev_was_killed() {
-    let mut dev = Dev::start(3, &[]);
-    let pids: Vec<_> = ["n1", "n2", "n3"].iter().filter_map(|name| dev.node_pid(name)).collect();
-    assert_eq!(pids.len(), 3);
-    dev.kill_dev();
-    wait_for("the nodes to end", || pids.iter().all(|pid| !is_running(*pid)).then_some(()));
-    dev.resume(&[]).expect("resumes");
 }
 
 #[test]
@@ -193,5 +136,67 @@ fn times_bound_what_is_read() {
     // The command ends at that time even if no record arrives.
     for end in [last + 1, last + 1500] {
         assert_eq!(read(&["--follow", "--until", &at(end)]), all);
+    }
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn records_come_back_in_order_and_survive_a_restart_of_all() {
+        let mut dev = Dev::start(3, &["raft.election_ms=300"]);
+        let done = dev.run_with(&["append", "--json"], b"one\n\ntwo\r\nthr\0ee\n\xff\nlast").expect(0);
+        let ack: serde_json::Value = serde_json::from_slice(&done.stdout).expect("JSON");
+        assert_eq!((ack["first"].as_u64(), ack["last"].as_u64(), ack["records"].as_u64()), (Some(0), Some(5), Some(6)));
+        let expected = b"one\n\ntwo\r\nthr\0ee\n\xff\nlast\n";
+        for node in ["n1", "n2", "n3"] {
+            assert_eq!(dev.run(&["read", "--node", node]).expect(0).stdout, expected, "{node}");
+        }
+        assert!(dev.stop().success());
+        assert!(dev.node_pid("n1").is_none(), "nodes are stopped with it");
+        let ready = dev.resume(&["raft.election_ms=300"]).expect("resumes");
+        assert!(
+            ready.starts_with("ready: 3 nodes, leader n") && ready.ends_with(dev.client.to_str().expect("UTF-8")),
+            "{ready}"
+        );
+        assert_eq!(dev.run(&["read"]).expect(0).stdout, expected);
+        assert!(dev.stop().success());
+        for name in ["client.toml", "client.key"] {
+            std::fs::remove_file(dev.dir.join(name)).expect("removed");
+            dev.resume(&[]).expect("makes it again");
+            assert_eq!(dev.run(&["read"]).expect(0).stdout, expected);
+            if name == "client.toml" {
+                assert!(dev.stop().success());
+            }
+        }
+        assert_eq!(dev.run(&["read", "--from", "-2", "--format", "json"]).expect(0).text().lines().count(), 2);
+    }
+
+    #[test]
+    fn a_killed_node_is_started_by_hand_and_left_alone() {
+        let mut dev = Dev::start(3, &["raft.election_ms=300"]);
+        dev.run_with(&["append"], b"before\n").expect(0);
+        let leader = dev.leader();
+        dev.kill(&leader);
+        dev.run_with(&["append"], b"while it is gone\n").expect(0);
+        dev.start_node(&leader);
+        let text = wait_for("the node to catch up", || {
+            let done = dev.run(&["read", "--node", &leader]);
+            (done.code() == 0 && done.text().lines().count() == 2).then(|| done.text())
+        });
+        assert_eq!(text, "before\nwhile it is gone\n");
+        assert!(dev.stop().success());
+        assert!(dev.node_pid(&leader).is_some(), "what was started by hand runs on");
+    }
+
+    #[test]
+    fn nodes_notice_that_dev_was_killed() {
+        let mut dev = Dev::start(3, &[]);
+        let pids: Vec<_> = ["n1", "n2", "n3"].iter().filter_map(|name| dev.node_pid(name)).collect();
+        assert_eq!(pids.len(), 3);
+        dev.kill_dev();
+        wait_for("the nodes to end", || pids.iter().all(|pid| !is_running(*pid)).then_some(()));
+        dev.resume(&[]).expect("resumes");
     }
 }

@@ -2,7 +2,7 @@
 //! `client` and `counter`.
 
 use crate::common::{Dev, free_base_port};
-use crate::start::blocks;
+use crate::readme::blocks;
 
 #[path = "../../examples/client.rs"]
 #[allow(dead_code, reason = "only the example has a use for `main`")]
@@ -56,13 +56,18 @@ fn the_client_runs_twice() {
     });
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn the_embedded_nodes_go_on_from_their_logs() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let dir = temp.path().join("nodes");
-    // The example adds 10 for its first node.
-    let port = free_base_port(3) - 10;
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let count = || runtime.block_on(counter::count_to_100(&dir, port)).expect("a sum");
-    assert_eq!([count(), count()], [5050, 10_100]);
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_embedded_nodes_go_on_from_their_logs() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path().join("nodes");
+        // The example adds 10 for its first node.
+        let port = free_base_port(3) - 10;
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let count = || runtime.block_on(counter::count_to_100(&dir, port)).expect("a sum");
+        assert_eq!([count(), count()], [5050, 10_100]);
+    }
 }

@@ -3,8 +3,6 @@
 //! The first group of modules covers the main job, and is fast enough without optimisation. The
 //! others need the feature `all-tests`, and `.ci/run` runs them with the profile `gate`.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "the other tests use the rest of the fixtures"))]
-
 #[path = "../../../net/tests/common/attacker.rs"]
 mod attacker;
 #[path = "../common/mod.rs"]
@@ -22,7 +20,6 @@ mod operations_page;
 mod raw_client;
 mod readme;
 mod snapshot;
-mod start;
 mod states;
 
 #[cfg(feature = "all-tests")]
@@ -99,6 +96,8 @@ mod retention;
 mod space;
 #[cfg(feature = "all-tests")]
 mod stall;
+#[cfg(feature = "all-tests")]
+mod start;
 #[cfg(feature = "all-tests")]
 mod stream;
 #[cfg(feature = "all-tests")]

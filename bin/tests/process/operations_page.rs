@@ -74,25 +74,34 @@ fn the_example_of_a_wiped_directory_does_what_the_page_says() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn the_example_of_rot_does_what_the_page_says() {
-    if !Path::new("/etc/services").exists() {
-        skipped("this machine has no /etc/services, which the example appends");
-        return;
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_example_of_rot_does_what_the_page_says() {
+        if !Path::new("/etc/services").exists() {
+            skipped("this machine has no /etc/services, which the example appends");
+            return;
+        }
+        let mut terminal = Terminal::open();
+        let lines = example("graven wal verify graven-dev/n2/data");
+        let [append, kill, rot, verify, START] = lines[..] else {
+            panic!("other lines than this test knows: {lines:?}")
+        };
+        terminal.types(append).expect(0);
+        // The leader has all acknowledged records, a follower may not.
+        let next = wait_for("a leader", || terminal.next_offset_of_leader());
+        wait_for("n2 to have it", || (terminal.n2("next_offset") == next).then_some(()));
+        terminal.types(kill).expect(0);
+        terminal.types(rot).expect(0);
+        let found = terminal.types(verify).expect(6);
+        assert!(found.text().contains("0000000000000001") || found.stderr.contains("0000000000000001"), "{found:?}");
+        terminal.dev.start_node("n2");
+        wait_for("n2 to be well", || {
+            (terminal.n2("state") == "ok" && terminal.n2("next_offset") == next).then_some(())
+        });
+        let all = terminal.types("graven read --node n1").expect(0).stdout;
+        assert!(terminal.types("graven read --node n2").expect(0).stdout == all, "byte for byte");
     }
-    let mut terminal = Terminal::open();
-    let lines = example("graven wal verify graven-dev/n2/data");
-    let [append, kill, rot, verify, START] = lines[..] else { panic!("other lines than this test knows: {lines:?}") };
-    terminal.types(append).expect(0);
-    // The leader has all acknowledged records, a follower may not.
-    let next = wait_for("a leader", || terminal.next_offset_of_leader());
-    wait_for("n2 to have it", || (terminal.n2("next_offset") == next).then_some(()));
-    terminal.types(kill).expect(0);
-    terminal.types(rot).expect(0);
-    let found = terminal.types(verify).expect(6);
-    assert!(found.text().contains("0000000000000001") || found.stderr.contains("0000000000000001"), "{found:?}");
-    terminal.dev.start_node("n2");
-    wait_for("n2 to be well", || (terminal.n2("state") == "ok" && terminal.n2("next_offset") == next).then_some(()));
-    let all = terminal.types("graven read --node n1").expect(0).stdout;
-    assert!(terminal.types("graven read --node n2").expect(0).stdout == all, "byte for byte");
 }

@@ -11,7 +11,6 @@ use graven_test_support::{isolated, skipped};
 use crate::bare_cluster::{lines, works};
 use crate::common::{finish, wait_for};
 use crate::operations_page::Terminal;
-use crate::start::blocks;
 
 const README: &str = include_str!("../../../README.md");
 const TOUR: &str = include_str!("../../../docs/start/tour.md");
@@ -47,6 +46,14 @@ follow() {
     cat followed
 }
 "#;
+
+/// The code blocks of a page in this language.
+pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    let begin = format!("```{language}\n");
+    let blocks: Vec<&str> = page.split(&begin).skip(1).filter_map(|rest| Some(rest.split_once("```")?.0)).collect();
+    assert!(!blocks.is_empty(), "the page has no {language}");
+    blocks
+}
 
 fn section(page: &'static str, title: &str) -> &'static str {
     let (_, rest) = page.split_once(&format!("## {title}\n")).expect("the section");
@@ -99,35 +106,40 @@ fn the_quick_start_works_as_printed() {
     assert!(printed(&transcript, "graven status").contains("unreachable"), "{transcript}");
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn the_commands_for_what_is_built_on_the_log_work_as_printed() {
-    let has = |program: &str| works("sh", &["-c", &format!("command -v {program}")]);
-    if let Some(program) = ["unshare", "ip", "curl", "bash"].into_iter().find(|program| !has(program)) {
-        return skipped(&format!("{program} is not installed"));
-    }
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
 
-    let listed = blocks(section(TOUR, "Built on the log"), "sh").into_iter().flat_map(str::lines);
-    let commands = script(listed, |command| {
-        if command.starts_with("curl -N") {
-            format!("follow live 'echo live | graven append' {}", quoted(command))
-        } else if command.starts_with("graven work") {
-            format!("follow 'billed hello' : {}", quoted(command))
-        } else if command.contains("kcat ") && !has("kcat") {
-            skipped("kcat is not installed: graven appends in its place");
-            "echo hello | graven append --stream orders".to_owned()
-        } else {
-            command.to_owned()
+    #[test]
+    fn the_commands_for_what_is_built_on_the_log_work_as_printed() {
+        let has = |program: &str| works("sh", &["-c", &format!("command -v {program}")]);
+        if let Some(program) = ["unshare", "ip", "curl", "bash"].into_iter().find(|program| !has(program)) {
+            return skipped(&format!("{program} is not installed"));
         }
-    });
 
-    let home = tempfile::tempdir().expect("a directory");
-    let programs = Path::new(env!("CARGO_BIN_EXE_graven")).parent().expect("a directory");
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
-    let mut shell = isolated("unshare");
-    shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "bash", "-c", &format!("{PRELUDE}{commands}")]);
-    let done = finish(shell.current_dir(home.path()).env("PATH", path), b"");
-    if done.code() == NO_NAMESPACE || done.stderr.starts_with("unshare:") {
-        return skipped("a network namespace is not allowed here");
+        let listed = blocks(section(TOUR, "Built on the log"), "sh").into_iter().flat_map(str::lines);
+        let commands = script(listed, |command| {
+            if command.starts_with("curl -N") {
+                format!("follow live 'echo live | graven append' {}", quoted(command))
+            } else if command.starts_with("graven work") {
+                format!("follow 'billed hello' : {}", quoted(command))
+            } else if command.contains("kcat ") && !has("kcat") {
+                skipped("kcat is not installed: graven appends in its place");
+                "echo hello | graven append --stream orders".to_owned()
+            } else {
+                command.to_owned()
+            }
+        });
+
+        let home = tempfile::tempdir().expect("a directory");
+        let programs = Path::new(env!("CARGO_BIN_EXE_graven")).parent().expect("a directory");
+        let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
+        let mut shell = isolated("unshare");
+        shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "bash", "-c", &format!("{PRELUDE}{commands}")]);
+        let done = finish(shell.current_dir(home.path()).env("PATH", path), b"");
+        if done.code() == NO_NAMESPACE || done.stderr.starts_with("unshare:") {
+            return skipped("a network namespace is not allowed here");
+        }
+        assert_eq!(printed(&done.expect(0).text(), "-d 'hello'").trim(), r#"{"first":364,"last":364}"#);
     }
-    assert_eq!(printed(&done.expect(0).text(), "-d 'hello'").trim(), r#"{"first":364,"last":364}"#);
 }

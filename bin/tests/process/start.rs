@@ -8,14 +8,7 @@ use graven_test_support::{is_long, skipped_as_long};
 
 use crate::common::finish;
 use crate::operations_page::Terminal;
-
-/// The code blocks of a page in this language.
-pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
-    let begin = format!("```{language}\n");
-    let blocks: Vec<&str> = page.split(&begin).skip(1).filter_map(|rest| Some(rest.split_once("```")?.0)).collect();
-    assert!(!blocks.is_empty(), "the page has no {language}");
-    blocks
-}
+use crate::readme::blocks;
 
 /// Runs the commands of a page, and compares their output.
 fn follow(terminal: &mut Terminal, page: &str) {
@@ -37,7 +30,7 @@ const START_IN_BACKGROUND: &str = "graven start --config graven-dev/n1/graven.to
 const SHELL: &str = include_str!("../../../docs/start/shell.md");
 const RUST: &str = include_str!("../../../docs/start/rust.md");
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
     let mut terminal = Terminal::open();
     for _ in 0..2 {
@@ -46,7 +39,7 @@ fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
 }
 
 /// Only with GRAVEN_LONG=1, because it compiles the client again.
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn the_page_for_rust_after_that_for_the_shell() {
     if !is_long() {
         return skipped_as_long();

@@ -251,68 +251,6 @@ fn clients_call_the_program_that_embeds_the_nodes() {
     });
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn a_damaged_snapshot_is_kept_aside_and_the_one_before_it_used() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let files = cluster(dir.path(), 1);
-    runtime().block_on(async {
-        let nodes = start_all(&files).await;
-        propose(&nodes, 3000).await;
-        until("two snapshots are kept", || states_in(&files[0]).len() == 2).await;
-        let before = ledger(&nodes[0]).await;
-        for node in nodes {
-            node.shutdown().await.expect("it runs");
-        }
-        let states = states_in(&files[0]);
-        let newest = states.last().expect("a snapshot");
-        let whole = std::fs::read(newest).expect("a file");
-        let data = newest.parent().expect("a directory").to_str().expect("UTF-8");
-        run(["wal", "verify", data]).expect(0);
-        // Damage in the only chunk, and in the header, which the next start finds.
-        for (at, place) in [(140, (json!(0), json!(128), json!(152))), (whole.len() / 2, Default::default())] {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1;
-            std::fs::write(newest, bytes).expect("written");
-            let done = run(["wal", "verify", "--json", data]).expect(6);
-            let file = &done.error()["details"]["files"][0];
-            assert_eq!(file["file"], *newest.file_name().expect("a name").to_string_lossy(), "{done:?}");
-            assert_eq!((file["chunk"].clone(), file["from"].clone(), file["to"].clone()), place, "{done:?}");
-        }
-        let nodes = start_all(&files).await;
-        let after = ledger(&nodes[0]).await;
-        assert_eq!((after.records, after.sum), (before.records, before.sum));
-        assert!(aside(newest).exists(), "{} is kept", newest.display());
-        for node in nodes {
-            node.shutdown().await.expect("it runs");
-        }
-    });
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn a_node_whose_snapshots_are_all_damaged_is_given_another_nodes() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let files = cluster(dir.path(), 3);
-    runtime().block_on(async {
-        let before = work_and_stop(&files).await;
-        let damaged = states_in(&files[2]);
-        for state in &damaged {
-            let mut bytes = std::fs::read(state).expect("a file");
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
-            std::fs::write(state, bytes).expect("written");
-        }
-        let nodes = start_all(&files).await;
-        let after = ledger(&nodes[2]).await;
-        assert_eq!((after.records, after.sum), (before.records, before.sum));
-        for state in &damaged {
-            assert!(aside(state).exists(), "{} is kept aside", state.display());
-        }
-        for node in nodes {
-            node.shutdown().await.expect("it runs");
-        }
-    });
-}
-
 #[test]
 fn a_machine_that_lost_its_store_is_given_its_own_nodes_state() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -383,4 +321,71 @@ fn a_node_that_was_away_for_long_is_given_a_state_and_the_tail() {
             node.shutdown().await.expect("it runs");
         }
     });
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_damaged_snapshot_is_kept_aside_and_the_one_before_it_used() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = cluster(dir.path(), 1);
+        runtime().block_on(async {
+            let nodes = start_all(&files).await;
+            propose(&nodes, 3000).await;
+            until("two snapshots are kept", || states_in(&files[0]).len() == 2).await;
+            let before = ledger(&nodes[0]).await;
+            for node in nodes {
+                node.shutdown().await.expect("it runs");
+            }
+            let states = states_in(&files[0]);
+            let newest = states.last().expect("a snapshot");
+            let whole = std::fs::read(newest).expect("a file");
+            let data = newest.parent().expect("a directory").to_str().expect("UTF-8");
+            run(["wal", "verify", data]).expect(0);
+            // Damage in the only chunk, and in the header, which the next start finds.
+            for (at, place) in [(140, (json!(0), json!(128), json!(152))), (whole.len() / 2, Default::default())] {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1;
+                std::fs::write(newest, bytes).expect("written");
+                let done = run(["wal", "verify", "--json", data]).expect(6);
+                let file = &done.error()["details"]["files"][0];
+                assert_eq!(file["file"], *newest.file_name().expect("a name").to_string_lossy(), "{done:?}");
+                assert_eq!((file["chunk"].clone(), file["from"].clone(), file["to"].clone()), place, "{done:?}");
+            }
+            let nodes = start_all(&files).await;
+            let after = ledger(&nodes[0]).await;
+            assert_eq!((after.records, after.sum), (before.records, before.sum));
+            assert!(aside(newest).exists(), "{} is kept", newest.display());
+            for node in nodes {
+                node.shutdown().await.expect("it runs");
+            }
+        });
+    }
+
+    #[test]
+    fn a_node_whose_snapshots_are_all_damaged_is_given_another_nodes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = cluster(dir.path(), 3);
+        runtime().block_on(async {
+            let before = work_and_stop(&files).await;
+            let damaged = states_in(&files[2]);
+            for state in &damaged {
+                let mut bytes = std::fs::read(state).expect("a file");
+                let middle = bytes.len() / 2;
+                bytes[middle] ^= 1;
+                std::fs::write(state, bytes).expect("written");
+            }
+            let nodes = start_all(&files).await;
+            let after = ledger(&nodes[2]).await;
+            assert_eq!((after.records, after.sum), (before.records, before.sum));
+            for state in &damaged {
+                assert!(aside(state).exists(), "{} is kept aside", state.display());
+            }
+            for node in nodes {
+                node.shutdown().await.expect("it runs");
+            }
+        });
+    }
 }

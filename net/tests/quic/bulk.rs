@@ -436,32 +436,6 @@ fn hello_bytes() -> Vec<u8> {
     hello
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
-async fn a_stalled_reader_holds_at_most_its_windows() {
-    let house = House::new();
-    let frames = chained(400, 100_000);
-    let log = Arc::new(Log::new(frames.clone()));
-    let server = serve(&house, log.clone()).await;
-    let client = connect(&house, &server).await;
-    let mut stream = client.frames(all(1, 400), u64::MAX).await.unwrap();
-    assert!(stream.next().await.unwrap().is_ok());
-    let mut seen = 0;
-    // Waits until the node stops reading from the log.
-    while log.given.load(Ordering::SeqCst) != seen {
-        seen = log.given.load(Ordering::SeqCst);
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
-    // The bound is the windows of the receiver and the sender, and two batches on each side.
-    let bound = (512 << 10) + (2 << 20) + 4 * BATCH_BYTES as u64;
-    assert!(seen < bound, "{seen} bytes were read from the log for a stalled reader; the bound is {bound}");
-    let mut got = 1;
-    while let Some(frame) = stream.next().await {
-        got += 1;
-        assert_eq!(frame.unwrap(), frames[got - 1]);
-    }
-    assert_eq!(got, 400);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_beyond_the_limit_are_refused_as_busy() {
     let house = House::new();
@@ -645,36 +619,6 @@ async fn ask_for(what: &str, client: &BulkClient, frames: &[Frame]) -> bool {
     }
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
-async fn a_malformed_answer_ends_only_its_own_fetch() {
-    let house = House::new();
-    let frames = chained(2, 20);
-    for (what, answer) in answers(&frames) {
-        let answers_to_send = [vec![answer.clone()], changed(&answer), vec![answer]].concat();
-        let count = answers_to_send.len();
-        let invalid = move |connection: quinn::Connection| {
-            let answers_to_send = answers_to_send.clone();
-            async move {
-                for invalid in answers_to_send {
-                    let Ok((mut send, mut receive)) = connection.accept_bi().await else { return };
-                    let _ = receive.read_to_end(1 << 20).await;
-                    let _ = send.write_all(&invalid).await;
-                    let _ = send.finish();
-                }
-                connection.closed().await;
-            }
-        };
-        let (_endpoint, address) = fake_node(&house, invalid).await;
-        let client = BulkClient::connect(config(address, 2), &house.node(2)).await.unwrap();
-        let mut good = Vec::new();
-        for _ in 0..count {
-            good.push(timeout(PATIENCE, ask_for(what, &client, &frames)).await.expect("the request stalls"));
-        }
-        assert!(good[0] && good[count - 1], "{what}: a valid answer was refused");
-        assert!(good.contains(&false), "{what}: no invalid answer was refused");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fetch_from_a_silent_node_times_out() {
     let house = House::new();
@@ -731,4 +675,65 @@ async fn a_node_without_a_source_does_not_offer_the_protocol() {
     let server = Server::start(config_of, house.node(1), NoService).await.unwrap();
     let error = BulkClient::connect(config(server.local_address(), 2), &house.node(2)).await.err();
     assert!(matches!(error, Some(BulkError::Unreachable { .. })), "{error:?}");
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stalled_reader_holds_at_most_its_windows() {
+        let house = House::new();
+        let frames = chained(400, 100_000);
+        let log = Arc::new(Log::new(frames.clone()));
+        let server = serve(&house, log.clone()).await;
+        let client = connect(&house, &server).await;
+        let mut stream = client.frames(all(1, 400), u64::MAX).await.unwrap();
+        assert!(stream.next().await.unwrap().is_ok());
+        let mut seen = 0;
+        // Waits until the node stops reading from the log.
+        while log.given.load(Ordering::SeqCst) != seen {
+            seen = log.given.load(Ordering::SeqCst);
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+        // The bound is the windows of the receiver and the sender, and two batches on each side.
+        let bound = (512 << 10) + (2 << 20) + 4 * BATCH_BYTES as u64;
+        assert!(seen < bound, "{seen} bytes were read from the log for a stalled reader; the bound is {bound}");
+        let mut got = 1;
+        while let Some(frame) = stream.next().await {
+            got += 1;
+            assert_eq!(frame.unwrap(), frames[got - 1]);
+        }
+        assert_eq!(got, 400);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_malformed_answer_ends_only_its_own_fetch() {
+        let house = House::new();
+        let frames = chained(2, 20);
+        for (what, answer) in answers(&frames) {
+            let answers_to_send = [vec![answer.clone()], changed(&answer), vec![answer]].concat();
+            let count = answers_to_send.len();
+            let invalid = move |connection: quinn::Connection| {
+                let answers_to_send = answers_to_send.clone();
+                async move {
+                    for invalid in answers_to_send {
+                        let Ok((mut send, mut receive)) = connection.accept_bi().await else { return };
+                        let _ = receive.read_to_end(1 << 20).await;
+                        let _ = send.write_all(&invalid).await;
+                        let _ = send.finish();
+                    }
+                    connection.closed().await;
+                }
+            };
+            let (_endpoint, address) = fake_node(&house, invalid).await;
+            let client = BulkClient::connect(config(address, 2), &house.node(2)).await.unwrap();
+            let mut good = Vec::new();
+            for _ in 0..count {
+                good.push(timeout(PATIENCE, ask_for(what, &client, &frames)).await.expect("the request stalls"));
+            }
+            assert!(good[0] && good[count - 1], "{what}: a valid answer was refused");
+            assert!(good.contains(&false), "{what}: no invalid answer was refused");
+        }
+    }
 }

@@ -545,29 +545,6 @@ async fn unread_subscriptions_do_not_block_other_streams() {
     assert_eq!(read.expect("the record is blocked"), ["y"]);
 }
 
-/// The subscriptions together want more than the connection carries, and share it fairly.
-// On one thread, so that a pause of that thread delays all readers alike.
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn subscriptions_of_one_connection_progress_evenly() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
-    let streams = subscribed(&client, 64, 16).await;
-    let came = Arc::new([const { AtomicUsize::new(0) }; 16]);
-    let mut readers = JoinSet::new();
-    for (number, mut stream) in streams.into_iter().enumerate() {
-        let came = came.clone();
-        readers.spawn(async move {
-            while came[number].load(Ordering::Relaxed) < 64 {
-                read(&mut stream, 256).await;
-                came[number].fetch_add(1, Ordering::Relaxed);
-            }
-        });
-    }
-    readers.join_next().await.unwrap().unwrap();
-    let came = came.each_ref().map(|count| count.load(Ordering::Relaxed));
-    assert!(came.iter().all(|count| *count >= 32), "batches of 64 when the first reader had all: {came:?}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_certificates_are_unauthenticated_at_once() {
     let cluster = Cluster::start(2).await;
@@ -772,4 +749,32 @@ async fn a_subscription_switches_from_damaged_nodes() {
         }
     };
     assert_eq!(code, ErrorCode::Damaged, "no node has the other records");
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// The subscriptions together want more than the connection carries, and share it fairly.
+    // On one thread, so that a pause of that thread delays all readers alike.
+    #[tokio::test]
+    async fn subscriptions_of_one_connection_progress_evenly() {
+        let cluster = Cluster::start(1).await;
+        let client = cluster.client().await;
+        let streams = subscribed(&client, 64, 16).await;
+        let came = Arc::new([const { AtomicUsize::new(0) }; 16]);
+        let mut readers = JoinSet::new();
+        for (number, mut stream) in streams.into_iter().enumerate() {
+            let came = came.clone();
+            readers.spawn(async move {
+                while came[number].load(Ordering::Relaxed) < 64 {
+                    read(&mut stream, 256).await;
+                    came[number].fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        readers.join_next().await.unwrap().unwrap();
+        let came = came.each_ref().map(|count| count.load(Ordering::Relaxed));
+        assert!(came.iter().all(|count| *count >= 32), "batches of 64 when the first reader had all: {came:?}");
+    }
 }

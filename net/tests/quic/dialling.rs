@@ -93,7 +93,7 @@ async fn pass(here: Arc<UdpSocket>, node: SocketAddr, passes: watch::Receiver<Pa
     }
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
+#[tokio::test]
 async fn a_few_appends_take_one_handshake_or_two_by_way_of_a_follower() {
     for (leader, expected) in [("n1", [1, 0, 0]), ("n3", [1, 0, 1])] {
         expect_handshakes(&[expected], async |cluster| {
@@ -109,7 +109,7 @@ async fn a_few_appends_take_one_handshake_or_two_by_way_of_a_follower() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
+#[tokio::test]
 async fn a_node_that_is_slow_to_shake_hands_or_to_answer_causes_no_other_dial() {
     expect_handshakes(&[[1, 0, 0]], async |cluster| {
         let (gate, client) = Gate::with_client(cluster, Passes::Probes, crate::common::PATIENCE).await;
@@ -129,7 +129,7 @@ async fn a_node_that_is_slow_to_shake_hands_or_to_answer_causes_no_other_dial() 
     .await;
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
+#[tokio::test]
 async fn a_silent_first_node_is_left_before_its_dial_times_out() {
     expect_handshakes(&[[0, 1, 0]], async |cluster| {
         cluster.elect(Some("n2"));
@@ -141,7 +141,7 @@ async fn a_silent_first_node_is_left_before_its_dial_times_out() {
 }
 
 /// The timeout is shorter than QUIC's idle timeout, and than the wait for a leader that hangs.
-#[cfg_attr(feature = "all-tests", tokio::test)]
+#[tokio::test]
 async fn an_appender_a_request_and_a_reader_each_leave_a_leader_that_falls_silent() {
     for kind in ["appender", "request", "reader"] {
         // The reader has appended, so it dials TCP as well as QUIC. Its writer dials too.
@@ -170,7 +170,7 @@ async fn an_appender_a_request_and_a_reader_each_leave_a_leader_that_falls_silen
     }
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
+#[tokio::test]
 async fn a_restart_of_all_nodes_takes_at_most_two_handshakes() {
     expect_handshakes(&[[0, 0, 1], [1, 0, 1], [0, 1, 1]], async |cluster| {
         let client = cluster.client().await;

@@ -131,21 +131,6 @@ pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     assert!(timeout(PATIENCE, so).await.is_ok(), "timed out before {what}");
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
-async fn a_reader_on_a_long_path_has_larger_windows_until_it_has_caught_up() {
-    let (cluster, _path, client) = filled(RECORDS).await;
-    let given = || cluster.faults("n1").frames_read.load(Ordering::SeqCst);
-    let windows = || cluster.server("n1").stats().window_bytes;
-    let mut stream = client.subscribe(Start::Beginning).await.unwrap();
-    read(&mut stream, 0, 100).await;
-    // The client's read-ahead and the window for a nearby client are less than 6 MB together.
-    until("a larger window is filled", || (given() - 100) * RECORD_BYTES > 8_500_000).await;
-    let wide = windows();
-    read(&mut stream, 100, RECORDS).await;
-    assert!(matches!(stream.next().await, Some(Ok(Item::CaughtUp { .. }))));
-    until("the window shrinks", || windows() + (3 << 20) < wide).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_over_a_long_path_gets_a_larger_window() {
     let (cluster, _path, client) = filled(1).await;
@@ -169,4 +154,24 @@ async fn a_backup_over_a_long_path_has_its_own_connection() {
         frames.push(frame.unwrap());
     }
     assert!(frames == cluster.world.lock().unwrap().frames);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_reader_on_a_long_path_has_larger_windows_until_it_has_caught_up() {
+        let (cluster, _path, client) = filled(RECORDS).await;
+        let given = || cluster.faults("n1").frames_read.load(Ordering::SeqCst);
+        let windows = || cluster.server("n1").stats().window_bytes;
+        let mut stream = client.subscribe(Start::Beginning).await.unwrap();
+        read(&mut stream, 0, 100).await;
+        // The client's read-ahead and the window for a nearby client are less than 6 MB together.
+        until("a larger window is filled", || (given() - 100) * RECORD_BYTES > 8_500_000).await;
+        let wide = windows();
+        read(&mut stream, 100, RECORDS).await;
+        assert!(matches!(stream.next().await, Some(Ok(Item::CaughtUp { .. }))));
+        until("the window shrinks", || windows() + (3 << 20) < wide).await;
+    }
 }

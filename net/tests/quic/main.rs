@@ -1,6 +1,5 @@
 //! Tests of nodes and clients over real connections on loopback, with one module for each subject.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
 #![allow(clippy::unwrap_used, reason = "a test whose scene cannot be set has failed")]
 
 #[cfg(feature = "peer")]
@@ -22,7 +21,7 @@ mod bulk;
 mod client;
 #[cfg(feature = "peer")]
 mod datagrams;
-#[cfg(feature = "peer")]
+#[cfg(all(feature = "peer", feature = "all-tests"))]
 mod dialling;
 #[cfg(feature = "peer")]
 mod duplicate_processes;

@@ -171,79 +171,6 @@ fn connections(cluster: &Cluster) -> (usize, usize) {
     (stats.connections, stats.tcp_connections)
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn sustained_appends_take_one_handshake_over_tcp() {
-    expect_handshakes(&[[1, 0, 0]], async |cluster| {
-        let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
-        counting.append_for(SUSTAINED).await;
-        counting.client.stream("named").append(["record"]).await.unwrap();
-        counting.client.stream("other").appender().await.unwrap();
-        (connections(cluster) == (0, 1)).then_some(counting.client)
-    })
-    .await;
-}
-
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn each_client_of_a_crowd_takes_one_handshake() {
-    const CLIENTS: usize = 40;
-    expect_handshakes(&[[CLIENTS as u64, 0, 0]], async |cluster| {
-        let config = cluster.config("crowd", Role::Append);
-        let mut clients: Vec<Client> = (0..CLIENTS).map(|_| Client::lazy(config.clone()).unwrap()).collect();
-        futures_util::future::try_join_all(clients.iter().map(|client| client.append(["record"]))).await.unwrap();
-        clients.pop().filter(|_| connections(cluster) == (0, CLIENTS))
-    })
-    .await;
-}
-
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn a_client_that_will_not_append_takes_one_handshake_over_quic() {
-    for role in [Role::Read, Role::Admin] {
-        expect_handshakes(&[[1, 0, 0]], async |cluster| {
-            let config = cluster.config("app", role);
-            let connected = if role == Role::Read {
-                Client::connect(config).await
-            } else {
-                Client::connect_over_quic(config).await
-            };
-            let client = connected.unwrap();
-            client.subscribe(Start::End).await.unwrap();
-            Some(client)
-        })
-        .await;
-    }
-}
-
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn a_queued_handshake_causes_no_second_one() {
-    expect_handshakes(&[[1, 0, 0]], async |cluster| {
-        let (path, socket) = path_to_n1(cluster);
-        let _relay = Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Queued);
-        let mut counting = Counting::connect(config_through(cluster, path.address, PATIENCE)).await;
-        counting.append().await;
-        (connections(cluster) == (0, 1)).then_some(counting.client)
-    })
-    .await;
-}
-
-/// The node reads nothing for longer than a client waits on a silent connection.
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn a_node_that_holds_appends_up_keeps_its_connection() {
-    // Meanwhile the client may open its standby connection.
-    expect_handshakes(&[[1, 0, 0], [1, 1, 0]], async |cluster| {
-        let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
-        let faults = cluster.faults("n1");
-        faults.busy.store(true, Ordering::SeqCst);
-        let recover = async {
-            sleep(Duration::from_secs(3)).await;
-            faults.busy.store(false, Ordering::SeqCst);
-            faults.not_busy.notify_one();
-        };
-        tokio::join!(counting.append(), recover);
-        Some(counting.client)
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn a_request_does_not_wait_for_appends_that_are_held_up() {
     let cluster = Cluster::start(1).await;
@@ -257,31 +184,6 @@ async fn a_request_does_not_wait_for_appends_that_are_held_up() {
     assert_eq!(cluster.stored(), [""; 0]);
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn a_blocked_tcp_port_costs_no_timeout() {
-    for block in ["closed", "dropped", "cut", "silent"] {
-        expect_handshakes(&[[1, 0, 0]], async |cluster| {
-            let (path, socket) = path_to_n1(cluster);
-
-            // One of these blocks the port until the end of the scope.
-            let mut _closed = None;
-            let mut _full = None;
-            let mut _relay = None;
-            match block {
-                "closed" => _closed = Some(socket),
-                "dropped" => _full = Some(full_listener(socket).await),
-                "cut" => _relay = Some(Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Cut)),
-                _ => _relay = Some(Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Silent)),
-            }
-
-            let client = Client::lazy(config_through(cluster, path.address, HASTY)).unwrap();
-            client.append(["record"]).await.ok()?;
-            Some(client)
-        })
-        .await;
-    }
-}
-
 /// A listener whose queue is full, so that the kernel drops further attempts as a firewall does.
 async fn full_listener(socket: TcpSocket) -> (TcpListener, Vec<TcpStream>) {
     let listener = socket.listen(1).unwrap();
@@ -291,36 +193,6 @@ async fn full_listener(socket: TcpSocket) -> (TcpListener, Vec<TcpStream>) {
         queued.push(stream);
     }
     (listener, queued)
-}
-
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn a_blocked_udp_port_delays_no_append_and_is_named_by_other_requests() {
-    for is_dropped in [false, true] {
-        expect_handshakes(&[[1, 0, 0]], async |cluster| {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            let _silent = if is_dropped { Some(UdpSocket::bind(address).await.ok()?) } else { None };
-            let _relay = Relay::start(listener, cluster, Tcp::Passes);
-
-            let client = Client::lazy(config_through(cluster, address, HASTY)).unwrap();
-            client.append(["record"]).await.ok()?;
-            Some(client)
-        })
-        .await;
-    }
-
-    let cluster = Cluster::start(1).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let _relay = Relay::start(listener, &cluster, Tcp::Passes);
-    cluster.world.lock().unwrap().addresses.insert("n1".to_owned(), address);
-    cluster.elect(Some("n1"));
-
-    let mut counting = Counting::connect(config_through(&cluster, address, Duration::from_secs(4))).await;
-    let refused = counting.client.set_fence(1).await.unwrap_err();
-    assert_eq!((refused.code(), refused.outcome()), (ErrorCode::Unavailable, Outcome::Refused), "{refused}");
-    assert!(refused.to_string().contains("over UDP"), "{refused}");
-    counting.append().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -455,4 +327,137 @@ async fn appends_and_requests_outlast_a_renewed_certificate() {
     counting.append_until("one TCP connection is left", || connections(&cluster).1 == 1).await;
     counting.client.bounds(Consistency::Local, None).await.unwrap();
     counting.check(&cluster);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn sustained_appends_take_one_handshake_over_tcp() {
+        expect_handshakes(&[[1, 0, 0]], async |cluster| {
+            let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
+            counting.append_for(SUSTAINED).await;
+            counting.client.stream("named").append(["record"]).await.unwrap();
+            counting.client.stream("other").appender().await.unwrap();
+            (connections(cluster) == (0, 1)).then_some(counting.client)
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn each_client_of_a_crowd_takes_one_handshake() {
+        const CLIENTS: usize = 40;
+        expect_handshakes(&[[CLIENTS as u64, 0, 0]], async |cluster| {
+            let config = cluster.config("crowd", Role::Append);
+            let mut clients: Vec<Client> = (0..CLIENTS).map(|_| Client::lazy(config.clone()).unwrap()).collect();
+            futures_util::future::try_join_all(clients.iter().map(|client| client.append(["record"]))).await.unwrap();
+            clients.pop().filter(|_| connections(cluster) == (0, CLIENTS))
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_client_that_will_not_append_takes_one_handshake_over_quic() {
+        for role in [Role::Read, Role::Admin] {
+            expect_handshakes(&[[1, 0, 0]], async |cluster| {
+                let config = cluster.config("app", role);
+                let connected = if role == Role::Read {
+                    Client::connect(config).await
+                } else {
+                    Client::connect_over_quic(config).await
+                };
+                let client = connected.unwrap();
+                client.subscribe(Start::End).await.unwrap();
+                Some(client)
+            })
+            .await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_queued_handshake_causes_no_second_one() {
+        expect_handshakes(&[[1, 0, 0]], async |cluster| {
+            let (path, socket) = path_to_n1(cluster);
+            let _relay = Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Queued);
+            let mut counting = Counting::connect(config_through(cluster, path.address, PATIENCE)).await;
+            counting.append().await;
+            (connections(cluster) == (0, 1)).then_some(counting.client)
+        })
+        .await;
+    }
+
+    /// The node reads nothing for longer than a client waits on a silent connection.
+    #[tokio::test]
+    async fn a_node_that_holds_appends_up_keeps_its_connection() {
+        // Meanwhile the client may open its standby connection.
+        expect_handshakes(&[[1, 0, 0], [1, 1, 0]], async |cluster| {
+            let mut counting = Counting::connect(cluster.config("app", Role::Append)).await;
+            let faults = cluster.faults("n1");
+            faults.busy.store(true, Ordering::SeqCst);
+            let recover = async {
+                sleep(Duration::from_secs(3)).await;
+                faults.busy.store(false, Ordering::SeqCst);
+                faults.not_busy.notify_one();
+            };
+            tokio::join!(counting.append(), recover);
+            Some(counting.client)
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_blocked_tcp_port_costs_no_timeout() {
+        for block in ["closed", "dropped", "cut", "silent"] {
+            expect_handshakes(&[[1, 0, 0]], async |cluster| {
+                let (path, socket) = path_to_n1(cluster);
+
+                // One of these blocks the port until the end of the scope.
+                let mut _closed = None;
+                let mut _full = None;
+                let mut _relay = None;
+                match block {
+                    "closed" => _closed = Some(socket),
+                    "dropped" => _full = Some(full_listener(socket).await),
+                    "cut" => _relay = Some(Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Cut)),
+                    _ => _relay = Some(Relay::start(socket.listen(8).unwrap(), cluster, Tcp::Silent)),
+                }
+
+                let client = Client::lazy(config_through(cluster, path.address, HASTY)).unwrap();
+                client.append(["record"]).await.ok()?;
+                Some(client)
+            })
+            .await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_blocked_udp_port_delays_no_append_and_is_named_by_other_requests() {
+        for is_dropped in [false, true] {
+            expect_handshakes(&[[1, 0, 0]], async |cluster| {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let address = listener.local_addr().unwrap();
+                let _silent = if is_dropped { Some(UdpSocket::bind(address).await.ok()?) } else { None };
+                let _relay = Relay::start(listener, cluster, Tcp::Passes);
+
+                let client = Client::lazy(config_through(cluster, address, HASTY)).unwrap();
+                client.append(["record"]).await.ok()?;
+                Some(client)
+            })
+            .await;
+        }
+
+        let cluster = Cluster::start(1).await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let _relay = Relay::start(listener, &cluster, Tcp::Passes);
+        cluster.world.lock().unwrap().addresses.insert("n1".to_owned(), address);
+        cluster.elect(Some("n1"));
+
+        let mut counting = Counting::connect(config_through(&cluster, address, Duration::from_secs(4))).await;
+        let refused = counting.client.set_fence(1).await.unwrap_err();
+        assert_eq!((refused.code(), refused.outcome()), (ErrorCode::Unavailable, Outcome::Refused), "{refused}");
+        assert!(refused.to_string().contains("over UDP"), "{refused}");
+        counting.append().await;
+    }
 }

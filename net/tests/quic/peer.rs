@@ -81,55 +81,6 @@ async fn three_planes_exchange_control_messages_in_order() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", tokio::test)]
-async fn appends_of_mixed_sizes_arrive_in_order_and_byte_for_byte() {
-    const TOTAL: usize = 64 << 20;
-    let house = House::new();
-    let mut nodes = cluster(&house, 2).await;
-    let sizes = [0, 1, 95, 4096, 4095, 70_000, 1 << 20, 300, 256 << 10, 65_536, 65_537, 13];
-    let make = |index: u64| {
-        let size = sizes[usize::try_from(index).unwrap() % sizes.len()];
-        let whole = bytes(index, size);
-        // Every other body has uneven chunks, as if it had been received.
-        if index.is_multiple_of(2) {
-            frame(index, vec![whole])
-        } else {
-            frame(index, whole.chunks(6431).map(Bytes::copy_from_slice).collect())
-        }
-    };
-    let mut receiver = nodes.pop().unwrap();
-    let sender = nodes.pop().unwrap();
-    let sending = async {
-        let (mut sent, mut index, mut request) = (0, 1, 0);
-        while sent < TOTAL {
-            let frames: Vec<Frame> = (index..index + request % 5).map(make).collect();
-            index += request % 5;
-            sent += frames.iter().map(Frame::encoded_len).sum::<usize>();
-            send_append(&sender, 2, request, &frames).await;
-            request += 1;
-        }
-        (request, sent)
-    };
-    let receiving = async {
-        let (mut received, mut index, mut request) = (0, 1, 0);
-        while received < TOTAL {
-            let (from, got, frames) = wait_append(&mut receiver).await;
-            assert_eq!((from, got, frames.len() as u64), (NodeId(1), request, request % 5));
-            for frame in &frames {
-                let expected = make(index);
-                assert_eq!(frame.head(), expected.head());
-                assert!(frame.body().concat() == expected.body().concat(), "body of frame {index} differs");
-                received += frame.encoded_len();
-                index += 1;
-            }
-            request += 1;
-        }
-        (request, received)
-    };
-    let (sent, received) = tokio::join!(sending, receiving);
-    assert_eq!(sent, received);
-}
-
 #[tokio::test]
 async fn appends_are_limited_in_bytes_and_frames() {
     let house = House::new();
@@ -667,5 +618,59 @@ async fn nodes_on_the_ipv6_wildcard_and_on_ipv4_connect() {
     }
     for node in nodes {
         node.plane.close().await;
+    }
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn appends_of_mixed_sizes_arrive_in_order_and_byte_for_byte() {
+        const TOTAL: usize = 64 << 20;
+        let house = House::new();
+        let mut nodes = cluster(&house, 2).await;
+        let sizes = [0, 1, 95, 4096, 4095, 70_000, 1 << 20, 300, 256 << 10, 65_536, 65_537, 13];
+        let make = |index: u64| {
+            let size = sizes[usize::try_from(index).unwrap() % sizes.len()];
+            let whole = bytes(index, size);
+            // Every other body has uneven chunks, as if it had been received.
+            if index.is_multiple_of(2) {
+                frame(index, vec![whole])
+            } else {
+                frame(index, whole.chunks(6431).map(Bytes::copy_from_slice).collect())
+            }
+        };
+        let mut receiver = nodes.pop().unwrap();
+        let sender = nodes.pop().unwrap();
+        let sending = async {
+            let (mut sent, mut index, mut request) = (0, 1, 0);
+            while sent < TOTAL {
+                let frames: Vec<Frame> = (index..index + request % 5).map(make).collect();
+                index += request % 5;
+                sent += frames.iter().map(Frame::encoded_len).sum::<usize>();
+                send_append(&sender, 2, request, &frames).await;
+                request += 1;
+            }
+            (request, sent)
+        };
+        let receiving = async {
+            let (mut received, mut index, mut request) = (0, 1, 0);
+            while received < TOTAL {
+                let (from, got, frames) = wait_append(&mut receiver).await;
+                assert_eq!((from, got, frames.len() as u64), (NodeId(1), request, request % 5));
+                for frame in &frames {
+                    let expected = make(index);
+                    assert_eq!(frame.head(), expected.head());
+                    assert!(frame.body().concat() == expected.body().concat(), "body of frame {index} differs");
+                    received += frame.encoded_len();
+                    index += 1;
+                }
+                request += 1;
+            }
+            (request, received)
+        };
+        let (sent, received) = tokio::join!(sending, receiving);
+        assert_eq!(sent, received);
     }
 }

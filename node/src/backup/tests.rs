@@ -112,50 +112,6 @@ fn what_is_written_is_read_back() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_changed_bit_and_every_cut_is_found_and_its_file_is_named() {
-    let home = tempfile::tempdir().expect("a directory");
-    let (dir, mut frames) = (home.path().join("a"), log(8));
-    push_snapshot_command(&mut frames, 1, "orders", 7, 2);
-    push_snapshot_command(&mut frames, 2, "orders", 7, 0);
-    write(&dir, &checkpoint_before(&frames, 3), &frames[2..], 400);
-    let names: Vec<String> = fs::read_dir(&dir)
-        .expect("there")
-        .map(|it| it.expect("an entry").file_name().into_string().expect("UTF-8"))
-        .collect();
-    assert!(names.len() >= 4, "{names:?}");
-    let damage = || Backup::open(&dir).and_then(|backup| backup.verify(|_| ())).map(drop);
-    for name in names {
-        let path = dir.join(&name);
-        let whole = fs::read(&path).expect("a file");
-        let expect = |bytes: &[u8], at: u64| {
-            fs::write(&path, bytes).expect("written");
-            match damage() {
-                Err(BackupError::Damaged { damage, .. }) => {
-                    assert_eq!(damage.file, name);
-                    assert!(name == MANIFEST || (damage.from <= at && at < damage.to), "{damage} at {at}");
-                }
-                other => panic!("{name}, byte {at}: {other:?}"),
-            }
-        };
-        for at in 0..whole.len() {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1 << (at % 8);
-            expect(&bytes, at as u64);
-            expect(&whole[..at], at as u64);
-        }
-        expect(&[&whole[..], b"x"].concat(), whole.len() as u64);
-        fs::remove_file(&path).expect("removed");
-        match damage() {
-            Err(BackupError::Damaged { damage, .. }) => assert_eq!((damage.file, damage.from), (name.clone(), 0)),
-            Err(BackupError::Unfinished { .. }) => assert_eq!(name, MANIFEST),
-            other => panic!("{other:?}"),
-        }
-        fs::write(&path, &whole).expect("written");
-        damage().expect("whole again");
-    }
-}
-
 #[test]
 fn a_file_of_another_backup_of_the_same_log_is_found() {
     let home = tempfile::tempdir().expect("a directory");
@@ -415,4 +371,53 @@ fn the_archive_in_a_manifest_has_plain_numbers() {
 
     let numbers: [u64; 4] = [list.front, list.as_of, list.files[0].first_offset, list.files[0].next_offset];
     assert_eq!(numbers, [90, 7, 10, 80]);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_changed_bit_and_every_cut_is_found_and_its_file_is_named() {
+        let home = tempfile::tempdir().expect("a directory");
+        let (dir, mut frames) = (home.path().join("a"), log(8));
+        push_snapshot_command(&mut frames, 1, "orders", 7, 2);
+        push_snapshot_command(&mut frames, 2, "orders", 7, 0);
+        write(&dir, &checkpoint_before(&frames, 3), &frames[2..], 400);
+        let names: Vec<String> = fs::read_dir(&dir)
+            .expect("there")
+            .map(|it| it.expect("an entry").file_name().into_string().expect("UTF-8"))
+            .collect();
+        assert!(names.len() >= 4, "{names:?}");
+        let damage = || Backup::open(&dir).and_then(|backup| backup.verify(|_| ())).map(drop);
+        for name in names {
+            let path = dir.join(&name);
+            let whole = fs::read(&path).expect("a file");
+            let expect = |bytes: &[u8], at: u64| {
+                fs::write(&path, bytes).expect("written");
+                match damage() {
+                    Err(BackupError::Damaged { damage, .. }) => {
+                        assert_eq!(damage.file, name);
+                        assert!(name == MANIFEST || (damage.from <= at && at < damage.to), "{damage} at {at}");
+                    }
+                    other => panic!("{name}, byte {at}: {other:?}"),
+                }
+            };
+            for at in 0..whole.len() {
+                let mut bytes = whole.clone();
+                bytes[at] ^= 1 << (at % 8);
+                expect(&bytes, at as u64);
+                expect(&whole[..at], at as u64);
+            }
+            expect(&[&whole[..], b"x"].concat(), whole.len() as u64);
+            fs::remove_file(&path).expect("removed");
+            match damage() {
+                Err(BackupError::Damaged { damage, .. }) => assert_eq!((damage.file, damage.from), (name.clone(), 0)),
+                Err(BackupError::Unfinished { .. }) => assert_eq!(name, MANIFEST),
+                other => panic!("{other:?}"),
+            }
+            fs::write(&path, &whole).expect("written");
+            damage().expect("whole again");
+        }
+    }
 }

@@ -72,25 +72,6 @@ fn a_recovering_follower_gets_one_append_at_a_time_while_clients_append() {
     assert_eq!(back.cluster.core(back.away).commit(), last);
 }
 
-/// In a cluster of five, two followers recover and a majority needs one of them. The limit is
-/// lifted for both, because neither is up to date.
-#[cfg_attr(feature = "all-tests", test)]
-fn no_limit_when_a_majority_needs_the_follower() {
-    for size in [3, 5] {
-        let mut back = after_an_outage(size);
-        back.most_in_flight(100, append);
-        back.cluster.crash(n(back.stayed));
-        assert!(back.most_in_flight(300, append) > 2 * APPEND_BYTES, "{size} nodes");
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn no_limit_when_the_disk_of_another_follower_hangs() {
-    let mut back = after_an_outage(3);
-    back.cluster.set_sync(back.stayed, 10_000 * MS);
-    assert!(back.most_in_flight(400, append) > 2 * APPEND_BYTES);
-}
-
 #[test]
 fn no_limit_for_the_target_of_a_transfer() {
     let mut back = after_an_outage(3);
@@ -124,9 +105,33 @@ fn no_limit_while_no_client_appends() {
     assert!(back.most_in_flight(400, |_, _| ()) > 2 * APPEND_BYTES);
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn no_limit_when_the_follower_would_not_gain_on_the_clients() {
-    let mut back = after_an_outage(3);
-    let much = |cluster: &mut Cluster, leader| (0..3).for_each(|_| append(cluster, leader));
-    assert!(back.most_in_flight(400, much) > 2 * APPEND_BYTES);
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// In a cluster of five, two followers recover and a majority needs one of them. The limit is
+    /// lifted for both, because neither is up to date.
+    #[test]
+    fn no_limit_when_a_majority_needs_the_follower() {
+        for size in [3, 5] {
+            let mut back = after_an_outage(size);
+            back.most_in_flight(100, append);
+            back.cluster.crash(n(back.stayed));
+            assert!(back.most_in_flight(300, append) > 2 * APPEND_BYTES, "{size} nodes");
+        }
+    }
+
+    #[test]
+    fn no_limit_when_the_disk_of_another_follower_hangs() {
+        let mut back = after_an_outage(3);
+        back.cluster.set_sync(back.stayed, 10_000 * MS);
+        assert!(back.most_in_flight(400, append) > 2 * APPEND_BYTES);
+    }
+
+    #[test]
+    fn no_limit_when_the_follower_would_not_gain_on_the_clients() {
+        let mut back = after_an_outage(3);
+        let much = |cluster: &mut Cluster, leader| (0..3).for_each(|_| append(cluster, leader));
+        assert!(back.most_in_flight(400, much) > 2 * APPEND_BYTES);
+    }
 }

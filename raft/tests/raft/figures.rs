@@ -149,57 +149,6 @@ fn figure_3_state_machine_safety() {
     at_stake(applied_in_all, 2_000, "entries were applied");
 }
 
-/// Figure 4: the changes between roles, with the pre-candidate of thesis 9.6 between follower and
-/// candidate.
-///
-/// | from | to | reason |
-/// |---|---|---|
-/// | follower | pre-candidate | its timer ran out |
-/// | pre-candidate | candidate | a quorum would vote for it |
-/// | candidate | pre-candidate | its timer ran out again |
-/// | follower | candidate | its leader asked it to stand (thesis 3.10) |
-/// | candidate | leader | a quorum voted for it |
-/// | any | follower | it learnt of a leader or a higher term, or lost its quorum |
-#[cfg_attr(feature = "all-tests", test)]
-fn figure_4_role_changes() {
-    let mut seen = BTreeSet::new();
-    for seed in seeds(FIRST, SEEDS) {
-        let mut looked = BTreeMap::<(NodeId, u64), usize>::new();
-        random::run(seed, &mut |cluster| {
-            for (id, node, _) in running(cluster) {
-                let from = looked.insert((id, node.lives), node.roles.len()).unwrap_or(1);
-                for pair in node.roles[from - 1..].windows(2) {
-                    let ((was, before), (is, term)) = (pair[0], pair[1]);
-                    let step = (format!("{was:?}"), format!("{is:?}"));
-                    let drawn = match (was, is) {
-                        (_, Role::Follower) | (Role::Follower, Role::PreCandidate) => term >= before,
-                        (Role::Candidate, Role::Leader | Role::PreCandidate)
-                        | (Role::PreCandidate, Role::PreCandidate) => term == before,
-                        // Each election has a new term (Raft paper 5.2).
-                        (Role::PreCandidate | Role::Follower, Role::Candidate) => term == before.next(),
-                        _ => false,
-                    };
-                    assert!(drawn, "seed {seed}: node {id} goes from {was:?} in {before} to {is:?} in {term}");
-                    seen.insert(step);
-                }
-            }
-        });
-    }
-    for (from, to) in [
-        ("Follower", "PreCandidate"),
-        ("PreCandidate", "Candidate"),
-        ("PreCandidate", "Follower"),
-        ("Candidate", "Leader"),
-        ("Candidate", "Follower"),
-        ("Candidate", "PreCandidate"),
-        ("Follower", "Candidate"),
-        ("Leader", "Follower"),
-    ] {
-        let found = seen.contains(&(from.to_owned(), to.to_owned()));
-        assert!(alone().is_some() || found, "no run went from {from} to {to}: {seen:?}");
-    }
-}
-
 /// Figure 8 up to (c): S1 leads term 4 and knows that S2 and S3 also hold entry 2 of term 2. S5
 /// holds another entry 2, of term 3. With `noop_arrives` the no-op of S1 has reached S2 and S3,
 /// otherwise no other node.
@@ -290,6 +239,62 @@ fn figure_8_an_entry_of_the_leaders_own_term_commits_those_before_it() {
         cluster.run_for(1_500 * MS);
         for node in 2..=5 {
             assert_eq!(cluster.terms(node)[..2], [1, 2], "seed {seed}: node {node}");
+        }
+    }
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// Figure 4: the changes between roles, with the pre-candidate of thesis 9.6 between follower and
+    /// candidate.
+    ///
+    /// | from | to | reason |
+    /// |---|---|---|
+    /// | follower | pre-candidate | its timer ran out |
+    /// | pre-candidate | candidate | a quorum would vote for it |
+    /// | candidate | pre-candidate | its timer ran out again |
+    /// | follower | candidate | its leader asked it to stand (thesis 3.10) |
+    /// | candidate | leader | a quorum voted for it |
+    /// | any | follower | it learnt of a leader or a higher term, or lost its quorum |
+    #[test]
+    fn figure_4_role_changes() {
+        let mut seen = BTreeSet::new();
+        for seed in seeds(FIRST, SEEDS) {
+            let mut looked = BTreeMap::<(NodeId, u64), usize>::new();
+            random::run(seed, &mut |cluster| {
+                for (id, node, _) in running(cluster) {
+                    let from = looked.insert((id, node.lives), node.roles.len()).unwrap_or(1);
+                    for pair in node.roles[from - 1..].windows(2) {
+                        let ((was, before), (is, term)) = (pair[0], pair[1]);
+                        let step = (format!("{was:?}"), format!("{is:?}"));
+                        let drawn = match (was, is) {
+                            (_, Role::Follower) | (Role::Follower, Role::PreCandidate) => term >= before,
+                            (Role::Candidate, Role::Leader | Role::PreCandidate)
+                            | (Role::PreCandidate, Role::PreCandidate) => term == before,
+                            // Each election has a new term (Raft paper 5.2).
+                            (Role::PreCandidate | Role::Follower, Role::Candidate) => term == before.next(),
+                            _ => false,
+                        };
+                        assert!(drawn, "seed {seed}: node {id} goes from {was:?} in {before} to {is:?} in {term}");
+                        seen.insert(step);
+                    }
+                }
+            });
+        }
+        for (from, to) in [
+            ("Follower", "PreCandidate"),
+            ("PreCandidate", "Candidate"),
+            ("PreCandidate", "Follower"),
+            ("Candidate", "Leader"),
+            ("Candidate", "Follower"),
+            ("Candidate", "PreCandidate"),
+            ("Follower", "Candidate"),
+            ("Leader", "Follower"),
+        ] {
+            let found = seen.contains(&(from.to_owned(), to.to_owned()));
+            assert!(alone().is_some() || found, "no run went from {from} to {to}: {seen:?}");
         }
     }
 }

@@ -1,8 +1,6 @@
 //! Tests of the protocol through the public API: one file per subject, and seeded random runs.
 //! `raft/tests/README.md` lists which test proves which claim of the Raft paper and thesis.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
-
 #[cfg(test)]
 mod catch_up;
 #[cfg(test)]

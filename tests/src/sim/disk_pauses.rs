@@ -97,13 +97,13 @@ impl Cluster {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "all-tests"))]
 mod tests {
     use super::*;
     use crate::profile::Profile;
     use crate::trace::{Trace, TraceTo};
 
-    #[cfg_attr(feature = "all-tests", test)]
+    #[test]
     fn leaders_are_struck_in_every_way_during_trims_repairs_and_changes_of_members() {
         for profile in [Profile::TRIMS, Profile::SCRUB, Profile::MEMBERS] {
             let mut strikes = Strikes::default();

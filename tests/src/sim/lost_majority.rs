@@ -389,7 +389,7 @@ fn restore(seed: u64, before: Profile, made: &mut Made) -> Checked {
     Ok(())
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn a_survivor_brings_everything_that_it_held_into_its_new_cluster() {
     let seeds = if is_long() { 2_000 } else { 60 };
     for seed in 0..seeds {
@@ -401,7 +401,7 @@ fn a_survivor_brings_everything_that_it_held_into_its_new_cluster() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn a_cluster_made_of_a_copy_has_every_record_at_its_offset_and_every_snapshot() {
     let seeds = if is_long() { 2_000 } else { 60 };
     let mut made = Made::default();

@@ -141,7 +141,7 @@ fn vote_of_a_wiped_node(seed: u64) -> Checked {
     replace_and_finish(&mut cluster, victim)
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn a_wiped_node_is_replaced_without_stopping_appends() {
     let stride = if is_long() { 1 } else { 10 };
     for steps in (0..STEPS).step_by(stride) {
@@ -154,7 +154,7 @@ fn a_wiped_node_is_replaced_without_stopping_appends() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
     for seed in 0..20 {
         if let Err(violation) = vote_of_a_wiped_node(seed) {
@@ -163,7 +163,7 @@ fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn a_change_survives_a_crash_between_every_two_of_its_steps() {
     let stride = if is_long() { 1 } else { 3 };
     for steps in (0..STEPS).step_by(stride) {

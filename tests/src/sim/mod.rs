@@ -17,9 +17,9 @@ pub(crate) mod faults;
 pub(crate) mod keys;
 pub(crate) mod locks;
 pub(crate) mod log_thread;
-#[cfg(all(test, feature = "node"))]
+#[cfg(all(test, feature = "node", feature = "all-tests"))]
 mod lost_majority;
-#[cfg(test)]
+#[cfg(all(test, feature = "all-tests"))]
 mod member_changes;
 pub mod network;
 pub mod node;

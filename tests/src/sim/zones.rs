@@ -209,58 +209,9 @@ const FAST_DISKS: Site = Site { round_trip_us: 200, sync_us: 0 };
 const NETWORK_DISKS: Site = Site { sync_us: 3_000, ..FAST_DISKS };
 const SLOW_DISKS: Site = Site { sync_us: 10_000, ..FAST_DISKS };
 
-#[cfg_attr(feature = "all-tests", test)]
-fn a_steady_append_does_not_wait_for_the_previous_commit() {
-    for_seeds(3, |seed| {
-        check_steady_load(seed, NEAR, SMALL_APPEND, 1.2)?;
-        check_steady_load(seed, FAR, SMALL_APPEND, 1.1)
-    });
-}
-
 #[test]
 fn a_steady_read_does_not_wait_for_the_previous_round_trip() {
     for_seeds(3, |seed| check_steady_load(seed, FAR, Operation::LinearizableRead, 1.1));
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn clients_share_network_disks_without_losing_throughput() {
-    for_seeds(1, |seed| {
-        let alone = run(seed, NETWORK_DISKS, &[BULK], BULK_US)?[0].count();
-
-        let beside = run(seed, NETWORK_DISKS, &[BULK, LIGHT], BULK_US)?;
-        at_least("a load beside a light client, to the load alone", beside[0].count() / alone, 0.9)?;
-        at_most("the light client's p50, in syncs", beside[1].median_us() / NETWORK_DISKS.sync_us as f64, 6.0)?;
-
-        let both = run(seed, NETWORK_DISKS, &[BULK, BULK], BULK_US)?;
-        at_least("two loads, to one", (both[0].count() + both[1].count()) / alone, 0.9)
-    });
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn the_window_covers_slow_disks() {
-    for_seeds(1, |seed| {
-        let fast = run(seed, FAST_DISKS, &[BULK], BULK_US)?[0].count();
-        let slow = run(seed, SLOW_DISKS, &[BULK], BULK_US)?[0].count();
-        at_least("a load with slow disks, to one with fast disks", slow / fast, 0.8)
-    });
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn no_append_waits_for_a_single_paused_disk() {
-    // These loads make about a thousand entries during the pause, and 3 MB.
-    let large = Load { operation: Operation::Append { bytes: 6_000 }, ..STEADY };
-    for_seeds(1, |seed| {
-        for (site, load) in [(FAST_DISKS, ONE_CALLER), (NEAR, large)] {
-            for node in 1..=NODES {
-                let mut zones = Zones::start(seed, site)?;
-                zones.cluster.hang_disk(node, PAUSE_MAX_US);
-
-                let answers = zones.measure(&[load], PAUSE_MAX_US)?;
-                at_most("the longest append, to the pause", answers[0].longest_us() / PAUSE_MAX_US as f64, 0.03)?;
-            }
-        }
-        Ok(())
-    });
 }
 
 #[test]
@@ -274,23 +225,6 @@ fn a_leader_runs_four_mebibytes_ahead_of_its_disk() {
         let tail_mib = leader.footprint().tail_bytes as f64 / f64::from(1 << 20);
         at_least("the tail, MiB", tail_mib, 4.0)?;
         at_most("the tail, MiB", tail_mib, 4.3)
-    });
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn a_slow_leader_delays_no_append_and_then_hands_over() {
-    for_seeds(1, |seed| {
-        let mut zones = Zones::start(seed, NEAR)?;
-        let calm = zones.measure(&[STEADY], 300_000)?;
-
-        zones.cluster.node_mut(zones.leader).slow_sync_us = 100_000;
-        let slow = zones.measure(&[STEADY], 1_000_000)?;
-        at_most("p50 with a slow leader, to calm disks", slow[0].median_us() / calm[0].median_us(), 1.2)?;
-
-        zones.measure(&[STEADY], 6_000_000).expect_err("the old leader refuses appends");
-        zones.cluster.run_for(ELECTION_US)?;
-        assert!(zones.cluster.leader().is_some_and(|leader| leader != zones.leader), "seed {seed}");
-        Ok(())
     });
 }
 
@@ -313,4 +247,75 @@ fn a_leader_stays_if_all_disks_are_slow_but_not_stalled() {
         zones.cluster.nodes.iter_mut().for_each(|node| node.slow_sync_us = 700_000);
         at_least("appends", zones.measure(&[LIGHT], 10_000_000)?[0].count(), 300.0)
     });
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_steady_append_does_not_wait_for_the_previous_commit() {
+        for_seeds(3, |seed| {
+            check_steady_load(seed, NEAR, SMALL_APPEND, 1.2)?;
+            check_steady_load(seed, FAR, SMALL_APPEND, 1.1)
+        });
+    }
+
+    #[test]
+    fn clients_share_network_disks_without_losing_throughput() {
+        for_seeds(1, |seed| {
+            let alone = run(seed, NETWORK_DISKS, &[BULK], BULK_US)?[0].count();
+
+            let beside = run(seed, NETWORK_DISKS, &[BULK, LIGHT], BULK_US)?;
+            at_least("a load beside a light client, to the load alone", beside[0].count() / alone, 0.9)?;
+            at_most("the light client's p50, in syncs", beside[1].median_us() / NETWORK_DISKS.sync_us as f64, 6.0)?;
+
+            let both = run(seed, NETWORK_DISKS, &[BULK, BULK], BULK_US)?;
+            at_least("two loads, to one", (both[0].count() + both[1].count()) / alone, 0.9)
+        });
+    }
+
+    #[test]
+    fn the_window_covers_slow_disks() {
+        for_seeds(1, |seed| {
+            let fast = run(seed, FAST_DISKS, &[BULK], BULK_US)?[0].count();
+            let slow = run(seed, SLOW_DISKS, &[BULK], BULK_US)?[0].count();
+            at_least("a load with slow disks, to one with fast disks", slow / fast, 0.8)
+        });
+    }
+
+    #[test]
+    fn no_append_waits_for_a_single_paused_disk() {
+        // These loads make about a thousand entries during the pause, and 3 MB.
+        let large = Load { operation: Operation::Append { bytes: 6_000 }, ..STEADY };
+        for_seeds(1, |seed| {
+            for (site, load) in [(FAST_DISKS, ONE_CALLER), (NEAR, large)] {
+                for node in 1..=NODES {
+                    let mut zones = Zones::start(seed, site)?;
+                    zones.cluster.hang_disk(node, PAUSE_MAX_US);
+
+                    let answers = zones.measure(&[load], PAUSE_MAX_US)?;
+                    at_most("the longest append, to the pause", answers[0].longest_us() / PAUSE_MAX_US as f64, 0.03)?;
+                }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_slow_leader_delays_no_append_and_then_hands_over() {
+        for_seeds(1, |seed| {
+            let mut zones = Zones::start(seed, NEAR)?;
+            let calm = zones.measure(&[STEADY], 300_000)?;
+
+            zones.cluster.node_mut(zones.leader).slow_sync_us = 100_000;
+            let slow = zones.measure(&[STEADY], 1_000_000)?;
+            at_most("p50 with a slow leader, to calm disks", slow[0].median_us() / calm[0].median_us(), 1.2)?;
+
+            zones.measure(&[STEADY], 6_000_000).expect_err("the old leader refuses appends");
+            zones.cluster.run_for(ELECTION_US)?;
+            assert!(zones.cluster.leader().is_some_and(|leader| leader != zones.leader), "seed {seed}");
+            Ok(())
+        });
+    }
 }

@@ -40,80 +40,6 @@ fn open_damage(disk: &SimDisk) -> Damage {
     }
 }
 
-/// Each flipped bit is in unused space, or looks like an unfinished write at the very end (in the
-/// last sync point, which no later record proves), or is reported as damage.
-#[cfg_attr(feature = "all-tests", test)]
-fn every_flipped_bit_is_named_or_changes_nothing() {
-    let (disk, frames) = closed_log();
-    let end = used(&disk);
-    let last_record = end as u64 - 64;
-    let hard_state = HardState { term: 4, vote: Some(2) };
-    let (mut named, mut healed) = (0, 0);
-    for at in 0..end as u64 + 256 {
-        for bit in 0..8 {
-            let flipped = disk.copy();
-            flipped.rot(SEGMENT, at, |byte| *byte ^= 1 << bit);
-            let context = format!("byte {at} bit {bit}");
-            match Wal::open(flipped, options()) {
-                Ok((wal, recovered)) => {
-                    assert_eq!(read_all(&wal.reader()), frames, "{context}");
-                    assert_eq!(recovered.hard_state, hard_state, "{context}");
-                    if at >= last_record {
-                        assert!(recovered.report.torn_bytes > 0, "{context}: truncated without a report");
-                    }
-                    healed += usize::from(!recovered.report.healed.is_empty());
-                }
-                Err(OpenError::Damaged(damage)) => {
-                    assert!(damage.from <= at && at < damage.to, "{context}: named {damage}");
-                    assert!(at < last_record, "{context}");
-                    named += 1;
-                }
-                Err(error) => panic!("{context}: {error}"),
-            }
-        }
-    }
-    println!("{named} flips named, {healed} healed by the second copy of a hard state");
-    assert!(named > 8 * 4096 && healed >= 8 * 120, "named {named}, healed {healed}");
-}
-
-/// Damage in a sealed segment never looks like an unfinished write. If the footer makes reading it
-/// unnecessary, verification still finds it.
-#[cfg_attr(feature = "all-tests", test)]
-fn every_flipped_byte_of_a_sealed_segment_is_found_by_verification() {
-    let disk = SimDisk::new(4);
-    let mut wal = new_log(&disk);
-    let mut frames = vec![first()];
-    for _ in 0..9 {
-        frames.extend(grow(&mut wal, 1, 1800));
-    }
-    wal.close().expect("no fault");
-    assert!(disk.names().len() > 1, "more than one segment");
-    let clean = inspect::verify(&disk).expect("closed");
-    assert!(clean.damage.is_empty() && clean.healed.is_empty(), "{clean:?}");
-    let written = disk.bytes_of(SEGMENT).expect("file exists");
-    let mut quiet = Vec::new();
-    for at in (0..written.len() as u64).step_by(3) {
-        let flipped = disk.copy();
-        flipped.rot(SEGMENT, at, |byte| *byte ^= 0x10);
-        match inspect::verify(&flipped) {
-            Ok(found) if found.damage.is_empty() && found.healed.is_empty() => quiet.push(at),
-            Ok(_) | Err(OpenError::Damaged(_)) => {}
-            Err(error) => panic!("byte {at}: {error}"),
-        }
-        if let Ok((wal, _)) = Wal::open(flipped, options()) {
-            let reader = wal.reader();
-            for frame in &frames {
-                let index = frame.header().index;
-                // Readers verify each frame, so they never accept wrong bytes.
-                let read = reader.frame(index).ok().filter(|read| read.verify(None).is_ok());
-                assert!(read.is_none_or(|read| read == *frame), "byte {at}: entry {index} reads as something else");
-            }
-        }
-    }
-    // Only padding, and the unused space before the trailer, may change without a report.
-    assert!(quiet.iter().all(|at| written[*at as usize] == 0), "changed without a report: {quiet:?}");
-}
-
 #[test]
 fn row_nothing_behind_is_the_end() {
     let (disk, frames) = closed_log();
@@ -398,4 +324,83 @@ fn lost_footer_is_healed_from_the_records() {
     let (wal, recovered) = Wal::open(disk, options()).expect("all records are intact");
     assert_eq!(recovered.report.healed.len(), 1, "{:?}", recovered.report);
     assert_eq!(read_all(&wal.reader()).len(), 21);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// Each flipped bit is in unused space, or looks like an unfinished write at the very end (in the
+    /// last sync point, which no later record proves), or is reported as damage.
+    #[test]
+    fn every_flipped_bit_is_named_or_changes_nothing() {
+        let (disk, frames) = closed_log();
+        let end = used(&disk);
+        let last_record = end as u64 - 64;
+        let hard_state = HardState { term: 4, vote: Some(2) };
+        let (mut named, mut healed) = (0, 0);
+        for at in 0..end as u64 + 256 {
+            for bit in 0..8 {
+                let flipped = disk.copy();
+                flipped.rot(SEGMENT, at, |byte| *byte ^= 1 << bit);
+                let context = format!("byte {at} bit {bit}");
+                match Wal::open(flipped, options()) {
+                    Ok((wal, recovered)) => {
+                        assert_eq!(read_all(&wal.reader()), frames, "{context}");
+                        assert_eq!(recovered.hard_state, hard_state, "{context}");
+                        if at >= last_record {
+                            assert!(recovered.report.torn_bytes > 0, "{context}: truncated without a report");
+                        }
+                        healed += usize::from(!recovered.report.healed.is_empty());
+                    }
+                    Err(OpenError::Damaged(damage)) => {
+                        assert!(damage.from <= at && at < damage.to, "{context}: named {damage}");
+                        assert!(at < last_record, "{context}");
+                        named += 1;
+                    }
+                    Err(error) => panic!("{context}: {error}"),
+                }
+            }
+        }
+        println!("{named} flips named, {healed} healed by the second copy of a hard state");
+        assert!(named > 8 * 4096 && healed >= 8 * 120, "named {named}, healed {healed}");
+    }
+
+    /// Damage in a sealed segment never looks like an unfinished write. If the footer makes reading it
+    /// unnecessary, verification still finds it.
+    #[test]
+    fn every_flipped_byte_of_a_sealed_segment_is_found_by_verification() {
+        let disk = SimDisk::new(4);
+        let mut wal = new_log(&disk);
+        let mut frames = vec![first()];
+        for _ in 0..9 {
+            frames.extend(grow(&mut wal, 1, 1800));
+        }
+        wal.close().expect("no fault");
+        assert!(disk.names().len() > 1, "more than one segment");
+        let clean = inspect::verify(&disk).expect("closed");
+        assert!(clean.damage.is_empty() && clean.healed.is_empty(), "{clean:?}");
+        let written = disk.bytes_of(SEGMENT).expect("file exists");
+        let mut quiet = Vec::new();
+        for at in (0..written.len() as u64).step_by(3) {
+            let flipped = disk.copy();
+            flipped.rot(SEGMENT, at, |byte| *byte ^= 0x10);
+            match inspect::verify(&flipped) {
+                Ok(found) if found.damage.is_empty() && found.healed.is_empty() => quiet.push(at),
+                Ok(_) | Err(OpenError::Damaged(_)) => {}
+                Err(error) => panic!("byte {at}: {error}"),
+            }
+            if let Ok((wal, _)) = Wal::open(flipped, options()) {
+                let reader = wal.reader();
+                for frame in &frames {
+                    let index = frame.header().index;
+                    // Readers verify each frame, so they never accept wrong bytes.
+                    let read = reader.frame(index).ok().filter(|read| read.verify(None).is_ok());
+                    assert!(read.is_none_or(|read| read == *frame), "byte {at}: entry {index} reads as something else");
+                }
+            }
+        }
+        // Only padding, and the unused space before the trailer, may change without a report.
+        assert!(quiet.iter().all(|at| written[*at as usize] == 0), "changed without a report: {quiet:?}");
+    }
 }

@@ -43,7 +43,7 @@ fn large() -> Options {
 
 /// The entries of an open log, and those after it is opened again. Then all points but the last
 /// segment's are in footers.
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn every_entry_offset_and_time_is_found_in_a_tangled_log() {
     for seed in 0..6 {
         let (disk, wal, all) = tangled(seed);
@@ -82,7 +82,7 @@ fn find_all(wal: &Wal<SimDisk>, all: &[Frame], seed: u64) {
 
 /// A footer is verified when the log is opened, and read again at each lookup. Later damage is
 /// reported, and no other entry is returned instead.
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn footer_damaged_while_the_log_is_open_is_reported() {
     let (disk, wal, all) = tangled(3);
     wal.close().expect("no fault");

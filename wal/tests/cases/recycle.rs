@@ -75,65 +75,6 @@ fn borrowed_segment_is_removed_and_not_recycled() {
     assert_eq!(wal.stats().held_bytes, 0);
 }
 
-/// Power fails at every disk call while segments are reused. The log then has the written entries,
-/// at least up to the last sync.
-#[cfg_attr(feature = "all-tests", test)]
-fn power_cut_anywhere_while_segments_are_recycled() {
-    let run = |disk: &SimDisk| -> (Vec<Frame>, u64) {
-        let mut all = vec![first()];
-        let mut synced = 1;
-        let Ok((mut wal, _)) = Wal::open(disk.clone(), options()) else { return (all, synced) };
-        for term in 1..=5 {
-            for _ in 0..6 {
-                let frame = records(&base(all.last().expect("first")), term, 1800);
-                let Ok(()) = wal.append(std::slice::from_ref(&frame)) else { return (all_with(all, frame), synced) };
-                all.push(frame);
-                if wal.sync().is_err() {
-                    return (all, synced);
-                }
-                synced = wal.last_index();
-                wal.note_commit(synced);
-                if wal.release_before(synced - 1).is_err() || wal.prepare(8 << 10).is_err() {
-                    return (all, synced);
-                }
-            }
-            if wal.set_hard_state(HardState { term, vote: Some(term) }).is_err() {
-                return (all, synced);
-            }
-        }
-        (all, synced)
-    };
-    let start = SimDisk::new(77);
-    Wal::create(start.clone(), IDENTITY, options(), &[first()]).expect("empty");
-    let whole = start.copy();
-    run(&whole);
-    let mut recycled_seen = 0;
-    for cut in 0..whole.changes() {
-        for seed in 0..4 {
-            let disk = start.copy();
-            disk.power_off_after(cut);
-            let (all, synced) = run(&disk);
-            let after = disk.crash(seed);
-            let context = format!("cut {cut} seed {seed}");
-            let (mut wal, recovered) =
-                Wal::open(after.clone(), options()).unwrap_or_else(|error| panic!("{context}: {error}"));
-            assert!(recovered.last_index >= synced, "{context}: {} of {synced}", recovered.last_index);
-            let read = read_all(&wal.reader());
-            let from = recovered.first_index as usize - 1;
-            assert_eq!(read, all[from..recovered.last_index as usize], "{context}");
-            recycled_seen += u64::from(recovered.report.stale_bytes > 0);
-            // The log can be used afterwards.
-            grow(&mut wal, 12, 1800);
-            let kept = read_all(&wal.reader());
-            wal.close().expect("no fault");
-            let (wal, recovered) = Wal::open(after, options()).unwrap_or_else(|error| panic!("{context}: {error}"));
-            assert_eq!(recovered.report.torn_bytes, 0, "{context}");
-            assert_eq!(read_all(&wal.reader()), kept, "{context}");
-        }
-    }
-    assert!(recycled_seen > 50, "{recycled_seen} logs ended in a recycled segment");
-}
-
 fn all_with(mut all: Vec<Frame>, frame: Frame) -> Vec<Frame> {
     all.push(frame);
     all
@@ -191,4 +132,70 @@ fn unfinished_write_over_older_records_is_saved_and_cut() {
     wal.close().expect("no fault");
     let (_, recovered) = Wal::open(disk, options()).expect("clean");
     assert_eq!(recovered.report.torn_bytes, 0);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// Power fails at every disk call while segments are reused. The log then has the written entries,
+    /// at least up to the last sync.
+    #[test]
+    fn power_cut_anywhere_while_segments_are_recycled() {
+        let run = |disk: &SimDisk| -> (Vec<Frame>, u64) {
+            let mut all = vec![first()];
+            let mut synced = 1;
+            let Ok((mut wal, _)) = Wal::open(disk.clone(), options()) else { return (all, synced) };
+            for term in 1..=5 {
+                for _ in 0..6 {
+                    let frame = records(&base(all.last().expect("first")), term, 1800);
+                    let Ok(()) = wal.append(std::slice::from_ref(&frame)) else {
+                        return (all_with(all, frame), synced);
+                    };
+                    all.push(frame);
+                    if wal.sync().is_err() {
+                        return (all, synced);
+                    }
+                    synced = wal.last_index();
+                    wal.note_commit(synced);
+                    if wal.release_before(synced - 1).is_err() || wal.prepare(8 << 10).is_err() {
+                        return (all, synced);
+                    }
+                }
+                if wal.set_hard_state(HardState { term, vote: Some(term) }).is_err() {
+                    return (all, synced);
+                }
+            }
+            (all, synced)
+        };
+        let start = SimDisk::new(77);
+        Wal::create(start.clone(), IDENTITY, options(), &[first()]).expect("empty");
+        let whole = start.copy();
+        run(&whole);
+        let mut recycled_seen = 0;
+        for cut in 0..whole.changes() {
+            for seed in 0..4 {
+                let disk = start.copy();
+                disk.power_off_after(cut);
+                let (all, synced) = run(&disk);
+                let after = disk.crash(seed);
+                let context = format!("cut {cut} seed {seed}");
+                let (mut wal, recovered) =
+                    Wal::open(after.clone(), options()).unwrap_or_else(|error| panic!("{context}: {error}"));
+                assert!(recovered.last_index >= synced, "{context}: {} of {synced}", recovered.last_index);
+                let read = read_all(&wal.reader());
+                let from = recovered.first_index as usize - 1;
+                assert_eq!(read, all[from..recovered.last_index as usize], "{context}");
+                recycled_seen += u64::from(recovered.report.stale_bytes > 0);
+                // The log can be used afterwards.
+                grow(&mut wal, 12, 1800);
+                let kept = read_all(&wal.reader());
+                wal.close().expect("no fault");
+                let (wal, recovered) = Wal::open(after, options()).unwrap_or_else(|error| panic!("{context}: {error}"));
+                assert_eq!(recovered.report.torn_bytes, 0, "{context}");
+                assert_eq!(read_all(&wal.reader()), kept, "{context}");
+            }
+        }
+        assert!(recycled_seen > 50, "{recycled_seen} logs ended in a recycled segment");
+    }
 }

@@ -53,35 +53,6 @@ fn round(reader: &LogReader, max_bytes: u64) -> (Vec<Damage>, u64) {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_flipped_byte_of_a_sealed_segment_is_found_by_a_scrub() {
-    let (disk, wal, _) = log();
-    let reader = wal.reader();
-    let (found, bytes) = round(&reader, 1);
-    assert_eq!(found, []);
-    assert_eq!(round(&reader, u64::MAX), (Vec::new(), bytes), "the step size changes nothing");
-    let name = segment(2);
-    let content = disk.bytes_of(&name).expect("file exists");
-    let written = inspect::scan(&disk).expect("valid log").segments[1].written;
-    let places = (0..4096).step_by(7).chain((4096..written).step_by(11)).chain((16 << 10) - 128..16 << 10);
-    let mut seen = 0;
-    for at in places {
-        // Padding, and the bytes between the copies of a hard state, are not checked.
-        disk.rot(&name, at, |byte| *byte ^= 0x20);
-        let (found, _) = round(&reader, 4096);
-        let padding = content.get(at as usize).is_none_or(|byte| *byte == 0);
-        assert!(found.len() == 1 || (found.is_empty() && padding), "byte {at}: {found:?}");
-        for damage in &found {
-            assert_eq!(damage.segment, SegmentId(2));
-            assert!(damage.from < damage.to && damage.to > at / 64 * 64, "byte {at}: {damage}");
-        }
-        seen += found.len();
-        disk.rot(&name, at, |byte| *byte ^= 0x20);
-    }
-    println!("{seen} found");
-    assert!(seen > 1000);
-}
-
 /// The active segment is not scrubbed.
 #[test]
 fn scrub_reads_sealed_segments_only_and_passes_over_released_ones() {
@@ -290,4 +261,38 @@ fn a_deleted_segment_is_damage_that_hides_no_other_and_is_rebuilt() {
     wal.close().expect("no fault");
     let (wal, _) = Wal::open(disk, options()).expect("intact");
     assert_eq!(read_all(&wal.reader()), frames);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_flipped_byte_of_a_sealed_segment_is_found_by_a_scrub() {
+        let (disk, wal, _) = log();
+        let reader = wal.reader();
+        let (found, bytes) = round(&reader, 1);
+        assert_eq!(found, []);
+        assert_eq!(round(&reader, u64::MAX), (Vec::new(), bytes), "the step size changes nothing");
+        let name = segment(2);
+        let content = disk.bytes_of(&name).expect("file exists");
+        let written = inspect::scan(&disk).expect("valid log").segments[1].written;
+        let places = (0..4096).step_by(7).chain((4096..written).step_by(11)).chain((16 << 10) - 128..16 << 10);
+        let mut seen = 0;
+        for at in places {
+            // Padding, and the bytes between the copies of a hard state, are not checked.
+            disk.rot(&name, at, |byte| *byte ^= 0x20);
+            let (found, _) = round(&reader, 4096);
+            let padding = content.get(at as usize).is_none_or(|byte| *byte == 0);
+            assert!(found.len() == 1 || (found.is_empty() && padding), "byte {at}: {found:?}");
+            for damage in &found {
+                assert_eq!(damage.segment, SegmentId(2));
+                assert!(damage.from < damage.to && damage.to > at / 64 * 64, "byte {at}: {damage}");
+            }
+            seen += found.len();
+            disk.rot(&name, at, |byte| *byte ^= 0x20);
+        }
+        println!("{seen} found");
+        assert!(seen > 1000);
+    }
 }

@@ -196,20 +196,25 @@ fn crash_at_every_call_of_every_script_keeps_what_was_synced() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn crash_at_every_call_of_random_workloads_keeps_what_was_synced() {
-    let seeds = if is_long() { 60 } else { 6 };
-    let effort = Effort { samples: if is_long() { 100 } else { 3 }, again_every: 40, ..Effort::of_this_run() };
-    for seed in 0..seeds {
-        let script = Script::random(seed, 40);
-        let tried = every_crash(&script, seed, effort).unwrap_or_else(|error| panic!("{error}\n{script:?}"));
-        println!("{}: {tried:?}", script.name);
-    }
-}
-
 #[test]
 fn crash_while_creating_leaves_no_log_or_a_whole_one() {
     let crashes = every_crash_of_creation().unwrap_or_else(|error| panic!("{error}"));
     println!("{crashes} crashes");
     assert!(crashes > 30);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn crash_at_every_call_of_random_workloads_keeps_what_was_synced() {
+        let seeds = if is_long() { 60 } else { 6 };
+        let effort = Effort { samples: if is_long() { 100 } else { 3 }, again_every: 40, ..Effort::of_this_run() };
+        for seed in 0..seeds {
+            let script = Script::random(seed, 40);
+            let tried = every_crash(&script, seed, effort).unwrap_or_else(|error| panic!("{error}\n{script:?}"));
+            println!("{}: {tried:?}", script.name);
+        }
+    }
 }

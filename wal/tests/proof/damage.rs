@@ -464,35 +464,6 @@ pub(crate) fn specimens() -> [Specimen; 3] {
     [Specimen::plain(), Specimen::recycled(), Specimen::direct()]
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_flipped_bit_is_invisible_healed_or_named() {
-    let (step, spare_step) = if is_long() { (1, 1) } else { (3, 61) };
-    for specimen in specimens() {
-        let counts = every_flip(&specimen, &bits(), step, spare_step).unwrap_or_else(|error| panic!("{error}"));
-        println!("{counts:?}");
-        assert!(
-            counts[&Outcome::Named] > 500 && counts[&Outcome::NamedByVerify] > 500 && counts[&Outcome::Healed] > 500
-        );
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn every_cut_file_is_named() {
-    for specimen in specimens() {
-        let counts = every_cut(&specimen, if is_long() { 1 } else { 41 }).unwrap_or_else(|error| panic!("{error}"));
-        println!("{counts:?}");
-        assert!(counts.keys().all(|outcome| *outcome == Outcome::Named), "{counts:?}");
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn every_lost_or_misplaced_sector_is_invisible_healed_or_named() {
-    for specimen in specimens() {
-        let counts = every_sector(&specimen).unwrap_or_else(|error| panic!("{error}"));
-        println!("{counts:?}");
-    }
-}
-
 #[test]
 fn every_lost_doubled_or_foreign_file_is_named() {
     for specimen in specimens() {
@@ -509,5 +480,41 @@ fn specimen_is_judged_invisible_as_it_is() {
         assert_eq!(specimen.judge(&specimen.disk.copy(), (&name, 0, 0)), Ok(Outcome::Invisible));
         let frames: &[Frame] = &specimen.content.frames;
         assert!(frames.len() > 6 && specimen.meaning.len() > 2);
+    }
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_flipped_bit_is_invisible_healed_or_named() {
+        let (step, spare_step) = if is_long() { (1, 1) } else { (3, 61) };
+        for specimen in specimens() {
+            let counts = every_flip(&specimen, &bits(), step, spare_step).unwrap_or_else(|error| panic!("{error}"));
+            println!("{counts:?}");
+            assert!(
+                counts[&Outcome::Named] > 500
+                    && counts[&Outcome::NamedByVerify] > 500
+                    && counts[&Outcome::Healed] > 500
+            );
+        }
+    }
+
+    #[test]
+    fn every_cut_file_is_named() {
+        for specimen in specimens() {
+            let counts = every_cut(&specimen, if is_long() { 1 } else { 41 }).unwrap_or_else(|error| panic!("{error}"));
+            println!("{counts:?}");
+            assert!(counts.keys().all(|outcome| *outcome == Outcome::Named), "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn every_lost_or_misplaced_sector_is_invisible_healed_or_named() {
+        for specimen in specimens() {
+            let counts = every_sector(&specimen).unwrap_or_else(|error| panic!("{error}"));
+            println!("{counts:?}");
+        }
     }
 }

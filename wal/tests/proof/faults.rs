@@ -109,18 +109,6 @@ pub(crate) fn every_failing_read_of_an_open() -> Result<u64, String> {
     Err("an open makes more reads than this test tries".to_owned())
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_failing_call_closes_the_log_or_is_refused() {
-    let (mut closed, mut went_on) = (0, 0);
-    for script in Script::all() {
-        let counts = every_failing_call(&script).unwrap_or_else(|error| panic!("{error}"));
-        closed += counts.0;
-        went_on += counts.1;
-    }
-    println!("{closed} calls closed the log, after {went_on} the log continued");
-    assert!(closed > 200 && went_on > 5);
-}
-
 #[test]
 fn failed_sync_closes_the_log_and_a_restart_writes_again() {
     failed_sync_is_final().unwrap_or_else(|error| panic!("{error}"));
@@ -176,4 +164,21 @@ pub(crate) fn full_disk_keeps_room_for_votes() -> Result<(), String> {
 #[test]
 fn full_disk_refuses_records_and_keeps_the_reserve() {
     full_disk_keeps_room_for_votes().unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_failing_call_closes_the_log_or_is_refused() {
+        let (mut closed, mut went_on) = (0, 0);
+        for script in Script::all() {
+            let counts = every_failing_call(&script).unwrap_or_else(|error| panic!("{error}"));
+            closed += counts.0;
+            went_on += counts.1;
+        }
+        println!("{closed} calls closed the log, after {went_on} the log continued");
+        assert!(closed > 200 && went_on > 5);
+    }
 }

@@ -19,7 +19,7 @@ fn options() -> Options {
     Options { segment_bytes: 64 << 10, ..Options::default() }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn full_file_system_refuses_records_and_keeps_going() {
     if let Some(dir) = std::env::var_os(INSIDE) {
         return fill(&PathBuf::from(dir));
@@ -50,7 +50,7 @@ fn full_file_system_refuses_records_and_keeps_going() {
 }
 
 /// The power fails after each disk call in turn. The log must open, with or without the entry.
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn an_entry_larger_than_a_segment_gets_the_space_of_spare_segments() {
     let options = Options { prepared_segments: 8, ..options() };
     for calls in 0.. {

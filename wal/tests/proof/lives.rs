@@ -90,7 +90,7 @@ pub(crate) fn scripts() -> Vec<Script> {
     ]
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn three_power_cuts_in_a_row_leave_a_log_that_opens() {
     let stride = if is_long() { 1 } else { 7 };
     for script in scripts() {
@@ -100,7 +100,7 @@ fn three_power_cuts_in_a_row_leave_a_log_that_opens() {
     }
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn three_power_cuts_in_random_workloads_leave_a_log_that_opens() {
     for seed in 0..if is_long() { 100 } else { 4 } {
         let script = Script::random(seed, 30);

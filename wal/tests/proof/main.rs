@@ -3,8 +3,6 @@
 //! Sizes are small by default, and complete with `GRAVEN_LONG=1`. A test that cannot run on a
 //! machine prints `SKIPPED` and the reason; with `GRAVEN_NO_SKIP=1` it fails instead.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
-
 #[path = "../common/mod.rs"]
 mod common;
 
@@ -14,9 +12,12 @@ mod change_identity;
 mod crashes;
 mod damage;
 mod faults;
+#[cfg(feature = "all-tests")]
 mod full_disk;
 mod injector;
+#[cfg(feature = "all-tests")]
 mod lives;
+#[cfg(feature = "all-tests")]
 mod read_log;
 mod repair;
 mod rows;

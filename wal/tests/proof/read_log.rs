@@ -50,7 +50,7 @@ fn compare(dir: &Path, frames: &[Frame], hard_state: HardState) -> bool {
     true
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn reader_written_from_the_format_alone_reads_the_same() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let disk = RealDisk::open(dir.path());
@@ -88,7 +88,7 @@ fn reader_written_from_the_format_alone_reads_the_same() {
     assert!(check(&wal));
 }
 
-#[cfg_attr(feature = "all-tests", test)]
+#[test]
 fn reader_written_from_the_format_alone_reads_the_golden_log() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/golden-v1");
     let Some(said) = other_reader(&golden) else {

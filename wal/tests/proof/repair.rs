@@ -199,92 +199,6 @@ fn every_flip(specimen: &Specimen, step: u64) -> Result<Counts, String> {
     each(specimen, flips)
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_flipped_bit_is_repaired() {
-    for specimen in specimens() {
-        let counts = every_flip(&specimen, if is_long() { 1 } else { 7 }).unwrap_or_else(|error| panic!("{error}"));
-        println!("{counts:?}");
-        assert!(counts[&Took::Frames] > 500 && counts[&Took::NoFrames] > 500 && counts[&Took::Cut] > 10, "{counts:?}");
-        assert!(!counts.contains_key(&Took::Nobodys), "{counts:?}");
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn every_lost_sector_is_repaired() {
-    for specimen in specimens() {
-        let sectors = specimen.segments().into_iter().flat_map(|name| {
-            let sectors = specimen.files[&name].len() / SECTOR_BYTES;
-            (0..sectors).map(move |sector| (name.clone(), sector * SECTOR_BYTES))
-        });
-        let zeroed = sectors.flat_map(|(name, at)| {
-            [1, 3, 9].map(|count| {
-                let changed = specimen.disk.copy();
-                changed.edit(&name, |bytes| {
-                    let to = bytes.len().min(at + count * SECTOR_BYTES);
-                    bytes[at..to].fill(0);
-                });
-                (format!("{name} {count} sectors from byte {at}"), changed)
-            })
-        });
-        println!("{:?}", each(&specimen, zeroed).unwrap_or_else(|error| panic!("{error}")));
-    }
-}
-
-#[cfg_attr(feature = "all-tests", test)]
-fn every_shorter_or_lost_file_is_repaired() {
-    for specimen in specimens() {
-        let names = specimen.segments();
-        let step = if is_long() { 1 } else { 97 };
-        let specimen = &specimen;
-        let cuts = names.iter().flat_map(|name| {
-            let len = specimen.files[name].len();
-            let lengths = (0..len).filter(move |at| at % step == 0 || len - at < 4 || at % 4096 < 2);
-            lengths.map(move |len| {
-                let changed = specimen.disk.copy();
-                changed.edit(name, |bytes| bytes.truncate(len));
-                (format!("{name} cut to {len} bytes"), changed)
-            })
-        });
-        println!("cut: {:?}", each(specimen, cuts).unwrap_or_else(|error| panic!("{error}")));
-        let lost = names.iter().skip(1).map(|name| {
-            let changed = specimen.disk.copy();
-            changed.lose(name);
-            (format!("{name} lost"), changed)
-        });
-        println!("lost: {:?}", each(specimen, lost).unwrap_or_else(|error| panic!("{error}")));
-        let misplaced = names.iter().skip(1).map(|name| {
-            let changed = specimen.disk.copy();
-            changed.edit(name, |bytes| bytes.clone_from(&specimen.files[&names[0]]));
-            (format!("{name} overwritten with {}", names[0]), changed)
-        });
-        println!("misplaced: {:?}", each(specimen, misplaced).unwrap_or_else(|error| panic!("{error}")));
-    }
-}
-
-/// Damages two, three or many random positions at once.
-#[cfg_attr(feature = "all-tests", test)]
-fn damage_at_several_places_is_repaired() {
-    for (nth, specimen) in specimens().iter().enumerate() {
-        let mut random = Random(41 + nth as u64);
-        let runs = if is_long() { 20_000 } else { 600 };
-        let names = specimen.segments();
-        let several = (0..runs).map(|run| {
-            let changed = specimen.disk.copy();
-            let mut what = format!("specimen {nth}, run {run}:");
-            for _ in 0..2 + random.below(if run % 7 == 0 { 30 } else { 3 }) {
-                let name = &names[random.below(names.len() as u64) as usize];
-                let ranges = &specimen.meaning[name];
-                let (from, to, _) = ranges[random.below(ranges.len() as u64) as usize];
-                let at = from + random.below(to - from);
-                changed.rot(name, at, |byte| *byte ^= 0x10);
-                what.push_str(&format!(" {name}@{at}"));
-            }
-            (what, changed)
-        });
-        println!("{:?}", each(specimen, several).unwrap_or_else(|error| panic!("{error}")));
-    }
-}
-
 /// Several kinds of damage, each with the repair that it needs.
 fn damages(specimen: &Specimen) -> Vec<(&'static str, SimDisk)> {
     let names = specimen.segments();
@@ -491,4 +405,98 @@ fn memberships_are_found_beside_the_damage() {
     let found: Vec<u64> = repair.memberships().iter().map(|frame| frame.header().index).collect();
     assert!(found.len() >= 3 && found.is_sorted_by(|newer, older| newer > older), "{found:?}");
     assert!(!found.contains(&1), "{found:?}");
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_flipped_bit_is_repaired() {
+        for specimen in specimens() {
+            let counts = every_flip(&specimen, if is_long() { 1 } else { 7 }).unwrap_or_else(|error| panic!("{error}"));
+            println!("{counts:?}");
+            assert!(
+                counts[&Took::Frames] > 500 && counts[&Took::NoFrames] > 500 && counts[&Took::Cut] > 10,
+                "{counts:?}"
+            );
+            assert!(!counts.contains_key(&Took::Nobodys), "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn every_lost_sector_is_repaired() {
+        for specimen in specimens() {
+            let sectors = specimen.segments().into_iter().flat_map(|name| {
+                let sectors = specimen.files[&name].len() / SECTOR_BYTES;
+                (0..sectors).map(move |sector| (name.clone(), sector * SECTOR_BYTES))
+            });
+            let zeroed = sectors.flat_map(|(name, at)| {
+                [1, 3, 9].map(|count| {
+                    let changed = specimen.disk.copy();
+                    changed.edit(&name, |bytes| {
+                        let to = bytes.len().min(at + count * SECTOR_BYTES);
+                        bytes[at..to].fill(0);
+                    });
+                    (format!("{name} {count} sectors from byte {at}"), changed)
+                })
+            });
+            println!("{:?}", each(&specimen, zeroed).unwrap_or_else(|error| panic!("{error}")));
+        }
+    }
+
+    #[test]
+    fn every_shorter_or_lost_file_is_repaired() {
+        for specimen in specimens() {
+            let names = specimen.segments();
+            let step = if is_long() { 1 } else { 97 };
+            let specimen = &specimen;
+            let cuts = names.iter().flat_map(|name| {
+                let len = specimen.files[name].len();
+                let lengths = (0..len).filter(move |at| at % step == 0 || len - at < 4 || at % 4096 < 2);
+                lengths.map(move |len| {
+                    let changed = specimen.disk.copy();
+                    changed.edit(name, |bytes| bytes.truncate(len));
+                    (format!("{name} cut to {len} bytes"), changed)
+                })
+            });
+            println!("cut: {:?}", each(specimen, cuts).unwrap_or_else(|error| panic!("{error}")));
+            let lost = names.iter().skip(1).map(|name| {
+                let changed = specimen.disk.copy();
+                changed.lose(name);
+                (format!("{name} lost"), changed)
+            });
+            println!("lost: {:?}", each(specimen, lost).unwrap_or_else(|error| panic!("{error}")));
+            let misplaced = names.iter().skip(1).map(|name| {
+                let changed = specimen.disk.copy();
+                changed.edit(name, |bytes| bytes.clone_from(&specimen.files[&names[0]]));
+                (format!("{name} overwritten with {}", names[0]), changed)
+            });
+            println!("misplaced: {:?}", each(specimen, misplaced).unwrap_or_else(|error| panic!("{error}")));
+        }
+    }
+
+    /// Damages two, three or many random positions at once.
+    #[test]
+    fn damage_at_several_places_is_repaired() {
+        for (nth, specimen) in specimens().iter().enumerate() {
+            let mut random = Random(41 + nth as u64);
+            let runs = if is_long() { 20_000 } else { 600 };
+            let names = specimen.segments();
+            let several = (0..runs).map(|run| {
+                let changed = specimen.disk.copy();
+                let mut what = format!("specimen {nth}, run {run}:");
+                for _ in 0..2 + random.below(if run % 7 == 0 { 30 } else { 3 }) {
+                    let name = &names[random.below(names.len() as u64) as usize];
+                    let ranges = &specimen.meaning[name];
+                    let (from, to, _) = ranges[random.below(ranges.len() as u64) as usize];
+                    let at = from + random.below(to - from);
+                    changed.rot(name, at, |byte| *byte ^= 0x10);
+                    what.push_str(&format!(" {name}@{at}"));
+                }
+                (what, changed)
+            });
+            println!("{:?}", each(specimen, several).unwrap_or_else(|error| panic!("{error}")));
+        }
+    }
 }

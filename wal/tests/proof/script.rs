@@ -460,22 +460,6 @@ pub(crate) fn look(reader: &LogReader, recovered: &Recovered) -> Result<Moment, 
     Ok(Moment { frames, base: recovered.base.index, hard_state: recovered.hard_state })
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn every_segment_can_be_released_whatever_it_supersedes() {
-    for seed in 0..300 {
-        let mut script = Script::random(seed, 40);
-        script.steps.extend([Step::Append(12, 2400), Step::Sync, Step::Commit(0), Step::Release(0)]);
-        let disk = script.fresh_disk(seed);
-        let Ended::Whole(wal) = script.run(&disk, &mut Model::new()) else { panic!("seed {seed}: the log closed") };
-        assert_eq!(wal.stats().segments, 1, "seed {seed}");
-
-        let first_index = wal.reader().first_index();
-        drop(wal);
-        let (wal, recovered) = Wal::open(disk, script.options).expect("an intact log");
-        assert_eq!(look(&wal.reader(), &recovered).map(|found| found.base + 1), Ok(first_index), "seed {seed}");
-    }
-}
-
 #[test]
 fn a_log_that_was_superseded_and_reset_opens_after_each_deletion() {
     for seed in 0..300 {
@@ -523,4 +507,25 @@ fn scripts_rotate_reuse_files_reset_and_release() {
         "{rotations} rotations, {unprepared} unprepared, {ahead} sealed ahead, {recycled} files recycled, {moved_up} logs moved up"
     );
     assert!(rotations > 8 && recycled > 0 && unprepared > 0 && moved_up > 1 && ahead > 3);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_segment_can_be_released_whatever_it_supersedes() {
+        for seed in 0..300 {
+            let mut script = Script::random(seed, 40);
+            script.steps.extend([Step::Append(12, 2400), Step::Sync, Step::Commit(0), Step::Release(0)]);
+            let disk = script.fresh_disk(seed);
+            let Ended::Whole(wal) = script.run(&disk, &mut Model::new()) else { panic!("seed {seed}: the log closed") };
+            assert_eq!(wal.stats().segments, 1, "seed {seed}");
+
+            let first_index = wal.reader().first_index();
+            drop(wal);
+            let (wal, recovered) = Wal::open(disk, script.options).expect("an intact log");
+            assert_eq!(look(&wal.reader(), &recovered).map(|found| found.base + 1), Ok(first_index), "seed {seed}");
+        }
+    }
 }

@@ -123,22 +123,6 @@ fn a_future_wakes_its_latest_waker() {
     assert!(matches!(pending.poll(&mut Context::from_waker(&waker)), Poll::Ready(Ok(numbers)) if numbers == (0..1)));
 }
 
-#[cfg_attr(feature = "all-tests", test)]
-fn a_full_queue_and_a_large_batch_are_refused_and_take_no_numbers() {
-    let (journal, pause) = with_pausable_syncs();
-    let largest = vec![1; 16 << 20];
-    assert!(matches!(journal.append_batch([&largest[..], b"x"]), Err(JournalError::TooLarge { .. })));
-    assert!(matches!(journal.append_batch(std::iter::repeat("")), Err(JournalError::TooLarge { .. })));
-
-    let paused = pause.lock();
-    let pending: Vec<_> = (0..5).map(|_| journal.submit([&largest])).collect();
-    drop(paused);
-
-    let errors: Vec<_> = pending.into_iter().filter_map(|pending| pending.wait().err()).collect();
-    assert!(matches!(errors[..], [JournalError::QueueFull { .. }, ..]), "{errors:?}");
-    assert_eq!(journal.range(), 0..5 - errors.len() as u64);
-}
-
 #[test]
 fn a_close_finishes_queued_batches_and_ends_all_other_calls() {
     let disk = stored();
@@ -350,4 +334,25 @@ fn a_damaged_item_is_never_returned_and_a_salvage_keeps_whole_batches() {
     let journal = open(&disk);
     assert_eq!(journal.range(), 2..40);
     assert!(journal.recovery().torn_bytes > 10_000);
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_and_a_large_batch_are_refused_and_take_no_numbers() {
+        let (journal, pause) = with_pausable_syncs();
+        let largest = vec![1; 16 << 20];
+        assert!(matches!(journal.append_batch([&largest[..], b"x"]), Err(JournalError::TooLarge { .. })));
+        assert!(matches!(journal.append_batch(std::iter::repeat("")), Err(JournalError::TooLarge { .. })));
+
+        let paused = pause.lock();
+        let pending: Vec<_> = (0..5).map(|_| journal.submit([&largest])).collect();
+        drop(paused);
+
+        let errors: Vec<_> = pending.into_iter().filter_map(|pending| pending.wait().err()).collect();
+        assert!(matches!(errors[..], [JournalError::QueueFull { .. }, ..]), "{errors:?}");
+        assert_eq!(journal.range(), 0..5 - errors.len() as u64);
+    }
 }

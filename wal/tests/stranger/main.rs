@@ -4,8 +4,6 @@
 //! `GRAVEN_SEED=N` runs one seed, and `GRAVEN_LONG=1` fifty times as many as usual. Without the
 //! feature `all-tests`, a tenth of the seeds run.
 
-#![cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "slow tests need the feature"))]
-
 #[path = "../common/mod.rs"]
 mod common;
 

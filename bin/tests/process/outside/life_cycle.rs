@@ -14,7 +14,7 @@ use super::company::{CURRENT, Company};
 use super::{Site, has, read, reload, text, write};
 use crate::bare_cluster::{Bare, SMALL_SEGMENTS};
 use crate::common::{Done, client_command, finish, free_base_port, run, wait_for};
-use crate::start::blocks;
+use crate::readme::blocks;
 
 const MANUAL: &str = include_str!("../../../../docs/install/certificates.md");
 

@@ -241,64 +241,6 @@ fn name() -> Name {
 
 const ANY: &(dyn Fn(&Info) -> bool + Send + Sync) = &|_| true;
 
-/// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download must
-/// resume, never start over.
-#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
-async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
-    let house = House::new();
-    let info = house.put(&[1], name(), 60 * MIB + 17);
-    let given = Arc::default();
-    let (server, peer) = house.serve(1, None, &given).await;
-    let peers = move || vec![peer.clone()];
-    let part = house.disk(SELF).path().join(info.header.file_name() + ".part");
-    for life in 1..=10 {
-        let fetcher = house.fetcher(0);
-        let target = life * 5;
-        let fetching = fetcher.fetch(SnapshotWanted::Id(77), &peers, ANY);
-        tokio::select! {
-            fetched = fetching => panic!("killed too late in life {life}: {fetched:?}"),
-            () = async { while given.load(Ordering::SeqCst) < target { tokio::task::yield_now().await } } => {}
-        }
-        assert!(part.exists(), "what was received is kept");
-    }
-    let fetched = house.fetcher(0).fetch(SnapshotWanted::Id(77), &peers, ANY).await.unwrap();
-    assert_eq!(fetched, info);
-    house.check(&info);
-    let given = given.load(Ordering::SeqCst);
-    println!("{given} chunks read by the sender for a snapshot of {}", info.chunks());
-    // Each of the ten aborts may lose four chunks: one in the sender's read-ahead, one in the
-    // flow-control window, and two not yet written by the receiver.
-    assert!(given <= info.chunks() + 10 * 4, "{given} chunks");
-    server.close().await;
-}
-
-/// The sending node is restarted five times during a download, at the same address.
-#[cfg_attr(feature = "all-tests", tokio::test(flavor = "multi_thread", worker_threads = 2))]
-async fn a_lost_connection_goes_on_at_the_chunk_that_is_missing() {
-    let house = House::new();
-    let info = house.put(&[1], name(), 40 * MIB);
-    let given: Arc<AtomicU64> = Arc::default();
-    let (mut server, peer) = house.serve(1, None, &given).await;
-    let address = server.local_address();
-    let fetcher = house.fetcher(0);
-    let fetching = tokio::spawn(async move {
-        let peers = || vec![peer.clone()];
-        fetcher.fetch(SnapshotWanted::Id(77), &peers, ANY).await
-    });
-    for life in 1..=5 {
-        while given.load(Ordering::SeqCst) < life * 6 {
-            tokio::task::yield_now().await;
-        }
-        server.close().await;
-        server = house.serve(1, Some(address), &given).await.0;
-    }
-    assert_eq!(fetching.await.unwrap().unwrap(), info);
-    house.check(&info);
-    let given = given.load(Ordering::SeqCst);
-    assert!(given <= info.chunks() + 5 * 4, "{given} chunks");
-    server.close().await;
-}
-
 /// One peer's snapshot file has a damaged chunk. That chunk must not be sent, and the rest of the
 /// snapshot must come from the other peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -443,4 +385,67 @@ async fn a_rate_and_the_room_of_the_log_are_kept() {
     assert!(start.elapsed() > Duration::from_secs(1), "{:?}", start.elapsed());
     house.check(&info);
     server.close().await;
+}
+
+#[cfg(feature = "all-tests")]
+mod slow {
+    use super::*;
+
+    /// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download must
+    /// resume, never start over.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
+        let house = House::new();
+        let info = house.put(&[1], name(), 60 * MIB + 17);
+        let given = Arc::default();
+        let (server, peer) = house.serve(1, None, &given).await;
+        let peers = move || vec![peer.clone()];
+        let part = house.disk(SELF).path().join(info.header.file_name() + ".part");
+        for life in 1..=10 {
+            let fetcher = house.fetcher(0);
+            let target = life * 5;
+            let fetching = fetcher.fetch(SnapshotWanted::Id(77), &peers, ANY);
+            tokio::select! {
+                fetched = fetching => panic!("killed too late in life {life}: {fetched:?}"),
+                () = async { while given.load(Ordering::SeqCst) < target { tokio::task::yield_now().await } } => {}
+            }
+            assert!(part.exists(), "what was received is kept");
+        }
+        let fetched = house.fetcher(0).fetch(SnapshotWanted::Id(77), &peers, ANY).await.unwrap();
+        assert_eq!(fetched, info);
+        house.check(&info);
+        let given = given.load(Ordering::SeqCst);
+        println!("{given} chunks read by the sender for a snapshot of {}", info.chunks());
+        // Each of the ten aborts may lose four chunks: one in the sender's read-ahead, one in the
+        // flow-control window, and two not yet written by the receiver.
+        assert!(given <= info.chunks() + 10 * 4, "{given} chunks");
+        server.close().await;
+    }
+
+    /// The sending node is restarted five times during a download, at the same address.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_lost_connection_goes_on_at_the_chunk_that_is_missing() {
+        let house = House::new();
+        let info = house.put(&[1], name(), 40 * MIB);
+        let given: Arc<AtomicU64> = Arc::default();
+        let (mut server, peer) = house.serve(1, None, &given).await;
+        let address = server.local_address();
+        let fetcher = house.fetcher(0);
+        let fetching = tokio::spawn(async move {
+            let peers = || vec![peer.clone()];
+            fetcher.fetch(SnapshotWanted::Id(77), &peers, ANY).await
+        });
+        for life in 1..=5 {
+            while given.load(Ordering::SeqCst) < life * 6 {
+                tokio::task::yield_now().await;
+            }
+            server.close().await;
+            server = house.serve(1, Some(address), &given).await.0;
+        }
+        assert_eq!(fetching.await.unwrap().unwrap(), info);
+        house.check(&info);
+        let given = given.load(Ordering::SeqCst);
+        assert!(given <= info.chunks() + 5 * 4, "{given} chunks");
+        server.close().await;
+    }
 }
