@@ -13,6 +13,8 @@ mod journal_cases;
 mod journal_crashes;
 mod log;
 mod process;
+#[cfg(target_os = "linux")]
+mod spares;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
