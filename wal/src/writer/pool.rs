@@ -9,6 +9,9 @@
 //!
 //! The last prepared segment is the reserve for a full disk: only hard states and control entries
 //! may use it.
+//!
+//! A node with small segments has hundreds of spare files. Those beyond the first [`KEPT_OPEN`] are
+//! open only while they are being prepared.
 
 use std::collections::VecDeque;
 use std::io;
@@ -43,7 +46,8 @@ impl Failure {
 /// A preallocated spare file that will become a segment.
 pub(crate) struct Prepared<F> {
     pub(crate) id: u64,
-    pub(crate) file: F,
+    /// `None` while the file is closed.
+    file: Option<F>,
     pub(crate) capacity: u64,
     /// Whether the file may still hold records from an earlier use.
     pub(crate) recycled: bool,
@@ -53,9 +57,9 @@ pub(crate) struct Prepared<F> {
     warmed: u64,
 }
 
-impl<F> Prepared<F> {
+impl<F: DiskFile> Prepared<F> {
     fn fresh(id: u64, file: F, capacity: u64) -> Prepared<F> {
-        Prepared { id, file, capacity, recycled: false, filled: 0, warmed: 0 }
+        Prepared { id, file: Some(file), capacity, recycled: false, filled: 0, warmed: 0 }
     }
 
     /// A spare file with unknown content. The file will be zero-filled from its beginning, and is
@@ -71,6 +75,27 @@ impl<F> Prepared<F> {
 
     fn is_ready(&self) -> bool {
         self.is_filled() && (!self.recycled || self.warmed == self.capacity)
+    }
+
+    /// Takes the handle of the file, or opens the file if it is closed.
+    fn take_file(&mut self, disk: &impl Disk<File = F>, mode: WriteMode) -> Result<F, Failure> {
+        match self.file.take() {
+            Some(file) => Ok(file),
+            None => disk.open(&segment_name(self.id), Some(mode)).map_err(Failure::at("open", self.id, 0)),
+        }
+    }
+
+    /// Whether the file was deleted or replaced from outside; false if the check fails.
+    fn is_lost(&self, disk: &impl Disk<File = F>) -> bool {
+        let name = segment_name(self.id);
+        if let Some(file) = &self.file {
+            return disk.is_unlinked(&name, file).unwrap_or(false);
+        }
+
+        match disk.file_len(&name) {
+            Ok(len) => len < self.capacity,
+            Err(cause) => cause.kind() == io::ErrorKind::NotFound,
+        }
     }
 }
 
@@ -101,6 +126,8 @@ pub(crate) struct Pool<D: Disk> {
     no_space: bool,
 }
 
+/// Number of spare files that may stay open. With the default options, that is all of them.
+const KEPT_OPEN: usize = 4;
 /// Maximum size of one read or write while preparing a file, so that a sync of the log is not
 /// delayed for long.
 const STEP_BYTES: usize = 256 << 10;
@@ -167,7 +194,7 @@ impl<D: Disk> Pool<D> {
 
         self.next_id = found.id + 1;
         Counters::add(&counters.bytes_on_disk, len);
-        self.waiting.push_back(if found.recycled && found.len == len {
+        self.push(if found.recycled && found.len == len {
             self.recycled(found.id, file, len)
         } else {
             // The file's content is unknown: zero-filling may be incomplete, and a header block may
@@ -177,9 +204,41 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
+    fn push(&mut self, prepared: Prepared<D::File>) {
+        self.waiting.push_back(prepared);
+        self.maybe_close(self.waiting.len() - 1);
+    }
+
+    fn maybe_close(&mut self, at: usize) {
+        if at >= KEPT_OPEN {
+            self.waiting[at].file = None;
+        }
+    }
+
+    /// Calls `change` with the spare at position `at` in the pool and its open file. Returns false
+    /// if the file was deleted. [`Pool::replace_deleted`] then recreates it before any rotation.
+    ///
+    /// `change` must sync its writes, because closing a file may hide their errors.
+    fn with_file(
+        &mut self,
+        at: usize,
+        change: impl FnOnce(&mut Prepared<D::File>, &D::File) -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
+        let prepared = &mut self.waiting[at];
+        let file = match prepared.take_file(&self.disk, self.mode) {
+            Err(failure) if failure.cause.kind() == io::ErrorKind::NotFound => return Ok(false),
+            opened => opened?,
+        };
+
+        let changed = change(prepared, &file);
+        prepared.file = Some(file);
+        self.maybe_close(at);
+        changed.map(|()| true)
+    }
+
     fn recycled(&self, id: u64, file: D::File, capacity: u64) -> Prepared<D::File> {
         let warmed = if self.warms { 0 } else { capacity };
-        Prepared { id, file, capacity, recycled: true, filled: capacity, warmed }
+        Prepared { id, file: Some(file), capacity, recycled: true, filled: capacity, warmed }
     }
 
     /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
@@ -210,7 +269,7 @@ impl<D: Disk> Pool<D> {
         self.no_space = false;
         self.next_id += 1;
         Counters::add(&counters.recycled, 1);
-        self.waiting.push_back(self.recycled(next, file, capacity));
+        self.push(self.recycled(next, file, capacity));
         Ok(true)
     }
 
@@ -237,18 +296,21 @@ impl<D: Disk> Pool<D> {
 
     /// Extends the spare file at position `at` in the pool to at least `capacity` bytes.
     fn extend(&mut self, at: usize, capacity: u64, counters: &Counters) -> Result<(), Failure> {
-        let prepared = &mut self.waiting[at];
         let wanted = capacity.max(self.segment_bytes);
-        if prepared.capacity < wanted {
-            // Sync the new length before the header block is written. Otherwise a power failure
-            // could leave the file shorter than its header says, which looks like damage.
-            let made = prepared.file.allocate(wanted).and_then(|()| prepared.file.sync_data());
-            if let Err(cause) = made {
-                return Err(self.failed(Failure::at("allocate", self.waiting[at].id, wanted)(cause)));
-            }
-            Counters::add(&counters.bytes_on_disk, wanted - prepared.capacity);
-            prepared.capacity = wanted;
+        let missing = wanted.saturating_sub(self.waiting[at].capacity);
+        if missing == 0 {
+            return Ok(());
         }
+
+        // Sync the new length before the header block is written. Otherwise a power failure could
+        // leave the file shorter than its header says, which looks like damage.
+        let extended = self.with_file(at, |prepared, file| {
+            file.allocate(wanted).and_then(|()| file.sync_data()).map_err(Failure::at("allocate", prepared.id, wanted))
+        });
+        extended.map_err(|failure| self.failed(failure))?;
+
+        Counters::add(&counters.bytes_on_disk, missing);
+        self.waiting[at].capacity = wanted;
         Ok(())
     }
 
@@ -292,23 +354,31 @@ impl<D: Disk> Pool<D> {
 
     /// Recreates spare files that were deleted from outside while the log was open.
     pub(crate) fn replace_deleted(&mut self, wait: &SpaceWait) -> Result<(), Failure> {
-        for prepared in &mut self.waiting {
-            let Prepared { id, capacity, .. } = *prepared;
-            let name = segment_name(id);
-            if !self.disk.is_unlinked(&name, &prepared.file).unwrap_or(false) {
+        for at in 0..self.waiting.len() {
+            let prepared = &mut self.waiting[at];
+            if !prepared.is_lost(&self.disk) {
                 continue;
             }
 
-            // Replacing `*prepared` closes the deleted file. Do that before allocating the new
-            // file, which may need the freed space.
+            // Close the deleted file first, because the new one may need its space.
+            prepared.file = None;
+            let Prepared { id, capacity, .. } = *prepared;
+            let name = segment_name(id);
             let file = wait.repeat(|| self.disk.create(&name, self.mode)).map_err(Failure::at("create", id, 0))?;
-            *prepared = Prepared::fresh(id, file, capacity);
 
-            let made = wait.repeat(|| prepared.file.allocate(capacity)).and_then(|()| prepared.file.sync_data());
+            let made = wait.repeat(|| file.allocate(capacity)).and_then(|()| file.sync_data());
             made.map_err(Failure::at("allocate", id, capacity))?;
             self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
+
+            *prepared = Prepared::fresh(id, file, capacity);
+            self.maybe_close(at);
         }
         Ok(())
+    }
+
+    /// Returns the open file of a spare that [`Pool::take`] has returned.
+    pub(crate) fn open(&self, taken: &mut Prepared<D::File>) -> Result<D::File, Failure> {
+        taken.take_file(&self.disk, self.mode)
     }
 
     /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.
@@ -323,15 +393,8 @@ impl<D: Disk> Pool<D> {
     /// Does one step of preparing spare files: creates a spare file, or zero-fills or prefetches at
     /// most `budget` bytes of a spare file.
     pub(crate) fn prepare(&mut self, budget: u64, counters: &Counters) -> Result<PrepareState, Failure> {
-        let step = if self.waiting.len() < self.target {
-            self.create(counters)
-        } else {
-            match self.waiting.iter_mut().find(|prepared| !prepared.is_ready()) {
-                Some(prepared) if prepared.is_filled() => warm(prepared, budget, counters),
-                Some(prepared) => fill(prepared, budget, counters),
-                None => Ok(()),
-            }
-        };
+        let step =
+            if self.waiting.len() < self.target { self.create(counters) } else { self.fill_or_warm(budget, counters) };
         match step {
             Ok(()) => {}
             // Zero-filling can hit a full disk too: some file systems do not guarantee writes into
@@ -348,6 +411,19 @@ impl<D: Disk> Pool<D> {
         // successful allocation, because recycled files refill the pool.
         self.no_space &= !done;
         Ok(if done { PrepareState::Ready } else { PrepareState::More })
+    }
+
+    fn fill_or_warm(&mut self, budget: u64, counters: &Counters) -> Result<(), Failure> {
+        let Some(at) = self.waiting.iter().position(|prepared| !prepared.is_ready()) else { return Ok(()) };
+        let step = if self.waiting[at].is_filled() { warm } else { fill };
+
+        if !self.with_file(at, |prepared, file| step(prepared, file, budget, counters))? {
+            // A deleted file needs no preparation. Its replacement will start over.
+            let deleted = &mut self.waiting[at];
+            deleted.filled = deleted.capacity;
+            deleted.warmed = deleted.capacity;
+        }
+        Ok(())
     }
 
     fn create(&mut self, counters: &Counters) -> Result<(), Failure> {
@@ -389,7 +465,7 @@ impl<D: Disk> Pool<D> {
         Counters::add(&counters.bytes_on_disk, self.segment_bytes);
         Counters::add(&counters.created, 1);
         let made = if existed { Prepared::unknown } else { Prepared::fresh };
-        self.waiting.push_back(made(id, file, self.segment_bytes));
+        self.push(made(id, file, self.segment_bytes));
         Ok(())
     }
 
@@ -399,8 +475,8 @@ impl<D: Disk> Pool<D> {
     }
 }
 
-fn fill<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counters) -> Result<(), Failure> {
-    let Prepared { id, file, capacity, filled, .. } = prepared;
+fn fill<F: DiskFile>(prepared: &mut Prepared<F>, file: &F, budget: u64, counters: &Counters) -> Result<(), Failure> {
+    let Prepared { id, capacity, filled, .. } = prepared;
     *filled = zero_fill(file, *id, *filled..*capacity, budget, counters)?;
     Ok(())
 }
@@ -430,18 +506,18 @@ pub(crate) fn zero_fill<F: DiskFile>(
     Ok(at)
 }
 
-fn warm<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counters) -> Result<(), Failure> {
+fn warm<F: DiskFile>(prepared: &mut Prepared<F>, file: &F, budget: u64, counters: &Counters) -> Result<(), Failure> {
     let stop = prepared.capacity.min(prepared.warmed.saturating_add(budget.max(1)));
     let mut buffer = vec![0; STEP_BYTES.min((stop - prepared.warmed) as usize)];
     while prepared.warmed < stop {
         let len = buffer.len().min((stop - prepared.warmed) as usize);
-        match prepared.file.read_exact_at(prepared.warmed, &mut buffer[..len]) {
+        match file.read_exact_at(prepared.warmed, &mut buffer[..len]) {
             // Overwrite unreadable blocks with zeros, or a later partial write to them would fail.
             // Nothing is lost: the file holds only records of a trimmed segment.
             Err(cause) if is_unreadable(&cause) => {
                 let from = prepared.warmed - prepared.warmed % DIRECT_BYTES;
                 let to = (prepared.warmed + len as u64).next_multiple_of(DIRECT_BYTES).min(prepared.capacity);
-                zero_fill(&prepared.file, prepared.id, from..to, to - from, counters)?;
+                zero_fill(file, prepared.id, from..to, to - from, counters)?;
             }
             read => read.map_err(Failure::at("read", prepared.id, prepared.warmed))?,
         }

@@ -241,8 +241,9 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Makes the spare file `next` the active segment.
-    fn begin_segment(&mut self, next: Prepared<D::File>) -> Result<(), Failure> {
-        let Prepared { id, file, capacity, recycled, filled, .. } = next;
+    fn begin_segment(&mut self, mut next: Prepared<D::File>) -> Result<(), Failure> {
+        let file = self.pool.open(&mut next)?;
+        let Prepared { id, capacity, recycled, filled, .. } = next;
         let salt = self.disk.random().map_err(Failure::at("draw a salt for", id, 0))?;
         let mut block = self.header_block(id, salt, capacity);
         if recycled {

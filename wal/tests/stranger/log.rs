@@ -80,7 +80,7 @@ fn draw_options(random: &mut Random) -> Options {
     Options {
         segment_bytes: random.pick(&[0, 16 << 10, 16 << 10, 16 << 10, 20_001]),
         sync: random.pick(&[SyncMethod::Fdatasync, SyncMethod::Fdatasync, SyncMethod::Dsync]),
-        prepared_segments: random.pick(&[0, 2, 3]),
+        prepared_segments: random.pick(&[0, 2, 7]),
         recycled_segments: random.pick(&[0, 4, usize::MAX]),
         held_limit_bytes: random.pick(&[0, u64::MAX]),
         ..Options::default()

@@ -7,7 +7,7 @@ use graven_wal::{Options, PrepareState, RealDisk, Wal};
 use crate::common::{Random, options};
 use crate::for_seeds;
 
-/// The locks, the active segment, the mapped segments, and three spare ones.
+/// The locks, the active segment, the mapped segments, and four spare ones.
 const OPEN_FILES_MAX: usize = 20;
 
 #[test]
