@@ -179,7 +179,11 @@ fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
             let first = text.split("\n\n").next().unwrap_or_default();
             let first = first.strip_prefix("error: ").unwrap_or(first);
             let sentence = first.split_whitespace().collect::<Vec<_>>().join(" ");
-            let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
+
+            // clap suggests `-- --name` for any unknown option, which would make it a value or
+            // the program to run.
+            let mut tips = text.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
+            let tip = tips.find(|tip| !tip.contains("'-- --"));
             let tip = tip.map(|tip| format!("; {tip}")).unwrap_or_default();
             Err(Failure::usage(format!("{sentence}{tip}; see --help")))
         }

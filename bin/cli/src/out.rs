@@ -276,6 +276,11 @@ pub(crate) fn human_size(bytes: u64) -> String {
     format!("{bytes}B")
 }
 
+/// A number of records with its noun: "1 record", "2 records".
+pub(crate) fn records(count: u64) -> String {
+    if count == 1 { "1 record".to_owned() } else { format!("{count} records") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,7 +35,6 @@ graven dev --set wal.segment_bytes=64K --set raft.election_ms=1000 >ready 2>dev.
 read -r line <ready || { cat dev.log >&2; exit 1; }
 kill -9 $(cat graven-dev/n1/graven.pid)
 seq 364 | graven append --timeout 60s || exit
-printf '#!/bin/sh\necho "billed $(cat)"\n' >bill && chmod +x bill
 set -e -o pipefail
 # Runs a command that never ends, until it has printed the first argument. The second one is a
 # command that causes this.

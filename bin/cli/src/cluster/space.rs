@@ -61,7 +61,11 @@ impl NodeSpace {
         // The reserved space is the free space minus the room for new data. Part of it is saved up
         // for the next segment file. That part grows with each byte written to the current segment.
         let set_aside = free_bytes.zip(room_bytes).map(|(free, room)| free - room);
-        let owed_bytes = if room_bytes == Some(0) { number(node, OWED_BYTES).max(set_aside) } else { set_aside };
+        let owed_bytes = match room_bytes {
+            Some(0) => number(node, OWED_BYTES).max(set_aside),
+            Some(CAPPED_ROOM_BYTES..) => number(node, OWED_BYTES),
+            _ => set_aside,
+        };
         NodeSpace { name: node.name.clone(), size_bytes, free_bytes, owed_bytes, room_bytes, quota_bytes }
     }
 }
@@ -142,4 +146,7 @@ fn number(node: &NodeStatus, field: &str) -> Option<u64> {
     if let Some(NodeValue::Number(number)) = node.more.get(field)? { Some(*number) } else { None }
 }
 
+/// A node counts at most twice this much space, so a larger room says nothing about the reserved
+/// part. File systems without a limit report 8 EiB.
+const CAPPED_ROOM_BYTES: u64 = 1 << 57;
 const NAME_TIMEOUT: Duration = Duration::from_secs(1);

@@ -76,7 +76,7 @@ impl Acknowledged {
                 fields.remove("term");
             }
             let ranges = self.lines().collect::<Vec<_>>().join(", ");
-            (value, format!("acknowledged before that: {ranges} ({} records)", self.records))
+            (value, format!("acknowledged before that: {ranges} ({})", crate::out::records(self.records)))
         };
 
         let mut failure = failure.with("acknowledged", value);

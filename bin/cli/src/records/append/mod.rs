@@ -271,7 +271,8 @@ impl Append {
             Err(error) if error.code() == ErrorCode::Usage => {
                 client.stream(name).info().await?.map(|info| (info.attributes.content_type, 1))
             }
-            found => found?.map(|found| (found.content_type, found.count)),
+            Err(error) => return Err(lookup_failure(error.into_failure(), name)),
+            Ok(found) => found.map(|found| (found.content_type, found.count)),
         };
 
         let (content_type, count) = found.unwrap_or_default();
@@ -340,6 +341,15 @@ async fn check_receipts(client: &Client) -> CliResult {
     let message =
         format!("receipts need feature level {AUDIT_LEVEL}; upgrade all nodes, then `graven member finish-upgrade`");
     Err(Failure::new(ErrorCode::Unavailable, message))
+}
+
+/// The error for a failed lookup of the target `name`. The node refuses a lookup outside the
+/// client's scope as a read, but the user has asked for an append.
+fn lookup_failure(mut failure: graven_protocol::Failure, name: &str) -> Failure {
+    if let Some(allowed) = failure.json_details().get("allowed").and_then(|allowed| allowed.as_str()) {
+        failure.message = format!("this client may not append to {name:?}: it is restricted to {allowed}");
+    }
+    failure.into()
 }
 
 /// Where the records go.

@@ -239,7 +239,7 @@ fn contents(manifest: &Manifest) -> String {
     let Manifest { first_offset, next_offset, bytes, cluster_id, .. } = manifest;
     let records = match manifest.records() {
         0 => format!("no records, the next one gets offset {next_offset}"),
-        count => format!("{count} records, {first_offset}..{}", next_offset - 1),
+        count => format!("{}, {first_offset}..{}", crate::out::records(count), next_offset - 1),
     };
     let names: Vec<&str> = manifest.snapshots.iter().map(|file| file.snapshot.as_str()).collect();
     let snapshots = if names.is_empty() { String::new() } else { format!(", the snapshots {}", names.join(", ")) };

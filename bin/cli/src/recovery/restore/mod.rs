@@ -176,9 +176,9 @@ impl Restore {
         }
 
         let done = format!(
-            "created cluster {:032x} with {} records; the next record gets offset {}",
+            "created cluster {:032x} with {}; the next record gets offset {}",
             created.cluster,
-            offsets.end - offsets.start,
+            out::records(offsets.end - offsets.start),
             offsets.end
         );
         if has_machine {
