@@ -32,6 +32,9 @@ const CLIENT_PATIENCE: Duration = Duration::from_secs(60);
 /// a test sends only once can meet an election.
 pub(crate) const STEADY_LEADER: &str = "raft.election_ms=1000";
 
+/// Segments of 1 MiB, so that little data fills many. A node then takes 20 MB instead of 200.
+pub(crate) const SMALL_SEGMENTS: &str = "wal.segment_bytes=1M";
+
 /// Exit status and output of a command.
 #[derive(Debug)]
 pub(crate) struct Done {
@@ -230,10 +233,16 @@ pub(crate) struct Dev {
 impl Dev {
     /// Starts a new cluster and waits for its `ready` line. Several nodes get [`STEADY_LEADER`],
     /// unless `settings` has an election timeout.
+    ///
+    /// A plain `cargo test` must fit into a small temporary directory, so its nodes get
+    /// [`SMALL_SEGMENTS`]. With the feature `all-tests`, they keep the default size.
     pub(crate) fn start(nodes: u16, settings: &[&str]) -> Dev {
         let mut settings = settings.to_vec();
         if nodes > 1 && !settings.iter().any(|setting| setting.starts_with("raft.election_ms")) {
             settings.push(STEADY_LEADER);
+        }
+        if !cfg!(feature = "all-tests") && !settings.iter().any(|setting| setting.starts_with("wal.segment_bytes")) {
+            settings.push(SMALL_SEGMENTS);
         }
 
         let temp = tempfile::tempdir().expect("a temporary directory");

@@ -11,12 +11,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub(crate) use crate::common::SMALL_SEGMENTS;
 use crate::common::{self, Done, finish, graven, is_running, signal, wait_for, wait_for_exit};
 
 /// Overhead of ext4 in MiB, including 4 for the journal.
 const EXT4_MIB: u32 = 6;
-/// Segments of 1 MiB, so that little data fills many.
-pub(crate) const SMALL_SEGMENTS: &str = "wal.segment_bytes=1M";
 
 /// Nodes started one by one. Dropping it kills the running ones.
 pub(crate) struct Bare {

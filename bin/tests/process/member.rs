@@ -26,7 +26,7 @@ fn a_new_node_gets_the_shared_settings() {
     let dir = home.path().join("cluster");
     let init = ["init", "--dir", dir.to_str().expect("UTF-8")];
     let first = ["--node", "n1=127.0.0.1:6470", "--set", "bucket.url=s3://backups/log", "--set", "kafka.partitions=7"];
-    run(init.iter().chain(&first)).expect(0);
+    run(init.iter().chain(&first).chain(&["--set", crate::common::SMALL_SEGMENTS])).expect(0);
     run(init.iter().chain(&["--join", "n2=127.0.0.1:6480"])).expect(0);
 
     let config = std::fs::read_to_string(dir.join("n2/graven.toml")).expect("written");

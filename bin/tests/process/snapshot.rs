@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 
 use graven::{Client, ErrorCode, Item, Outcome, Start, SubscribeOptions, Subscription};
 use graven_net::tls::Role;
+use graven_snapshot::body::BODY_BYTES_MAX;
 use graven_test_support::is_long;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -68,13 +69,21 @@ fn hanging_put(dev: &Dev, name: &str, bytes: &[u8]) -> Child {
 fn a_snapshot_for_which_no_disk_has_room_is_told_before_it_is_sent() {
     let dev = Dev::start(1, &[]);
     append(&dev, 10);
+
+    // The node allocates the announced size. On a disk that could hold the largest snapshot, the
+    // test must therefore announce one beyond the format's limit.
+    let disk = rustix::fs::statvfs(&dev.dir).expect("a file system");
+    let is_disk_smaller = disk.f_blocks.saturating_mul(disk.f_frsize) < BODY_BYTES_MAX;
+    let size = if is_disk_smaller { BODY_BYTES_MAX } else { BODY_BYTES_MAX + 1 };
+    let code = if is_disk_smaller { ErrorCode::DiskFull } else { ErrorCode::Usage };
+
+    let mut body = tokio::io::repeat(7).take(64 << 20);
     let error = block_on(async {
         let client = connect(&dev.client).await;
-        // Larger than the disk of any test machine.
-        let size = Some(1 << 42);
-        client.put_snapshot_sized("a", 5, size, tokio::io::repeat(7)).await.expect_err("there is no room")
+        client.put_snapshot_sized("a", 5, Some(size), &mut body).await.expect_err("there is no room")
     });
-    assert_eq!((error.code(), error.outcome()), (ErrorCode::DiskFull, Outcome::Refused), "{error}");
+    assert_eq!((error.code(), error.outcome()), (code, Outcome::Refused), "{error}");
+    assert!(body.limit() > 0, "the refusal came only after the upload");
     assert_eq!(files(&dev, "n1"), [""; 0]);
 }
 

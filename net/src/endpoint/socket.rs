@@ -434,6 +434,12 @@ mod tests {
             let batch =
                 Transmit { destination, ecn: None, contents: &contents, segment_size: Some(datagram), src_ip: None };
             socket.try_send(&batch).unwrap();
+            // Every kernel with segmentation takes the first batch. After a refusal, quinn stops
+            // sending batches.
+            if datagram == 1200 && socket.max_transmit_segments() == 1 {
+                return graven_test_support::skipped("this kernel has no UDP segmentation");
+            }
+
             for sent in contents.chunks(datagram) {
                 let mut buffer = vec![0; usize::from(MTU_MAX) + 1];
                 let len = receiver.recv(&mut buffer).expect("the datagram did not arrive");

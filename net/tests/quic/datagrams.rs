@@ -10,6 +10,12 @@ use crate::common::{House, PATIENCE, name};
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn datagrams_on_loopback_have_the_largest_size_from_the_start() {
+    let probe = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    probe.connect(probe.local_addr().unwrap()).unwrap();
+    if !rustix::net::sockopt::ip_mtu(&probe).is_ok_and(|mtu| mtu >= 65_535) {
+        return graven_test_support::skipped("this kernel does not report an MTU of 64 KiB for loopback");
+    }
+
     let house = House::new();
     let granted = transport::bind("127.0.0.1:0".parse().unwrap(), transport::SOCKET_BUFFER_BYTES).unwrap().buffers;
     let free = if granted.receive < 2 << 20 { MTU_MAX_BETWEEN_HOSTS } else { MTU_MAX };

@@ -230,7 +230,10 @@ mod tests {
         store.set_len(MIB).expect("it fits");
         rustix::fs::fcntl_lock(&store, rustix::fs::FlockOperation::LockExclusive).expect("locked");
         let details = format!("/proc/self/fdinfo/{}", store.as_raw_fd());
-        let is_locked = || std::fs::read_to_string(&details).expect("readable").contains("POSIX");
+        let is_locked = || std::fs::read_to_string(&details).is_ok_and(|text| text.contains("POSIX"));
+        if !is_locked() {
+            return graven_test_support::skipped("this kernel does not list locks in /proc");
+        }
 
         let disk = crate::RealDisk::open(dir.path());
         assert_eq!(disk.file_len("store.db").expect("a size"), MIB);

@@ -1,6 +1,6 @@
 //! Scrubbing and repair of sealed segments while the log is open.
 
-use crate::common::{IDENTITY, first, grow, new_log, options, read_all};
+use crate::common::{IDENTITY, dir_on_disk, first, grow, new_log, options, read_all};
 use graven_frame::Frame;
 use graven_test_support::skipped;
 use graven_wal::repair::{LogRepair, RepairError, RepairStep, SegmentRepair};
@@ -192,7 +192,7 @@ fn unfinished_replacement_is_removed() {
 #[test]
 fn sealed_segment_is_repaired_on_a_real_disk() {
     for sync in [SyncMethod::Fdatasync, SyncMethod::Direct] {
-        let dir = tempfile::tempdir().expect("temporary directory");
+        let dir = dir_on_disk();
         let disk = RealDisk::open(dir.path());
         let options = graven_wal::Options { sync, ..options() };
         match Wal::create(disk.clone(), IDENTITY, options.clone(), &[first()]) {

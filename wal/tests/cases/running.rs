@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::common::{IDENTITY, base, control, first, grow, new_log, options, read_all, records};
+use crate::common::{IDENTITY, base, control, dir_on_disk, first, grow, new_log, options, read_all, records};
 use graven_frame::Kind;
 use graven_test_support::skipped;
 use graven_wal::sim::SimDisk;
@@ -13,7 +13,7 @@ use graven_wal::{
 };
 
 fn real_log(options: &Options) -> (tempfile::TempDir, RealDisk, Wal<RealDisk>) {
-    let dir = tempfile::tempdir().expect("temporary directory");
+    let dir = dir_on_disk();
     let disk = RealDisk::open(dir.path());
     Wal::create(disk.clone(), IDENTITY, options.clone(), &[first()]).expect("empty");
     let (wal, _) = Wal::open(disk.clone(), options.clone()).expect("just created");
@@ -24,7 +24,7 @@ fn real_log(options: &Options) -> (tempfile::TempDir, RealDisk, Wal<RealDisk>) {
 fn real_directory_keeps_everything_across_segments_and_restarts() {
     for sync in [SyncMethod::Fdatasync, SyncMethod::Dsync, SyncMethod::Direct, SyncMethod::UnsafeNone] {
         let options = Options { sync, ..options() };
-        if sync == SyncMethod::Direct && !temporary_files_are_on_a_disk() {
+        if sync == SyncMethod::Direct && !has_direct_io() {
             continue;
         }
         let (_dir, disk, mut wal) = real_log(&options);
@@ -101,8 +101,8 @@ fn create_refuses_a_directory_in_use() {
 }
 
 /// Whether the directory supports direct I/O; prints that a part of the test is skipped otherwise.
-fn temporary_files_are_on_a_disk() -> bool {
-    let dir = tempfile::tempdir().expect("temporary directory");
+fn has_direct_io() -> bool {
+    let dir = dir_on_disk();
     let options = Options { sync: SyncMethod::Direct, ..options() };
     match Wal::create(RealDisk::open(dir.path()), IDENTITY, options, &[first()]) {
         Ok(()) => true,

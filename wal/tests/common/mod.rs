@@ -12,6 +12,11 @@ pub(crate) fn options() -> Options {
     Options { segment_bytes: 16 << 10, ..Options::default() }
 }
 
+/// A temporary directory beside the build. The system's may be a tmpfs, which has no direct I/O.
+pub(crate) fn dir_on_disk() -> tempfile::TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("temporary directory")
+}
+
 /// A control entry after `before`.
 pub(crate) fn control(before: &LogBase, term: u64, kind: Kind, body: &'static [u8]) -> Frame {
     let body = Body::from(Bytes::from_static(body));

@@ -152,7 +152,9 @@ impl Session {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
         }
         let free = RealDisk::open(&dir).free_bytes().map_err(|error| Failure::io("read the free space", &error))?;
-        let need = |size| size + Method::OF_LOG.len() as u64 * LOG_SEGMENTS * segment_bytes(size);
+        // A file system in memory has no direct I/O, and so one log fewer.
+        let logs = Method::OF_LOG.len() as u64 - u64::from(place.is_memory());
+        let need = |size| size + logs * LOG_SEGMENTS * segment_bytes(size);
         let wished = size;
         while need(size) > free && size > MIN_SIZE_BYTES {
             size = (size / 2).next_multiple_of(MIN_SIZE_BYTES);

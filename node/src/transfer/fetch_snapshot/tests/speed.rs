@@ -64,7 +64,13 @@ async fn timed(house: &House, address: SocketAddr, raw: u64) -> f64 {
 
 /// Seconds to write `size` bytes in blocks of 1 MiB, bypassing the page cache, and to sync them.
 fn disk_alone(disk: &RealDisk, size: u64) -> f64 {
-    let file = disk.create("ceiling", WriteMode::Direct).unwrap();
+    let file = match disk.create("ceiling", WriteMode::Direct) {
+        // A snapshot's writer has the same fallback, for example on tmpfs.
+        Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
+            disk.create("ceiling", WriteMode::Buffered).unwrap()
+        }
+        created => created.unwrap(),
+    };
     file.allocate(size).unwrap();
     let memory = vec![0x5a; (1 << 20) + DIRECT_BYTES as usize];
     let from = memory.as_ptr().align_offset(DIRECT_BYTES as usize);
