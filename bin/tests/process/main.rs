@@ -67,6 +67,8 @@ mod http;
 #[cfg(feature = "all-tests")]
 mod identity;
 #[cfg(feature = "all-tests")]
+mod join_retention;
+#[cfg(feature = "all-tests")]
 mod key;
 #[cfg(feature = "all-tests")]
 mod lag;
@@ -82,6 +84,8 @@ mod minio;
 mod names;
 #[cfg(feature = "all-tests")]
 mod outside;
+#[cfg(feature = "all-tests")]
+mod overtaken;
 #[cfg(feature = "all-tests")]
 mod packages;
 #[cfg(feature = "all-tests")]

@@ -15,6 +15,8 @@ use crate::common::{PATIENCE, connect, free_base_port, run};
 #[cfg(feature = "all-tests")]
 mod backup;
 #[cfg(feature = "all-tests")]
+mod beside_streams;
+#[cfg(feature = "all-tests")]
 mod calls;
 #[cfg(feature = "all-tests")]
 mod careless;
@@ -22,6 +24,8 @@ mod careless;
 mod copies;
 #[cfg(feature = "all-tests")]
 mod kv;
+#[cfg(feature = "all-tests")]
+mod lagging_stores;
 #[cfg(feature = "all-tests")]
 mod seeded;
 #[cfg(feature = "all-tests")]

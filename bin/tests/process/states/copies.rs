@@ -34,7 +34,7 @@ async fn trimmed_node() -> Cluster<Ledger> {
     cluster
 }
 
-fn joining(dir: &Path, name: &str) -> NodeConfig {
+pub(super) fn joining(dir: &Path, name: &str) -> NodeConfig {
     let node = NewNode::parse(&format!("{name}=127.0.0.1:{}", free_base_port(1))).expect("good");
     let settings = Vec::from_iter(SETTINGS.map(|text| Setting::parse(text).expect("good")));
     let files = JoiningNode { dir: dir.to_owned(), node, settings }.create().expect("made");

@@ -1,0 +1,101 @@
+//! Readers that a trim overtakes: a read is whole, or says where a program sees it that it is not.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, ChildStdout, Stdio};
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use crate::common::{Dev, PATIENCE, SMALL_SEGMENTS, seeded, wait_for_exit};
+
+/// Together far more than the windows and buffers between a node and a reader's pipe hold.
+const RECORDS: usize = 640;
+const RECORD_BYTES: usize = 100_000;
+
+/// A `graven read` whose output is not consumed after its first record.
+struct Reader {
+    options: String,
+    from: usize,
+    child: Child,
+    stdout: BufReader<ChildStdout>,
+}
+
+impl Reader {
+    fn start(dev: &Dev, options: &str, random: &mut StdRng) -> Reader {
+        let mut options = options.to_owned();
+        let from = random.random_range(0..3);
+        if from > 0 {
+            options += &format!(" --from {from}");
+        }
+        if random.random() {
+            options += &format!(" --follow --until {RECORDS}");
+        }
+
+        let mut command = dev.command(&["read", "-q"]);
+        command.args(options.split_whitespace()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("starts");
+        let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+        assert!(!stdout.fill_buf().expect("read").is_empty(), "{options}");
+        Reader { options, from, child, stdout }
+    }
+
+    fn check(self) {
+        let Reader { options, from, mut child, stdout } = self;
+        let lines = stdout.lines().map(|line| line.expect("text"));
+        let (records, notices): (Vec<_>, Vec<_>) = lines.partition(|line| line.len() >= RECORD_BYTES);
+        let code = wait_for_exit(&mut child, PATIENCE).code();
+        let mut stderr = String::new();
+        child.stderr.take().expect("piped").read_to_string(&mut stderr).expect("text");
+        assert!(records.len() < RECORDS - from, "{options} was not overtaken");
+
+        let is_json = options.contains("json");
+        let goes_on = options.contains("--skip-trimmed")
+            || options.contains("--topic")
+            || (is_json && !options.contains("--stream"));
+        assert_eq!(code, Some(if goes_on { 0 } else { 4 }), "{options}: {stderr}");
+
+        let report = if goes_on && is_json { notices.concat() } else { stderr };
+        assert!(report.contains("trimmed"), "{options}: {report}");
+    }
+}
+
+#[test]
+fn every_overtaken_read_reports_its_loss() {
+    let mut random = seeded();
+    let dev = Dev::start(1, &[SMALL_SEGMENTS]);
+    let input = format!("{}\n", "x".repeat(RECORD_BYTES)).repeat(RECORDS);
+    dev.run_with(&["append", "--stream", "s"], input.as_bytes()).expect(0);
+
+    let mut readers = Vec::new();
+    for source in ["", "--stream s", "--topic s"] {
+        for output in ["", "--format json", "--skip-trimmed"] {
+            readers.push(Reader::start(&dev, &format!("{source} {output}"), &mut random));
+        }
+    }
+
+    let before = random.random_range(RECORDS - 20..RECORDS);
+    dev.run(&["trim", "--before", &before.to_string()]).expect(0);
+    readers.into_iter().for_each(Reader::check);
+}
+
+#[test]
+fn the_gaps_of_a_dropped_stream_are_no_loss() {
+    let dev = Dev::start(1, &[SMALL_SEGMENTS]);
+    for record in ["a\n", "b\n"] {
+        dev.run_with(&["append"], record.as_bytes()).expect(0);
+        dev.run_with(&["append", "--stream", "s"], b"dead\n").expect(0);
+    }
+    dev.run(&["stream", "drop", "s"]).expect(0);
+
+    let as_json = ["read", "--from", "0", "--format", "json"];
+    crate::common::wait_for("the gaps", || {
+        // Only whole segments leave the log.
+        dev.run_with(&["append"], &[b'x'; 600_000]).expect(0);
+        dev.run(&["archive", "now"]).expect(0);
+        dev.run(&as_json).expect(0).text().contains("trimmed").then_some(())
+    });
+
+    let read = dev.run(&["read", "-q", "--cursor", "c", "--from", "0", "--until", "4"]).expect(0);
+    assert_eq!((read.text().as_str(), read.stderr.as_str()), ("a\nb\n", ""));
+    assert_eq!(dev.run(&["cursor", "get", "c"]).expect(0).text().trim(), "4");
+}
