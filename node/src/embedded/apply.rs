@@ -215,15 +215,14 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
             }
         }
 
-        let before = if self.checks_left > 0 { self.machine.applied() } else { None };
         self.machine.apply(&batch, &mut self.out).map_err(|cause| cause.0)?;
         if self.out.len() != batch.len() {
             return Err(format!("{} records were applied, {} responses returned", batch.len(), self.out.len()));
         }
 
-        if let Some(before) = before {
+        if self.checks_left > 0 {
             self.checks_left -= 1;
-            self.check_applied(before, frame.next_offset())?;
+            store::check_step(&self.machine, frame.next_offset())?;
         }
 
         // Publish the applied offset before the responses, so that `Node::applied` already covers a
@@ -234,19 +233,6 @@ impl<'a, M: StateMachine> MachineThread<'a, M> {
         self.saving.on_applied(frame);
         self.context.health.note_progress();
         Ok(())
-    }
-
-    /// Checks [`StateMachine::applied`], with the arguments of [`store::check_step`]. A store that
-    /// buffers records can be one short by chance, but not after a sync.
-    fn check_applied(&mut self, before: u64, next: u64) -> Result<(), String> {
-        if store::check_step(&self.machine, before, next).is_ok() {
-            return Ok(());
-        }
-
-        if self.machine.applied() < Some(next) {
-            self.saving.maybe_sync(&mut self.machine, LogOffset(next), true)?;
-        }
-        store::check_step(&self.machine, before, next)
     }
 
     fn answer_queries(&mut self) {

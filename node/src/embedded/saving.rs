@@ -18,7 +18,7 @@ use tracing::warn;
 use super::machine_context::MachineContext;
 use super::machine_snapshots::Saver;
 use super::state_machine::{Saved, StateMachine};
-use super::store::{Mark, check_synced, has_store};
+use super::store::{Mark, check_synced, has_store, warn_of_lag};
 use crate::config::SnapshotSection;
 use crate::disk::machine_files::{self, LogSpan};
 use crate::requests::input::Input;
@@ -64,6 +64,10 @@ pub(super) struct Saving<M: StateMachine> {
 struct Store {
     /// The offset up to which the store was last synced; 0 until the first sync since startup.
     synced: LogOffset,
+    /// The offset at which the store would resume after a crash. It is below `synced` if the
+    /// machine stores no offset for the records that it ignores.
+    resumes_at: LogOffset,
+    has_warned_of_lag: bool,
     unsynced_bytes: u64,
     is_due: bool,
 }
@@ -253,7 +257,7 @@ impl<M: StateMachine> Saving<M> {
     }
 
     /// Syncs the machine's store, if it has one and a sync is due or urgent.
-    pub(super) fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
+    fn maybe_sync(&mut self, machine: &mut M, next: LogOffset, is_urgent: bool) -> Result<(), String> {
         let Some(store) = self.store.as_mut().filter(|store| store.is_due || is_urgent) else { return Ok(()) };
         store.is_due = false;
         if store.synced == next {
@@ -264,7 +268,13 @@ impl<M: StateMachine> Saving<M> {
         let Some(mark) = Mark::at(&self.context.local, &self.context.storage.reader, next) else { return Ok(()) };
 
         machine.sync(&mark.encode()).map_err(|cause| format!("it cannot sync its store: {cause}"))?;
-        *store = Store { synced: next, ..Store::default() };
+        let resumes_at = machine.applied().map_or(next, LogOffset).min(next);
+        if resumes_at < next && !store.has_warned_of_lag {
+            store.has_warned_of_lag = true;
+            warn_of_lag(resumes_at, next);
+        }
+
+        *store = Store { synced: next, resumes_at, unsynced_bytes: 0, ..*store };
         self.has_news = true;
         Ok(())
     }
@@ -290,8 +300,10 @@ impl<M: StateMachine> Saving<M> {
             self.saver.tidy();
         }
 
-        let states = match synced {
-            Some(synced) => StatesKept { newest: synced, oldest: state_requests.needed_by_backup().unwrap_or(synced) },
+        let states = match synced.and(self.store.as_ref()) {
+            Some(&Store { resumes_at, .. }) => {
+                StatesKept { newest: resumes_at, oldest: state_requests.needed_by_backup().unwrap_or(resumes_at) }
+            }
             None if self.outgrows_older => StatesKept { oldest: self.files.newest, ..self.files },
             None => self.files,
         };

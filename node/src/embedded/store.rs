@@ -68,8 +68,8 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     let compare = |_| find_mismatch(LogOffset(applied), &mark, local.identity.cluster, reader).ok();
     match (0..CHECK_ATTEMPTS).find_map(compare) {
         Some(Some(why)) => Err(format!(
-            "the machine's store {why}; put back the store that was copied together with this directory, or move the \
-            store away, and the node builds a new one; keep the old one, which may be the only copy of trimmed records"
+            "the machine's store {why}; put back the store that was copied together with this directory; only if \
+            the log or another member has all records, start with an empty store instead, and keep this one"
         )),
         Some(None) => Ok(()),
         // The log is unreadable at the store's position. Start anyway, because the scrubber can
@@ -81,16 +81,24 @@ pub(super) fn check(machine: &impl StateMachine, local: &LocalNode, reader: &Log
     }
 }
 
-/// Checks [`StateMachine::applied`] after a batch that ends before the offset `next`. It has
-/// returned `before` ahead of the batch. A store may lag while it buffers records, so only an
-/// offset that is ahead, or has moved to one record short of `next`, is an error.
-pub(super) fn check_step(machine: &impl StateMachine, before: u64, next: u64) -> Result<(), String> {
+/// Checks [`StateMachine::applied`] after a batch that ends before the offset `next`. A store may
+/// lag, because it buffers or ignores records, so only an offset that is ahead is an error.
+pub(super) fn check_step(machine: &impl StateMachine, next: u64) -> Result<(), String> {
     match machine.applied() {
-        Some(applied) if applied > next || (applied != before && applied + 1 == next) => {
+        Some(applied) if applied > next => {
             Err(format!("it has applied {next} records, but `applied` returns {applied}; {APPLIED_RULE}"))
         }
         _ => Ok(()),
     }
+}
+
+/// Warns of a store whose `applied` is behind the records that it has synced. The node cannot tell
+/// a wrong offset from a store that has ignored its last records.
+pub(super) fn warn_of_lag(applied: LogOffset, synced: LogOffset) {
+    warn!(
+        "the machine's store has synced {synced} records, but `applied` returns {applied}; a start applies the records \
+         from there again, which is harmless only if they had no effect"
+    );
 }
 
 /// Checks [`StateMachine::applied`] of a store that has synced all records before `next`.
@@ -164,6 +172,8 @@ fn find_mismatch(
     }
 
     let synced = LogOffset(reader.header(mark.index.0)?.next_offset());
-    Ok((applied < synced)
-        .then(|| format!("has synced {synced} records, but `applied` returns {applied}; {APPLIED_RULE}")))
+    if applied < synced {
+        warn_of_lag(applied, synced);
+    }
+    Ok(None)
 }

@@ -384,24 +384,17 @@ fn a_deleted_snapshot_is_written_again() {
 }
 
 #[test]
-fn an_applied_offset_that_is_off_by_one_is_reported() {
+fn an_applied_offset_that_is_ahead_stops_the_node() {
     runtime().block_on(async {
-        for miscount in [-1, 1] {
-            let (cluster, disks) = start_stores(1).await;
-            let n1 = &cluster.nodes()[0];
-            fill(n1, 4, 1).await;
-            assert_eq!(n1.snapshot().await, Ok(4));
+        let (cluster, disks) = start_stores(1).await;
+        let n1 = &cluster.nodes()[0];
+        fill(n1, 4, 1).await;
+        assert_eq!(n1.snapshot().await, Ok(4));
 
-            disks[0].miscount.store(miscount, Ordering::Relaxed);
-            assert_eq!(n1.submit("x").await, Err(NodeError::Stopped));
-            let failure = n1.failed().await.to_string();
-            assert!(failure.contains(&format!("5 records, but `applied` returns {}", 5 + miscount)), "{failure}");
-
-            if miscount < 0 {
-                let error = cluster.restart("n1", Stored::open(&disks[0])).await.expect_err("refused").to_string();
-                assert!(error.contains("has synced 5 records, but `applied` returns 4"), "{error}");
-            }
-        }
+        disks[0].miscount.store(1, Ordering::Relaxed);
+        assert_eq!(n1.submit("x").await, Err(NodeError::Stopped));
+        let failure = n1.failed().await.to_string();
+        assert!(failure.contains("5 records, but `applied` returns 6"), "{failure}");
     });
 }
 
