@@ -2,7 +2,8 @@
 //!
 //! A trimmed log is then worthless without the machine's state. The record lets plain daemons and
 //! backups know that while no machine runs. The leader writes it as soon as any member runs a
-//! machine, and only an administrator clears it.
+//! machine, and only an administrator clears it. But a daemon whose cluster has streams does not
+//! record a follower's machine, because the record would stop new streams and retention.
 //!
 //! The entry has the kind `Trim`. Its body has 9 bytes, little-endian: 1 (`u32`), 2 (`u32`), and
 //! whether there is a machine (`u8`).
@@ -122,6 +123,7 @@ impl Replica {
     pub(crate) fn next_machine_record(&self, now: Tick) -> Option<ControlEntry> {
         let is_due = self.ctx.leads()
             && self.records_machine() == Some(false)
+            && (self.ctx.config.state_machine || self.tables.streams.latest_len() == 0)
             && self.reports.running_machine(&self.ctx, now).is_some()
             && self.ctx.not_serving().is_none();
         is_due.then(|| MachineRecord::Present.entry())

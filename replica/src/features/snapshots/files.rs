@@ -336,7 +336,7 @@ pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, LogOffset)>
 
 /// Builds a log entry that trims the records that the embedded state machine is done with. A record
 /// may go once a majority of the voters has a state-machine snapshot that includes it. Returns
-/// `None` if there is nothing new to trim.
+/// `None` if there is nothing new to trim, or if a trim could delete records of streams.
 pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
         return None;
@@ -354,5 +354,8 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
     if let Some((_, needed)) = needed_by_snapshot(tables) {
         before = before.min(needed);
     }
-    (before > tables.trims.latest().first_offset).then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before)))
+
+    let first_offset = tables.trims.latest().first_offset;
+    let is_due = before > first_offset && !tables.streams.may_have_records(first_offset);
+    is_due.then(|| ControlEntry::new(Kind::RESERVE_COMMAND, encode_trim(before)))
 }

@@ -183,9 +183,9 @@ impl StreamQueue {
                 break;
             }
             let Some((request, (by, command))) = self.waiting.pop() else { break };
-            // A daemon may still drop the streams from before the machine.
-            let creates = matches!(command, StreamCommand::Create(_));
-            let verdict = if ctx.config.state_machine || (creates && has_machine(ctx, tables)) {
+            let is_new =
+                matches!(&command, StreamCommand::Create(new) if matches!(validator.existing(&new.name), Ok(None)));
+            let verdict = if is_new && has_machine(ctx, tables) {
                 Err(embedded())
             } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
                 Err(Rejection::DiskFull)
@@ -223,6 +223,7 @@ impl StreamQueue {
     fn draft_topics(
         &mut self,
         ctx: &mut Context,
+        tables: &Tables,
         validator: &mut Validator<'_>,
         draft: &mut Draft,
         commands: &mut Vec<StreamCommand>,
@@ -247,6 +248,10 @@ impl StreamQueue {
             let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
             if let Some(answer) = created.as_ref().and_then(|name| validator.existing(name).transpose()) {
                 draft.unlogged.push((request, answer));
+                continue;
+            }
+            if created.is_some() && has_machine(ctx, tables) {
+                draft.unlogged.push((request, Err(embedded())));
                 continue;
             }
 
@@ -357,11 +362,7 @@ impl Queue for StreamQueue {
         self.last_id = streams.last_id();
 
         self.draft_streams(ctx, tables, &mut validator, &mut draft, &mut commands);
-        if has_machine(ctx, tables) {
-            draft.unlogged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
-        } else {
-            self.draft_topics(ctx, &mut validator, &mut draft, &mut commands);
-        }
+        self.draft_topics(ctx, tables, &mut validator, &mut draft, &mut commands);
 
         if ctx.feature_level() >= STAMP_LEVEL {
             commands = self.nonces.stamp(commands, &self.creating);
@@ -718,14 +719,15 @@ fn kept() -> Rejection {
     Rejection::refused(ErrorCode::Conflict, message)
 }
 
-/// Whether the cluster has an embedded state machine, even if this leader is a plain daemon. The
-/// log is then trimmed after each snapshot, which would delete the records of streams.
+/// Whether the cluster has an embedded state machine, even if this leader is a plain daemon. New
+/// streams are then refused, because their records would stop the trims after each snapshot.
 fn has_machine(ctx: &Context, tables: &Tables) -> bool {
     ctx.config.state_machine || tables.machine.latest().is_present()
 }
 
 fn embedded() -> Rejection {
-    let message = "a cluster with an embedded state machine has no streams, because its log is trimmed by the machine's snapshots";
+    let message = "a cluster with an embedded state machine has no streams but those from before it, because its \
+        log is trimmed by the machine's snapshots";
     Rejection::refused(ErrorCode::Usage, message)
 }
 

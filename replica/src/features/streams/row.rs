@@ -181,6 +181,12 @@ impl Stream {
         StreamOffset(self.info.next_offset)
     }
 
+    /// Whether the stream may have untrimmed records in a log that begins at `log_first`.
+    pub(super) fn may_have_records(&self, log_first: LogOffset) -> bool {
+        let is_in_log = self.log_end().is_none_or(|end| end > log_first);
+        is_in_log && (self.first_offset() < self.next_offset() || self.forks > 0)
+    }
+
     /// Whether a request with this nonce has created the stream.
     #[must_use]
     pub fn is_created_by(&self, nonce: NonZeroU64) -> bool {

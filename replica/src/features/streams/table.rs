@@ -406,6 +406,13 @@ impl Streams {
         marks.map(LogPosition::offset_or_zero).chain(self.first_kept()).min()
     }
 
+    /// Whether any stream may have untrimmed records in a log that begins at `log_first`.
+    pub(crate) fn may_have_records(&self, log_first: LogOffset) -> bool {
+        /// Bounds the protocol thread's work. A larger table is assumed to have records.
+        const SCANNED_MAX: usize = 256;
+        self.latest_len() > SCANNED_MAX || self.latest.by_id.values().any(|row| row.may_have_records(log_first))
+    }
+
     /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
     /// `slowest` takes a stream id, and returns the offset of that stream's slowest consumer.
