@@ -226,8 +226,13 @@ pub(crate) fn print_done(global: &Global, value: &impl Serialize, text: impl Dis
 /// Writes a note to stderr, unless `--quiet` is given.
 pub(crate) fn note(global: &Global, text: impl Display) {
     if !global.quiet {
-        let _ = writeln!(io::stderr(), "graven: {}", printable(&text.to_string()));
+        warn(text);
     }
+}
+
+/// Writes a note to stderr even with `--quiet`, which must not hide that records may be lost.
+pub(crate) fn warn(text: impl Display) {
+    let _ = writeln!(io::stderr(), "graven: {}", printable(&text.to_string()));
 }
 
 /// Prints a warning if this build is not optimised.

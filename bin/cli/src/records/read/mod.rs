@@ -315,7 +315,7 @@ async fn follow(
     // compaction, and there may be many gaps. The records before a future start are no gap.
     let may_start_later = args.follow && matches!(args.from, From::Time(_));
     printer.notes_gap = source.stream.is_some() && !args.is_set() && !may_start_later;
-    options.skip_gaps = args.from == From::Start || source.stream.is_some();
+    options.skip_gaps = args.from == From::Start || source.stream.is_some() || !printer.is_json();
 
     if let From::Last(count) = args.from
         && !source.knows_first
@@ -364,12 +364,14 @@ async fn follow(
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
 }
 
+const UNLESS_STATE: &str = "unless the consumer builds a state: that needs a newer snapshot";
+
 /// Adds the advice to use `--skip-trimmed` to a `Trimmed` error.
 fn advise_skipping(mut failure: Failure) -> Failure {
     if let Failure::Error(error) = &mut failure
         && error.code == ErrorCode::Trimmed
     {
-        error.message.push_str("; give --skip-trimmed to read the rest");
+        error.message += &format!("; give --skip-trimmed to read the rest, {UNLESS_STATE}");
     }
     failure
 }
@@ -591,14 +593,18 @@ async fn stream(
             Some(Ok(Item::Trimmed { to, .. })) if to <= printer.next => {}
             Some(Ok(Item::Trimmed { from, to })) => {
                 printer.check_may_skip(from, to)?;
-                printer.trimmed(from, until.map_or(to, |until| until.min(to)), global)?;
+                printer.trimmed(from, until.map_or(to, |until| until.min(to)))?;
                 printer.next = to;
             }
-            Some(Ok(Item::StreamTrimmed { stream, to })) => printer.stream_trimmed(&stream, to, global)?,
+            Some(Ok(Item::StreamTrimmed { stream, to })) => printer.stream_trimmed(&stream, to)?,
             Some(Ok(Item::Progress { next_offset } | Item::CaughtUp { next_offset })) => {
                 if printer.notes_gap && next_offset > printer.next {
                     printer.notes_gap = false;
                     note(global, "the stream is compacted, so its offsets have gaps");
+                }
+                // A cursor of the log also passes the gaps that streams have left.
+                if subscription.stream_id().is_none() && next_offset > printer.next {
+                    printer.out.reached(until.map_or(next_offset, |until| until.min(next_offset)));
                 }
                 // Never move the read position backwards: after a failover, the new node may report
                 // a lower offset.

@@ -8,10 +8,10 @@ use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{self, Preview};
 
 use super::topic_cursors::TopicCursors;
-use super::{Format, Read};
+use super::{Format, Read, UNLESS_STATE};
 use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure};
-use crate::out::{Out, note};
+use crate::out::{Out, warn};
 
 pub(super) struct Printer {
     pub(super) out: Out,
@@ -42,9 +42,10 @@ pub(super) struct Printer {
 impl Printer {
     pub(super) fn new(out: Out, args: &Read, global: &Global) -> CliResult<Printer> {
         let ending = if args.nul { 0 } else { b'\n' };
+        let format = args.format.unwrap_or(if global.json { Format::Json } else { Format::Raw });
         Ok(Printer {
             out,
-            format: args.format.unwrap_or(if global.json { Format::Json } else { Format::Raw }),
+            format,
             selection: args.selection(),
             cursors: None,
             ending: (!args.no_newline).then_some(ending),
@@ -54,7 +55,7 @@ impl Printer {
             next: 0,
             tail_end: None,
             notes_gap: false,
-            fails_on_trim: !args.skip_trimmed && (args.stream.is_some() || args.partition.is_some()),
+            fails_on_trim: fails_on_trim(args, format),
             is_from_start: args.from == From::Start && args.after.is_none() && args.cursor.is_none(),
             until_time: args.until_time().unwrap_or(u64::MAX),
         })
@@ -98,37 +99,42 @@ impl Printer {
         Ok(())
     }
 
+    pub(super) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
     /// Fails if the read is not allowed to skip the trimmed offsets `from..to`.
     pub(super) fn check_may_skip(&self, from: u64, to: u64) -> CliResult {
         if !self.fails_on_trim || (self.is_from_start && self.printed == 0) {
             return Ok(());
         }
 
-        let message = format!("offset {from} was trimmed during the read; start at {to} or give --skip-trimmed");
+        let message =
+            format!("offset {from} was trimmed during the read; start at {to} or give --skip-trimmed, {UNLESS_STATE}");
         Err(Failure::new(ErrorCode::Trimmed, message).with("first_offset", to))
     }
 
-    pub(super) fn trimmed(&mut self, from: u64, to: u64, global: &Global) -> CliResult {
+    pub(super) fn trimmed(&mut self, from: u64, to: u64) -> CliResult {
         self.out.reached(to);
-        if self.format == Format::Json {
+        if self.is_json() {
             let line = serde_json::json!({"trimmed": {"from": from, "to": to}});
             self.out.line(&line.to_string())
         } else {
-            note(global, format_args!("records {from} to {} were trimmed; continuing at {to}", to.saturating_sub(1)));
+            warn(format_args!("records {from} to {} were trimmed; continuing at {to}", to.saturating_sub(1)));
             Ok(())
         }
     }
 
     /// Reports that unread records of `stream` were trimmed, up to the stream offset `to`. Used
     /// when several streams are read together.
-    pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64, global: &Global) -> CliResult {
+    pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64) -> CliResult {
         if let Some(cursors) = &self.cursors {
             cursors.note(0, stream, to);
         }
-        if self.format == Format::Json {
+        if self.is_json() {
             return self.out.line(&self.selection.json_trimmed(stream, to));
         }
-        note(global, format_args!("unread records of {stream:?} before its offset {to} were trimmed or dropped"));
+        warn(format_args!("unread records of {stream:?} before its offset {to} were trimmed or dropped"));
         Ok(())
     }
 
@@ -140,4 +146,12 @@ impl Printer {
         }
         self.out.flush()
     }
+}
+
+/// Whether a read that a trim overtakes ends with an error. Otherwise it reports the loss and goes
+/// on: by a line of its JSON output, or else on stderr.
+fn fails_on_trim(args: &Read, format: Format) -> bool {
+    let is_one_stream = args.stream.is_some() || args.partition.is_some();
+    let is_log = !is_one_stream && !args.is_set();
+    !args.skip_trimmed && (is_one_stream || (is_log && format != Format::Json))
 }
