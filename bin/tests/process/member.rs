@@ -25,9 +25,10 @@ fn a_new_node_gets_the_shared_settings() {
     let home = tempfile::tempdir().expect("a directory");
     let dir = home.path().join("cluster");
     let init = ["init", "--dir", dir.to_str().expect("UTF-8")];
-    let first = ["--node", "n1=127.0.0.1:6470", "--set", "bucket.url=s3://backups/log", "--set", "kafka.partitions=7"];
+    let n1 = format!("n1=127.0.0.1:{}", free_base_port(1));
+    let first = ["--node", &n1, "--set", "bucket.url=s3://backups/log", "--set", "kafka.partitions=7"];
     run(init.iter().chain(&first).chain(&["--set", crate::common::SMALL_SEGMENTS])).expect(0);
-    run(init.iter().chain(&["--join", "n2=127.0.0.1:6480"])).expect(0);
+    run(init.iter().chain(&["--join", "n2=127.0.0.1:6480", "--timeout", "100ms"])).expect(0);
 
     let config = std::fs::read_to_string(dir.join("n2/graven.toml")).expect("written");
     assert!(config.contains("s3://backups/log") && config.contains("partitions = 7"), "{config}");

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use graven_net::tls::{self, CertReport, Signer};
 use graven_wal::{Disk as _, Identity, RealDisk};
 
+use super::running_retention::RunningRetention;
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
 use crate::config::NodeConfig;
 use crate::disk::dir_entries::names_in;
@@ -56,11 +57,17 @@ impl JoiningNode {
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
     /// attempt may be used up.
     pub fn create(&self) -> Result<JoinFiles, InitError> {
+        self.create_with(&RunningRetention::default())
+    }
+
+    /// Like [`JoiningNode::create`], with the retention of the running members.
+    #[doc(hidden)]
+    pub fn create_with(&self, running: &RunningRetention) -> Result<JoinFiles, InitError> {
         let home = self.home();
         if !is_free(&home).map_err(InitError::io("look at", &home))? {
             return Err(InitError::Exists { path: home });
         }
-        let id = self.stage()?;
+        let id = self.stage(running)?;
         self.put_in_place(id)
     }
 
@@ -70,9 +77,15 @@ impl JoiningNode {
     /// # Errors
     /// As [`JoiningNode::create`]; also if a node runs in that directory.
     pub fn create_in_place(&self) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
+        self.create_in_place_with(&RunningRetention::default())
+    }
+
+    /// Like [`JoiningNode::create_in_place`], with the retention of the running members.
+    #[doc(hidden)]
+    pub fn create_in_place_with(&self, running: &RunningRetention) -> Result<(JoinFiles, Option<PathBuf>), InitError> {
         let home = self.home();
         if is_free(&home).map_err(InitError::io("look at", &home))? {
-            return Ok((self.create()?, None));
+            return Ok((self.create_with(running)?, None));
         }
         if !["graven.toml", "node.crt", "data", REPLACED].iter().any(|file| home.join(file).exists()) {
             return Err(InitError::Exists { path: home });
@@ -82,7 +95,7 @@ impl JoiningNode {
             return Err(InitError::Request(format!("process {pid} runs a node in {}; stop it first", home.display())));
         }
 
-        let id = self.stage()?;
+        let id = self.stage(running)?;
         let aside = self.move_aside(id)?;
         Ok((self.put_in_place(id)?, Some(aside)))
     }
@@ -136,7 +149,7 @@ impl JoiningNode {
     }
 
     /// Writes the node's files under a temporary name, and returns the node's id.
-    fn stage(&self) -> Result<u64, InitError> {
+    fn stage(&self, running: &RunningRetention) -> Result<u64, InitError> {
         Setting::check_zones(&self.settings, std::slice::from_ref(&self.node))?;
         let ca = self.dir.join("ca");
         if !ca.is_dir() {
@@ -150,6 +163,7 @@ impl JoiningNode {
 
         let identity = Identity { cluster: signer.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
+        running.apply(&mut settings);
         // A node that other hosts can reach needs TLS, even if the nodes on this machine run
         // without TLS.
         settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());

@@ -12,6 +12,7 @@ pub mod join;
 pub mod recover;
 pub mod restore;
 pub mod restored;
+pub(crate) mod running_retention;
 pub mod survivor;
 pub mod survivor_archive;
 

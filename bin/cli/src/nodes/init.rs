@@ -1,15 +1,19 @@
 //! `graven init`: creates the files of a new cluster or node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
+use graven_net::client::{Client, ClientConfig, NodeStatus};
 use graven_net::tls::{OutsideRoot, Signer};
 use graven_node::init::join::JoiningNode;
 use graven_node::init::{Created, InitError, NewCluster, NewNode, Setting};
+use graven_node::internals::{RunningRetention, SHARED_SETTINGS};
 use serde_json::{Value, json};
 
 use crate::Global;
-use crate::context::quoted;
+use crate::cluster::status::text_of;
+use crate::context::{self, quoted};
 use crate::error::{CliResult, Failure};
 use crate::out::{self, note};
 use crate::security::certs::requests;
@@ -80,7 +84,13 @@ impl Init {
 
         let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
         let source = joining.settings_file().map(|file| file.display().to_string());
-        let created = if self.replace { joining.create_in_place() } else { joining.create().map(|made| (made, None)) };
+
+        let (running, members) = running_retention(&joining.dir, global);
+        let created = if self.replace {
+            joining.create_in_place_with(&running)
+        } else {
+            joining.create_with(&running).map(|made| (made, None))
+        };
         let (made, aside) = created.map_err(|error| match error {
             InitError::Exists { .. } if !self.replace => {
                 Failure::usage(format!("{error}; if the member {name} has lost its disk, add --replace"))
@@ -89,11 +99,25 @@ impl Init {
         })?;
         let aside = aside.map(|dir| dir.display().to_string());
 
+        if members.is_empty() {
+            out::warn(format_args!(
+                "no running member has confirmed the retention in {}; compare it with a member's before you start the \
+                 node, because a leader deletes records on all nodes",
+                made.node_file.display()
+            ));
+        }
+
         let requests = requests::beside(std::slice::from_ref(&made.node_file), None);
         if global.json {
             let file = made.node_file.display().to_string();
-            let value =
-                json!({"id": made.id, "name": name, "node": file, "settings_from": source, "moved_aside": aside});
+            let value = json!({
+                "id": made.id,
+                "name": name,
+                "node": file,
+                "settings_from": source,
+                "retention_from": members,
+                "moved_aside": aside,
+            });
             return out::print_json(&with_requests(value, requests));
         }
 
@@ -102,6 +126,9 @@ impl Init {
             global,
             format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket] or data_dir"),
         );
+        if !members.is_empty() {
+            note(global, format_args!("its retention is that of the running {}", members.join(", ")));
+        }
         if let Some(aside) = aside {
             note(global, format_args!("the earlier directory of {name} is now {aside}"));
         }
@@ -125,6 +152,32 @@ impl Init {
         Ok(())
     }
 }
+
+/// The retention of the cluster in `dir`, and the names of the members that have reported it.
+fn running_retention(dir: &Path, global: &Global) -> (RunningRetention, Vec<String>) {
+    let mut running = RunningRetention::default();
+    let mut names = Vec::new();
+
+    // A node's directory can also be made while the cluster is down or out of reach.
+    for member in context::block_on(global, ask_members(dir, global)).unwrap_or_default() {
+        if let Some(settings) = text_of(&member, SHARED_SETTINGS) {
+            running.add(settings);
+            names.push(member.name);
+        }
+    }
+    (running, names)
+}
+
+async fn ask_members(dir: &Path, global: &Global) -> CliResult<Vec<NodeStatus>> {
+    // The user's default client file may belong to another cluster.
+    let file = global.client.clone().unwrap_or_else(|| dir.join("client.toml"));
+    let mut config = ClientConfig::load(file).map_err(Failure::config)?;
+    config.timeout = global.timeout.min(MEMBERS_TIMEOUT);
+    Ok(Client::connect_over_quic(config).await?.status().await.nodes)
+}
+
+/// How long `init --join` waits for a connection to a member: several round trips on a long path.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ClusterFiles {
     /// Builds the new cluster's description from the options. `address` is `--address`, which is
