@@ -82,6 +82,10 @@ struct ReportedRole {
 impl Core {
     /// Creates a follower from the state that was read from disk at startup. Does not check
     /// `config`: call [`Config::validate`] first.
+    ///
+    /// # Panics
+    /// If `restored` does not describe a log: its `term_runs` must cover all entries after `base`,
+    /// and they and its `memberships` must ascend and not pass `last`.
     #[must_use]
     pub fn new(config: Config, restored: Restored, now: Tick) -> Core {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);

@@ -50,7 +50,10 @@ impl Log {
             memberships: restored.memberships.clone(),
             no_members: Membership::default(),
         };
-        debug_assert_eq!(log.check(), Ok(()));
+        // With wrong terms, the node would vote for a candidate that lacks committed entries.
+        if let Err(cause) = log.check() {
+            panic!("`Restored` does not describe a log: {cause}");
+        }
         log
     }
 
@@ -271,6 +274,12 @@ mod tests {
         assert_eq!(log.last_id(), LogId { term: Term(3), index: Index(4) });
         assert_eq!(log.term_at(Index(4)), Some(Term(3)));
         assert_eq!(log.term_at(Index(3)), None);
+    }
+
+    #[test]
+    #[should_panic(expected = "`Restored` does not describe a log: 0 runs")]
+    fn entries_without_their_terms_are_refused() {
+        Log::restore(&Restored { last: Index(10), ..Restored::default() });
     }
 
     /// After a rejected append, the leader backs up by a whole term, not by one entry (Raft paper
