@@ -191,7 +191,7 @@ impl Model {
         self.front..self.front + self.items.len() as u64
     }
 
-    fn get(&self, number: u64) -> Option<&Bytes> {
+    pub(crate) fn get(&self, number: u64) -> Option<&Bytes> {
         self.items.get(number.checked_sub(self.front)? as usize)
     }
 

@@ -11,6 +11,7 @@ mod hooked_disk;
 mod journal;
 mod journal_cases;
 mod journal_crashes;
+mod journal_damage;
 mod log;
 mod process;
 #[cfg(target_os = "linux")]

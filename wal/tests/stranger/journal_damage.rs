@@ -1,0 +1,195 @@
+//! Damages a byte or a block of a journal after random calls, and follows the README's steps.
+
+use std::ops::Range;
+
+use graven_wal::inspect::{self, EntryInfo};
+use graven_wal::salvage::{Consent, salvage};
+use graven_wal::sim::SimDisk;
+use graven_wal::{Journal, JournalError, Options};
+
+use crate::common::{Random, options};
+use crate::for_seeds;
+use crate::journal::{Call, Model, open};
+
+const BLOCK_BYTES: u64 = 4096;
+const PREFIX_BYTES: u64 = 64;
+
+#[test]
+fn damage_is_reported_or_costs_nothing() {
+    for_seeds(300, |seed| {
+        let mut random = Random(seed);
+        let mut disk = SimDisk::new(seed);
+        // The second round damages a journal that may have been salvaged.
+        for _ in 0..2 {
+            let stored = Stored::play(&disk, &mut random);
+            for _ in 0..3 {
+                disk = stored.disk.copy();
+                let place = stored.damage(&disk, &mut random);
+                stored.check(&disk, &place);
+            }
+        }
+    });
+}
+
+/// An intact journal after a close or a crash.
+struct Stored {
+    disk: SimDisk,
+    model: Model,
+    /// The entries that are neither trimmed nor truncated, the last one first.
+    needed: Vec<EntryInfo>,
+    /// The journal's end at the last call that was no append, such as the close.
+    proven_end: u64,
+    /// The first item of the last append.
+    last_append: u64,
+}
+
+#[derive(Debug)]
+struct Place {
+    file: String,
+    bytes: Range<u64>,
+}
+
+impl Stored {
+    fn play(disk: &SimDisk, random: &mut Random) -> Stored {
+        let segment_bytes = random.pick(&[16 << 10, 64 << 10]);
+        let journal = Journal::open_on(disk.clone(), "journal", Options { segment_bytes, ..options() }).expect("opens");
+        let mut model = Model::of(&journal);
+        let mut proven_end = model.range().end;
+        let mut last_append = 0;
+        for _ in 0..random.below(25) {
+            let call = Call::draw(random, &model);
+            let Some(after) = model.after(&call).filter(|after| *after != model) else { continue };
+            call.make(&journal).expect("succeeds");
+            match call {
+                Call::Append(_) | Call::Submit(_) => last_append = model.range().end,
+                _ => proven_end = after.range().end,
+            }
+            model = after;
+        }
+
+        if random.below(3) > 0 {
+            journal.close().expect("closes");
+            proven_end = model.range().end;
+        }
+        let disk = disk.crash_keeping(|_| false);
+        Stored { needed: needed_entries(&disk, model.range().start), disk, model, proven_end, last_append }
+    }
+
+    fn damage(&self, disk: &SimDisk, random: &mut Random) -> Place {
+        let segments = inspect::scan(disk).expect("scans").segments;
+        let entries = Vec::from_iter(inspect::entries(disk).expect("lists").flatten());
+        let segment = &segments[random.below(segments.len() as u64) as usize];
+        let (file, at) = match (random.below(10), entries.last()) {
+            (0, _) => ("journal".to_owned(), random.pick(&[0, 68 << 10]) + random.below(100)),
+            (1 | 2, Some(last)) => (file_of(last), last.at + random.below(record_bytes(last))),
+            (3..=6, Some(_)) => {
+                let entry = random.pick(&entries);
+                (file_of(&entry), entry.at + random.below(record_bytes(&entry).min(250)))
+            }
+            (7, _) => (format!("{}.seg", segments[0].id), random.below(BLOCK_BYTES)),
+            _ => (format!("{}.seg", segment.id), random.below(segment.written.max(BLOCK_BYTES))),
+        };
+
+        let start = at - at % BLOCK_BYTES;
+        let mut bytes = start..start + BLOCK_BYTES;
+        match random.below(5) {
+            0 => disk.refuse(&file, at),
+            1 | 2 => disk.edit(&file, |content| {
+                if let Some(block) = content.get_mut(bytes.start as usize..bytes.end as usize) {
+                    block.fill(random.pick(&[0, 0, 0xEE]));
+                }
+            }),
+            _ => {
+                disk.rot(&file, at, |byte| *byte ^= 4);
+                bytes = at..at + 1;
+            }
+        }
+        Place { file, bytes }
+    }
+
+    fn check(&self, disk: &SimDisk, place: &Place) {
+        let may_look_torn = self.may_look_torn(place);
+        let is_harmless = !may_look_torn && !self.needed.iter().any(|entry| place.touches(entry));
+        let required_end = if may_look_torn { self.proven_end } else { self.model.range().end };
+        let is_whole = |range: Range<u64>| {
+            range.start == self.model.range().start && (required_end..=self.model.range().end).contains(&range.end)
+        };
+
+        // A journal that still opens is whole, and only the reads of damaged items fail.
+        if let Ok(journal) = Journal::open_on(disk.copy(), "journal", options()) {
+            assert!(is_whole(journal.range()), "{place:?} silently left {:?} of {:?}", journal.range(), self.model);
+            self.check_reads(&journal, place);
+            assert!(!is_harmless || Model::of(&journal) == self.model, "{place:?}");
+        }
+
+        let is_verified = inspect::verify(disk).is_ok_and(|found| found.damage.is_empty());
+        let report = salvage(disk, Consent::DryRun).expect("plans").reason;
+        assert_eq!(salvage(disk, Consent::AcceptDataLoss).expect("salvages").reason, report);
+        let journal = open(disk);
+        let found = Model::of(&journal);
+        let context = format!("{place:?} left {found:?} of {:?}: {report:?}", self.model);
+
+        assert!(!is_harmless || found == self.model, "needless loss: {context}");
+        assert!(!is_verified || is_whole(found.range()), "verified: {context}");
+        match &report {
+            Some(report) => assert!(report.contains(&format!("({:?})", found.range())), "{context}"),
+            None => assert!(is_whole(found.range()), "silent loss: {context}"),
+        }
+        if !report.is_some_and(|report| report.contains("may hide a truncation")) {
+            let rest = self.model.after(&Call::Trim(found.range().start));
+            let rest = rest.and_then(|rest| rest.after(&Call::Truncate(found.range().end)));
+            assert!(rest == Some(found), "removed items are back: {context}");
+        }
+
+        journal.close().expect("closes");
+        assert_eq!(inspect::verify(disk).expect("verifies").damage, [], "{context}");
+    }
+
+    fn check_reads(&self, journal: &Journal<SimDisk>, place: &Place) {
+        for number in journal.range() {
+            match journal.get(number) {
+                Ok(item) => assert!(Some(&item) == self.model.get(number), "{place:?} changed item {number}"),
+                Err(error) => {
+                    let entry = self.needed.iter().find(|entry| entry.header.base_offset <= number).expect("stored");
+                    let is_damaged = place.touches(entry) && matches!(error, JournalError::Damaged { .. });
+                    assert!(is_damaged, "{place:?} hides item {number}: {error}");
+                }
+            }
+        }
+    }
+
+    /// The README's exception: damage to the last write before a crash. That write can include the
+    /// header block of a new segment.
+    fn may_look_torn(&self, place: &Place) -> bool {
+        let first = self.last_append.max(self.proven_end);
+        self.needed.iter().filter(|entry| entry.header.next_offset() > first).any(|entry| {
+            let is_in_header = place.file == file_of(entry) && place.bytes.start < BLOCK_BYTES;
+            place.touches(entry) || (is_in_header && entry.at == BLOCK_BYTES)
+        })
+    }
+}
+
+impl Place {
+    fn touches(&self, entry: &EntryInfo) -> bool {
+        self.file == file_of(entry) && self.bytes.start < entry.at + record_bytes(entry) && entry.at < self.bytes.end
+    }
+}
+
+fn needed_entries(disk: &SimDisk, front: u64) -> Vec<EntryInfo> {
+    let log = inspect::scan(disk).expect("scans");
+    let mut entries = Vec::from_iter(inspect::entries(disk).expect("lists").flatten());
+    let mut needed = Vec::new();
+    for index in (log.base.index + 1..=log.tail.index).rev() {
+        needed.extend(std::iter::from_fn(|| entries.pop()).find(|entry| entry.header.index == index));
+    }
+    needed.retain(|entry| entry.header.next_offset() > front);
+    needed
+}
+
+fn file_of(entry: &EntryInfo) -> String {
+    format!("{}.seg", entry.segment)
+}
+
+fn record_bytes(entry: &EntryInfo) -> u64 {
+    PREFIX_BYTES + entry.header.frame_len() as u64
+}
