@@ -457,7 +457,7 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: HardState) {
     out.extend_from_slice(&hard_state.vote.unwrap_or(0).to_le_bytes());
 }
 
-fn put_base(out: &mut Vec<u8>, base: &LogBase) {
+pub(crate) fn put_base(out: &mut Vec<u8>, base: &LogBase) {
     // The format reserves 16 bytes for the chain hash. XXH3-64 needs 8, so the other 8 bytes are
     // zero.
     for number in [base.index, base.term, base.chain.0, 0, base.next_offset, base.timestamp_ms] {
@@ -471,7 +471,7 @@ fn take_hard_state(fields: &mut Fields<'_>) -> Option<HardState> {
     Some(HardState { term, vote: (vote != 0).then_some(vote) })
 }
 
-fn take_base(fields: &mut Fields<'_>) -> Option<LogBase> {
+pub(crate) fn take_base(fields: &mut Fields<'_>) -> Option<LogBase> {
     let index = fields.u64()?;
     let term = fields.u64()?;
     let chain = Chain(fields.u64()?);

@@ -183,7 +183,10 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     // `scan` leaves the state file out, because an open journal may be changing it.
     if deep && identity.is_journal() {
         let loaded = journal::state::load(disk, replay.index.base, replay.tail)?;
-        damage.extend(loaded.damage);
+        // The bounds of a damaged log are unknown, so the state cannot be compared with them.
+        if damage.is_empty() || loaded.state.is_none() {
+            damage.extend(loaded.damage);
+        }
         replay.report.healed.extend(loaded.healed);
     }
 

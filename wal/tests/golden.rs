@@ -231,14 +231,18 @@ fn the_golden_journal_opens_and_its_state_file_is_written_alike() {
     journal.set_metadata("vote").expect("stores");
     journal.close().expect("closes");
 
-    let disk = SimDisk::new(SEED);
-    for file in std::fs::read_dir(golden("journal-v1")).expect("lists").flatten() {
-        disk.edit(&file.file_name().to_string_lossy(), |bytes| *bytes = std::fs::read(file.path()).expect("reads"));
-    }
-    assert!(disk.bytes_of("journal") == std::fs::read(new_dir.join("journal")).ok());
+    let state_file = std::fs::read(golden("journal-v2").join("journal")).expect("reads");
+    assert!(state_file == std::fs::read(new_dir.join("journal")).expect("reads"));
 
-    let journal = Journal::open_on(disk, "golden", options()).expect("opens");
-    assert_eq!(journal.range(), 103..118);
-    assert_eq!(journal.metadata(), "vote");
-    assert!(journal.iter(103).map(|item| item.expect("reads").1).eq((103..118).map(item)));
+    for name in ["journal-v1", "journal-v2"] {
+        let disk = SimDisk::new(SEED);
+        for file in std::fs::read_dir(golden(name)).expect("lists").flatten() {
+            disk.edit(&file.file_name().to_string_lossy(), |bytes| *bytes = std::fs::read(file.path()).expect("reads"));
+        }
+
+        let journal = Journal::open_on(disk, "golden", options()).expect("opens");
+        assert_eq!(journal.range(), 103..118);
+        assert_eq!(journal.metadata(), "vote");
+        assert!(journal.iter(103).map(|item| item.expect("reads").1).eq((103..118).map(item)));
+    }
 }

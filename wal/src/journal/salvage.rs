@@ -44,6 +44,7 @@ pub(crate) fn plan_state<D: Disk>(
     }
     let kept = state.front..end.max(state.front);
     state.intended_end = Some(kept.end);
+    state.synced.tail = replay.tail;
 
     let count = kept.end - kept.start;
     reasons.push(format!("the salvaged journal has {count} items ({kept:?}), and {metadata} its metadata"));

@@ -1,4 +1,5 @@
-//! The file `journal`: the front, the metadata, and the intent of an unfinished truncation.
+//! The file `journal`: the front, the metadata, the intent of an unfinished truncation, and the
+//! synced end of the log.
 //!
 //! The file is preallocated, so that it can change on a full disk. It has two slots, and each
 //! change is synced to the first and then to the second. So a power failure tears at most one slot,
@@ -10,10 +11,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use graven_frame::{Fields, MAX_INDEX};
 
+use super::IDENTITY;
 use crate::error::{Damage, OpenError, SegmentId};
+use crate::format::{put_base, take_base};
 use crate::open::io_at;
 use crate::storage::disk::{Disk, DiskFile, WriteMode, is_unreadable};
-use crate::types::LogBase;
+use crate::types::{Identity, LogBase};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct State {
@@ -23,6 +26,18 @@ pub(crate) struct State {
     /// has yet to be reset, and its offsets mean nothing.
     pub(crate) intended_end: Option<u64>,
     pub(crate) metadata: Bytes,
+    pub(crate) synced: SyncedLog,
+}
+
+/// The durable log at the time when the state was stored. A sync point can share a bad block with
+/// the entries that it proves; this proof cannot. The default, for version 1, proves nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SyncedLog {
+    /// A copy of the identity, for a salvage that finds no intact header block.
+    pub(crate) identity: Identity,
+    /// All entries up to this index were removed by a trim or a reset.
+    pub(crate) base_index: u64,
+    pub(crate) tail: LogBase,
 }
 
 /// The content of the file, compared with the log.
@@ -63,9 +78,18 @@ pub(crate) fn load<D: Disk>(disk: &D, base: LogBase, tail: LogBase) -> Result<Lo
         Some(state) if state.front < base.next_offset && !state.awaits_reset() => {
             loaded.damage = Some(damage(0..0, "the segment with the first item is missing"));
         }
+        Some(state) if order_of(tail) < order_of(state.synced.tail) => {
+            loaded.damage = Some(damage(0..0, "it names a synced entry that is missing at the end of the log"));
+        }
         Some(_) => {}
     }
     Ok(loaded)
+}
+
+/// Orders a journal's entries by the time of their write: a truncation raises the term, and every
+/// other change raises the index.
+pub(super) fn order_of(entry: LogBase) -> impl Ord {
+    (entry.term, entry.index)
 }
 
 /// Durably creates or replaces the file.
@@ -102,7 +126,8 @@ fn read_slot(file: &impl DiskFile, at: u64) -> Result<Option<State>, OpenError> 
     let Some(mut fields) = verified(&slot[..len]) else { return Ok(None) };
     match fields.u32() {
         Some(seen) if seen > VERSION => Err(OpenError::NewerVersion { segment: SegmentId(0), seen, known: VERSION }),
-        _ => Ok(State::decode(fields)),
+        Some(version) => Ok(State::decode(fields, version)),
+        None => Ok(None),
     }
 }
 
@@ -129,6 +154,7 @@ impl State {
         let mut content = VERSION.to_le_bytes().to_vec();
         content.extend(self.front.to_le_bytes());
         content.extend(self.intended_end.unwrap_or(NO_INTENT).to_le_bytes());
+        self.synced.encode(&mut content);
         content.extend_from_slice(&self.metadata);
 
         let mut slot = MAGIC.to_vec();
@@ -139,17 +165,40 @@ impl State {
         slot
     }
 
-    fn decode(mut fields: Fields<'_>) -> Option<State> {
+    fn decode(mut fields: Fields<'_>, version: u32) -> Option<State> {
         let front = fields.u64().filter(|front| *front <= MAX_INDEX)?;
         let intended_end = Some(fields.u64()?).filter(|end| *end != NO_INTENT);
-        Some(State { front, intended_end, metadata: Bytes::copy_from_slice(fields.rest()) })
+        let synced = if version < 2 { SyncedLog::default() } else { SyncedLog::decode(&mut fields)? };
+        Some(State { front, intended_end, metadata: Bytes::copy_from_slice(fields.rest()), synced })
+    }
+}
+
+impl SyncedLog {
+    fn encode(&self, content: &mut Vec<u8>) {
+        content.extend(self.identity.cluster.to_le_bytes());
+        content.extend(self.identity.node.to_le_bytes());
+        content.extend(self.base_index.to_le_bytes());
+        put_base(content, &self.tail);
+    }
+
+    fn decode(fields: &mut Fields<'_>) -> Option<SyncedLog> {
+        let identity = Identity { cluster: fields.u128()?, node: fields.u64()?, ..IDENTITY };
+        let base_index = fields.u64().filter(|index| *index <= MAX_INDEX)?;
+        let tail = take_base(fields).filter(|tail| tail.index <= MAX_INDEX && tail.next_offset <= MAX_INDEX)?;
+        Some(SyncedLog { identity, base_index, tail })
+    }
+}
+
+impl Default for SyncedLog {
+    fn default() -> SyncedLog {
+        SyncedLog { identity: IDENTITY, base_index: 0, tail: LogBase::default() }
     }
 }
 
 pub(crate) const FILE_NAME: &str = "journal";
 const UNFINISHED_NAME: &str = "journal.new";
 const MAGIC: &[u8; 8] = b"GRVNJNL\0";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const NO_INTENT: u64 = u64::MAX;
 
 pub(super) const METADATA_BYTES_MAX: usize = 64 << 10;

@@ -15,7 +15,7 @@ use graven_frame::Frame;
 use super::JournalError;
 use super::batch::{self, Batch};
 use super::contents::Contents;
-use super::state::{self, FILE_NAME, State};
+use super::state::{self, FILE_NAME, State, SyncedLog};
 use crate::error::{AppendError, OpenError, ReadError};
 use crate::format::extent;
 use crate::housekeeping::Housekeeping;
@@ -225,7 +225,11 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    fn store(&mut self, state: State) -> io::Result<()> {
+    /// Stores `state` with the log's current end, which is durable because every write is synced.
+    fn store(&mut self, mut state: State) -> io::Result<()> {
+        let base_index = self.wal.reader().base().index;
+        state.synced = SyncedLog { identity: self.wal.identity(), base_index, tail: self.wal.tail() };
+
         state::store(&self.state_file, &state)?;
         self.state = state;
         self.check_state_file()
@@ -297,6 +301,9 @@ impl<D: Disk> Writer<D> {
             writer.check_files()?;
             writer.wal.sync()?;
             writer.wal.write_sync_point()?;
+            if writer.state.synced.tail != writer.wal.tail() {
+                writer.store(writer.state.clone())?;
+            }
             Ok(writer.delete_trimmed()?)
         });
         self.contents.close();

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use crate::change_identity::{self, JOURNAL, UNFINISHED_JOURNAL};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
+use crate::journal;
 use crate::limits::{InvalidOption, settled_options};
 use crate::open::recovery::{FoundSegment, OpeningState, Position, RecordsIn, SegmentVerdict, segment_verdict};
 use crate::open::replay::{Ended, Ending, Replay};
@@ -110,6 +111,13 @@ pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> 
     let mut replay = Replay::new(&disk);
     replay_all(&disk, &surveyed, &verdicts, &mut replay)?;
     let Some(ended) = replay.ended.take() else { return Err(OpenError::Empty) };
+
+    // A journal's state file can prove that a seemingly torn write was synced, and must not be cut.
+    if identity.is_journal()
+        && let Some(damage) = journal::state::load(&disk, replay.index.base, replay.tail)?.damage
+    {
+        return Err(OpenError::Damaged(damage));
+    }
 
     let prepared = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| !verdict.is_begun());
     let prepared = prepared.map(|(segment, _)| FoundPrepared {
