@@ -109,6 +109,7 @@ impl<D: Disk> Journal<D> {
             opened => opened,
         };
         let wal = opened.map_err(refused)?;
+        wal.reader().read_past_damage();
 
         let segment_bytes = wal.segment_bytes();
         let counters = wal.counters();

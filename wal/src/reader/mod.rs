@@ -10,7 +10,7 @@ pub(crate) mod scrub;
 pub(crate) mod view;
 pub(crate) mod walk;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use crate::format::Point;
 use crate::reader::index::{Located, LogIndex, Lookup, SegmentIndex};
 use crate::reader::scrub::Files;
 use crate::reader::view::{Maps, Source, read_error};
-use crate::reader::walk::{ScannedEntry, approach, walk};
+use crate::reader::walk::{ScannedEntry, approach, skip_damage, walk};
 use crate::storage::disk::Lease;
 use crate::types::{Counters, LogBase, ReaderStats, Waypoint};
 
@@ -32,6 +32,8 @@ pub(crate) struct Shared {
     held: Mutex<Vec<PinnedSegment>>,
     held_limit_bytes: u64,
     maps: Arc<Maps>,
+    /// See [`LogReader::read_past_damage`].
+    skips_damage: AtomicBool,
 }
 
 /// A deleted segment whose disk space is not free yet, because readers still have it mapped.
@@ -47,7 +49,7 @@ struct HeldTotal {
 
 impl Shared {
     pub(crate) fn new(index: LogIndex, held_limit_bytes: u64, maps: Arc<Maps>) -> Shared {
-        Shared { index: RwLock::new(index), held: Mutex::default(), held_limit_bytes, maps }
+        Shared { index: RwLock::new(index), held: Mutex::default(), held_limit_bytes, maps, skips_damage: false.into() }
     }
 
     /// Counts a deleted segment's disk space as used until the last reader has unmapped the
@@ -111,6 +113,16 @@ impl std::fmt::Debug for LogReader {
 impl LogReader {
     pub(crate) fn new(shared: Arc<Shared>) -> LogReader {
         LogReader { shared }
+    }
+
+    /// Lets all readers of this log find an intact entry after a damaged record. A journal needs
+    /// this, whereas a node reports the damage and repairs it.
+    pub(crate) fn read_past_damage(&self) {
+        self.shared.skips_damage.store(true, Ordering::Relaxed);
+    }
+
+    fn skips_damage(&self) -> bool {
+        self.shared.skips_damage.load(Ordering::Relaxed)
     }
 
     pub(crate) fn shared(&self) -> &Shared {
@@ -202,8 +214,8 @@ impl LogReader {
 
     /// Like [`LogReader::frame`], but also verifies the body.
     pub(crate) fn verified_frame(&self, index: u64) -> Result<Frame, ReadError> {
-        let located = self.locate_near(index)?;
-        let entry = walk(&located, |entry| entry.header.index >= index)?;
+        let mut located = self.locate_near(index)?;
+        let entry = self.walk_to(&mut located, index)?;
         let frame = frame_of(&located.source, &entry)?;
 
         if frame.verify(None).is_err() {
@@ -219,8 +231,19 @@ impl LogReader {
     /// # Errors
     /// As [`LogReader::frame`].
     pub fn header(&self, index: u64) -> Result<Header, ReadError> {
-        let located = self.locate_near(index)?;
-        Ok(walk(&located, |entry| entry.header.index >= index)?.header)
+        let mut located = self.locate_near(index)?;
+        Ok(self.walk_to(&mut located, index)?.header)
+    }
+
+    fn walk_to(&self, located: &mut Located, index: u64) -> Result<ScannedEntry, ReadError> {
+        let is_wanted = |entry: &ScannedEntry| entry.header.index >= index;
+        match walk(located, is_wanted) {
+            Err(ReadError::Damaged(_)) if self.skips_damage() => {
+                skip_damage(located, index, |header| header.index);
+                walk(located, is_wanted)
+            }
+            walked => walked,
+        }
     }
 
     /// Reads the entries `from..=to_inclusive`, as many as fit into `max_bytes`, but at least one.
@@ -319,7 +342,16 @@ impl LogReader {
 
     /// Like [`LogReader::index_of_offset`], for a record that is known to be written.
     pub(crate) fn index_of_record(&self, offset: u64) -> Result<u64, ReadError> {
-        self.index_of_offset(offset)?.ok_or_else(|| {
+        let found = match self.index_of_offset(offset) {
+            Err(ReadError::Damaged(damage)) if self.skips_damage() => {
+                let mut located = self.locate(damage.first_index)?;
+                skip_damage(&mut located, offset, |header| header.base_offset);
+                self.find(located, |header| header.next_offset() > offset)
+            }
+            found => found,
+        };
+
+        found?.ok_or_else(|| {
             let last = self.last_index();
             ReadError::NotYet { index: last + 1, last }
         })

@@ -14,7 +14,7 @@
 use graven_frame::{HEADER_BYTES, Header, decode_header};
 
 use crate::error::{Damage, ReadError};
-use crate::format::{BOUNDARY, PREFIX_BYTES, Point, Prefix, PrefixFound, RecordKind, twin_of};
+use crate::format::{BOUNDARY, PREFIX_BYTES, Point, Prefix, PrefixFound, RecordKind, extent, twin_of};
 use crate::reader::index::Located;
 use crate::reader::view::{Source, UNREADABLE};
 
@@ -83,6 +83,24 @@ pub(crate) fn approach(
                 high_key = (header.index < located.until).then(|| key(&header)).or(high_key);
             }
             None => high = aim,
+        }
+    }
+}
+
+/// Moves the scan position `located` past damaged records, to the last intact entry header whose
+/// key is at most `wanted`.
+pub(crate) fn skip_damage(located: &mut Located, wanted: u64, key: impl Fn(&Header) -> u64) {
+    let end = located.next.map_or(located.source.written, |next| next.position);
+    let mut at = located.position;
+    while at < end {
+        match first_entry_in(&located.source, at, at + BOUNDARY) {
+            Some((_, header)) if header.index >= located.until || key(&header) > wanted => return,
+            Some((_, header)) => {
+                located.position = at;
+                located.index = header.index;
+                at += extent(header.frame_len());
+            }
+            None => at += BOUNDARY,
         }
     }
 }
