@@ -104,10 +104,10 @@ pub struct EntryInfo {
 /// The owner of a log, from the headers of its segments. Works for a damaged log too.
 ///
 /// # Errors
-/// If there is no log, or no header is intact.
+/// If there is no log, or neither a header nor a journal's state file is intact.
 pub fn identity<D: Disk>(disk: &D) -> Result<Identity, OpenError> {
     let disk = TolerantDisk::new(disk.clone());
-    identify(&survey(&disk, &list_segments(&disk)?)?, &Options::default())
+    journal::salvage::identify(&disk, &survey(&disk, &list_segments(&disk)?)?)
 }
 
 /// Inspects a log quickly, reading the same data as recovery: all records of the last segment, but

@@ -11,6 +11,9 @@
 //! A salvage has three steps, each durable before the next. It copies the damaged segment to the
 //! quarantine, replaces that segment by a truncated copy, and moves the later segments away. After
 //! a power failure between two steps, the salvage can be run again.
+//!
+//! A [`crate::Journal`] also keeps the items after damage that touches only removed items. Its
+//! salvage then copies the kept items into new segments, and needs the space for them.
 
 use std::io;
 
@@ -21,16 +24,14 @@ use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, Prefix, PrefixFound, RecordKind, SMALL_PAYLOAD,
     SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, encode_reset, extent, segment_name,
 };
-use crate::journal::salvage::{plan_state, replace_state};
+use crate::journal;
 use crate::open::recovery::SegmentVerdict;
 use crate::open::replay::Replay;
-use crate::open::{
-    SHORTER, Surveyed, begun, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey,
-};
+use crate::open::{SHORTER, Surveyed, begun, check_unlocked, io_at, judge, list_segments, lock, replay_all, survey};
 use crate::reader::view::UNREADABLE;
 use crate::repair::TolerantDisk;
 use crate::storage::disk::{Disk, DiskFile, WriteMode, remove_if_there};
-use crate::types::{HardState, Identity, LogBase, Options};
+use crate::types::{HardState, Identity, LogBase};
 
 /// Whether a salvage only reports its plan, or truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,30 +91,23 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
     // Read past unreadable blocks: hard states and entries after them matter for the plan.
     let disk = TolerantDisk::new(disk.clone());
     let surveyed = survey(&disk, &list_segments(&disk)?)?;
-    let identity = identify(&surveyed, &Options::default())?;
+    let identity = journal::salvage::identify(&disk, &surveyed)?;
+    if identity.is_journal() {
+        return journal::salvage::salvage(&disk, surveyed, identity, consent);
+    }
 
     // Read every record: damage in a sealed segment does not keep the log from opening, but readers
     // would hit that damage later.
     let mut replay = Replay { deep: true, ..Replay::new(&disk) };
-    let (mut plan, work) = plan(&disk, &surveyed, identity, &mut replay)?;
-    let lowest_later_offset = work.as_ref().map_or(u64::MAX, |work| work.lowest_later_offset);
-    let state = if identity.is_journal() { plan_state(&disk, replay, lowest_later_offset, &mut plan)? } else { None };
+    let (plan, work) = plan(&disk, &surveyed, identity, &mut replay)?;
 
-    let Some(quarantine) = plan.quarantine.as_ref().filter(|_| consent == Consent::AcceptDataLoss) else {
-        return Ok(plan);
-    };
-    // The state goes first, because it depends on entries that the next step removes.
-    if let Some(state) = state {
-        replace_state(&disk, &state, quarantine).map_err(io_at("replace the file journal in", 0, 0))?;
-    }
-    if let Some(work) = work {
-        work.run(&disk, &plan)?;
-    }
+    let Some(work) = work.filter(|_| consent == Consent::AcceptDataLoss) else { return Ok(plan) };
+    work.run(&disk, &plan)?;
     Ok(SalvagePlan { done: true, ..plan })
 }
 
 /// The data needed to write the truncated last segment of a salvaged log.
-struct Work {
+pub(crate) struct Work {
     /// The header block of the segment in which the log will end.
     opening: Opening,
     /// Number of bytes at the start of the damaged segment that are kept.
@@ -124,13 +118,11 @@ struct Work {
     known_commit: u64,
     /// False if the damage is a missing segment file, so that there is nothing to quarantine.
     file_exists: bool,
-    /// The lowest [`ScanSummary::lowest_offset`] of all segments.
-    lowest_later_offset: u64,
     /// The base of a reset record that must follow the kept bytes.
     reset: Option<LogBase>,
 }
 
-fn plan<D: Disk>(
+pub(crate) fn plan<D: Disk>(
     disk: &TolerantDisk<D>,
     surveyed: &[Surveyed],
     identity: Identity,
@@ -162,12 +154,10 @@ fn plan<D: Disk>(
 
     let mut plan = plan_of(Some(reason.to_string()), replay.index.base, replay.tail, replay.hard_state);
     let mut highest = 0;
-    let mut lowest_later_offset = if reset.is_some() { 0 } else { u64::MAX };
     for found in surveyed.iter().filter(|found| found.id >= segment) {
         let from = if found.id == segment && opening.is_some() { at } else { OPENING_BYTES };
         let seen = seen_in(disk, found, from)?;
         highest = highest.max(seen.highest_index);
-        lowest_later_offset = lowest_later_offset.min(seen.lowest_offset);
         plan.hard_state = higher(plan.hard_state, seen.hard_state);
     }
     for opening in surveyed.iter().filter_map(Surveyed::good) {
@@ -201,7 +191,6 @@ fn plan<D: Disk>(
         footer_bytes: extent(footer_len),
         known_commit: replay.known_commit.min(replay.tail.index),
         file_exists: file.is_some(),
-        lowest_later_offset,
         reset,
     };
     Ok((plan, Some(work)))
@@ -270,15 +259,13 @@ fn place_of<D: Disk>(
 struct ScanSummary {
     hard_state: HardState,
     highest_index: u64,
-    /// The lowest offset at which an entry begins; 0 if there is a reset.
-    lowest_offset: u64,
 }
 
 /// Searches a segment for intact hard states and entry headers, starting at file position `from`.
 /// If the header block is lost, hard states left over in a recycled file count too: keeping an old
 /// vote is harmless, but losing a vote is unsafe.
 fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<ScanSummary, OpenError> {
-    let mut seen = ScanSummary { lowest_offset: u64::MAX, ..ScanSummary::default() };
+    let mut seen = ScanSummary::default();
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
     let salt = found.good().filter(|_| found.is_own()).map(|opening| opening.salt);
 
@@ -304,10 +291,8 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<ScanSummary
                 RecordKind::Frame => {
                     if let Ok(header) = decode_header(payload) {
                         seen.highest_index = seen.highest_index.max(header.index);
-                        seen.lowest_offset = seen.lowest_offset.min(header.base_offset);
                     }
                 }
-                RecordKind::Reset => seen.lowest_offset = 0,
                 _ => {}
             }
         }
@@ -332,7 +317,7 @@ pub(crate) fn quarantine_name<D: Disk>(disk: &D) -> Result<String, OpenError> {
 }
 
 impl Work {
-    fn run<D: Disk>(&self, disk: &D, plan: &SalvagePlan) -> Result<(), OpenError> {
+    pub(crate) fn run<D: Disk>(&self, disk: &D, plan: &SalvagePlan) -> Result<(), OpenError> {
         let Some(quarantine) = &plan.quarantine else { return Ok(()) };
         let id = self.opening.segment;
         let name = segment_name(id);

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use graven_frame::{Body, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, combine_crc};
+use graven_wal::salvage::{Consent, salvage};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Disk, DiskFile, HardState, Identity, Journal, LogBase, Options, RealDisk, Wal, inspect};
 
@@ -240,9 +241,15 @@ fn the_golden_journal_opens_and_its_state_file_is_written_alike() {
             disk.edit(&file.file_name().to_string_lossy(), |bytes| *bytes = std::fs::read(file.path()).expect("reads"));
         }
 
-        let journal = Journal::open_on(disk, "golden", options()).expect("opens");
-        assert_eq!(journal.range(), 103..118);
-        assert_eq!(journal.metadata(), "vote");
-        assert!(journal.iter(103).map(|item| item.expect("reads").1).eq((103..118).map(item)));
+        let salvaged = disk.copy();
+        salvaged.rot("0000000000000001.seg", 100, |byte| *byte ^= 1);
+        assert!(salvage(&salvaged, Consent::AcceptDataLoss).expect("salvages").done);
+
+        for disk in [disk, salvaged] {
+            let journal = Journal::open_on(disk, "golden", options()).expect("opens");
+            assert_eq!(journal.range(), 103..118);
+            assert_eq!(journal.metadata(), "vote");
+            assert!(journal.iter(103).map(|item| item.expect("reads").1).eq((103..118).map(item)));
+        }
     }
 }

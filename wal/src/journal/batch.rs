@@ -3,6 +3,7 @@
 //! Small batches share an entry. A larger batch gets entries of its own, and all but its last have
 //! the bit [`CONTINUED`]. A log that ends with that bit ends in an unfinished batch.
 
+use std::ops::Range;
 use std::path::Path;
 
 use graven_frame::{
@@ -92,13 +93,21 @@ pub(super) fn entries(tail: LogBase, batches: &[Batch]) -> Vec<Frame> {
     frames
 }
 
-/// Builds an entry after `before` with the items of `cut` that are before `end`, or a no-op.
-pub(super) fn shortened(before: LogBase, cut: &Frame, end: u64) -> Frame {
+/// Builds an entry after `before` with the items of `original` that are in `numbers`, or a no-op.
+/// The end of `numbers` ends a batch.
+pub(super) fn copied(before: LogBase, original: &Frame, numbers: &Range<u64>) -> Frame {
     let mut kept = GroupBuilder::new();
-    for (_, record) in cut.records().flatten().take_while(|(number, _)| *number < end) {
+    for (_, record) in original.records().flatten().filter(|(number, _)| numbers.contains(number)) {
         push(&mut kept, &record.borrowed_payload());
     }
-    entry(before, finish(&mut kept).as_ref(), 0)
+
+    let features = if original.next_offset() < numbers.end { original.header().optional_features } else { 0 };
+    entry(before, finish(&mut kept).as_ref(), features)
+}
+
+/// Whether the entry's batch continues in the next entry.
+pub(super) fn is_continued(header: &Header) -> bool {
+    header.optional_features & CONTINUED != 0
 }
 
 pub(super) fn no_op(before: LogBase) -> Frame {
@@ -110,7 +119,7 @@ pub(super) fn unfinished(log: &LogReader) -> Result<Vec<Header>, ReadError> {
     let mut headers = Vec::new();
     for index in (log.first_index()..=log.last_index()).rev() {
         let header = log.header(index)?;
-        if header.optional_features & CONTINUED == 0 {
+        if !is_continued(&header) {
             break;
         }
         headers.push(header);

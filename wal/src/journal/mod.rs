@@ -10,7 +10,7 @@
 //! | `writer` | carries out a call on the log |
 //! | `state` | the file with the front, the metadata and an unfinished truncation |
 //! | `contents`, `iter` | what readers see |
-//! | `salvage` | the state file after damage |
+//! | `salvage` | keeps the intact items after damage |
 
 mod batch;
 mod contents;

@@ -201,7 +201,7 @@ impl<D: Disk> Writer<D> {
         if before.next_offset == end {
             return Ok(batch::no_op(before));
         }
-        Ok(batch::shortened(before, &reader.verified_frame(index)?, end))
+        Ok(batch::copied(before, &reader.verified_frame(index)?, &(0..end)))
     }
 
     fn write(&mut self, frames: &[Frame]) -> Result<(), AppendError> {

@@ -185,7 +185,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
 
     /// Reads the record prefix (the fixed-size header) at file position `at`. Returns `None` if it
     /// is damaged, belongs at another position, or is left over from before the file was recycled.
-    fn own_prefix(&mut self, at: u64) -> io::Result<Option<Prefix>> {
+    pub(crate) fn own_prefix(&mut self, at: u64) -> io::Result<Option<Prefix>> {
         Ok(match self.bytes(at, PREFIX_BYTES)?.first_chunk().map(Prefix::decode) {
             Some(PrefixFound::Good(prefix)) if matches!(self.place(&prefix, at), Place::Ours) => Some(prefix),
             _ => None,

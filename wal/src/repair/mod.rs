@@ -70,7 +70,7 @@ pub use error::RepairError;
 pub(crate) use marker::{MARKER, UNFINISHED_MARKER};
 pub use marker::{Marker, MarkerError};
 pub use readable_entries::{EntryUnavailable, ReadableEntries};
-pub(crate) use replacement::{REPLACEMENT_PREFIX, put_in_place, remove_unfinished, replacement_name};
+pub(crate) use replacement::{REPLACEMENT_PREFIX, Replacement, put_in_place, remove_unfinished, replacement_name};
 pub use sealed_segment::{RepairStep, SegmentRepair};
 pub(crate) use tolerant_disk::{TolerantDisk, UnreadableRange};
 

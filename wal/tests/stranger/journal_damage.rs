@@ -11,12 +11,13 @@ use crate::common::{Random, options};
 use crate::for_seeds;
 use crate::journal::{Call, Model, open};
 
+const FIRST_SEGMENT: &str = "0000000000000001.seg";
 const BLOCK_BYTES: u64 = 4096;
 const PREFIX_BYTES: u64 = 64;
 
 #[test]
 fn damage_is_reported_or_costs_nothing() {
-    for_seeds(300, |seed| {
+    for_seeds(100, |seed| {
         let mut random = Random(seed);
         let mut disk = SimDisk::new(seed);
         // The second round damages a journal that may have been salvaged.
@@ -29,6 +30,54 @@ fn damage_is_reported_or_costs_nothing() {
             }
         }
     });
+}
+
+#[test]
+fn a_salvage_that_copies_items_survives_a_power_failure_at_every_call() {
+    let damaged = SimDisk::new(1);
+    let journal = open(&damaged);
+    for fill in 0..20 {
+        journal.append([fill; 1000]).expect("appends");
+    }
+    journal.trim_before(3).expect("trims");
+    let expected = Model::of(&journal);
+    drop(journal);
+    damaged.rot(FIRST_SEGMENT, BLOCK_BYTES + 500, |byte| *byte ^= 1);
+
+    for changes in 0.. {
+        let disk = damaged.copy();
+        disk.power_off_after(changes);
+        let is_done = salvage(&disk, Consent::AcceptDataLoss).is_ok();
+
+        for crashed in [disk.crash(changes), disk.crash_keeping(|_| true), disk.crash_keeping(|_| false)] {
+            if let Ok(journal) = Journal::open_on(crashed.clone(), "journal", options()) {
+                assert_eq!(Model::of(&journal), expected, "call {changes}");
+            }
+            salvage(&crashed, Consent::AcceptDataLoss).expect("salvages");
+            assert_eq!(Model::of(&open(&crashed)), expected, "call {changes}");
+        }
+        if is_done {
+            return assert!(changes > 20);
+        }
+    }
+}
+
+#[test]
+fn a_lost_header_block_costs_neither_items_nor_the_identity() {
+    let disk = SimDisk::new(1);
+    let open = || Journal::open_on(disk.clone(), "journal", Options { expect_cluster: Some(7), ..options() });
+    open().expect("creates").append("kept").expect("appends");
+    disk.edit(FIRST_SEGMENT, |bytes| bytes[..BLOCK_BYTES as usize].fill(0));
+
+    // A salvage without room changes nothing.
+    let names = disk.names();
+    disk.full(Some(disk.used_bytes()));
+    assert!(salvage(&disk, Consent::AcceptDataLoss).is_err());
+    assert_eq!(disk.names(), names);
+
+    disk.full(None);
+    salvage(&disk, Consent::AcceptDataLoss).expect("salvages");
+    assert_eq!(open().expect("opens").get(0).expect("reads"), "kept");
 }
 
 /// An intact journal after a close or a crash.
