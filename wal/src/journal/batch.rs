@@ -20,11 +20,13 @@ use crate::types::LogBase;
 pub(super) struct Batch {
     parts: Vec<Group>,
     pub(super) count: u64,
+    /// If set, the batch is appended only if its first item gets this number.
+    pub(super) required_number: Option<u64>,
 }
 
 impl Batch {
     pub(super) fn encode(items: impl IntoIterator<Item: AsRef<[u8]>>, path: &Path) -> Result<Batch, JournalError> {
-        let mut batch = Batch { parts: Vec::new(), count: 0 };
+        let mut batch = Batch { parts: Vec::new(), count: 0, required_number: None };
         let mut builder = GroupBuilder::new();
         let mut payload_bytes = 0;
         for item in items {
@@ -50,6 +52,10 @@ impl Batch {
 
         batch.parts.extend(finish(&mut builder));
         Ok(batch)
+    }
+
+    pub(super) fn at(self, number: u64) -> Batch {
+        Batch { required_number: Some(number), ..self }
     }
 
     /// The approximate memory that the batch takes in the queue.

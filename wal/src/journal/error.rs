@@ -110,6 +110,16 @@ pub enum JournalError {
         /// The journal's directory.
         path: PathBuf,
     },
+    /// The first item of a batch from [`crate::Journal::submit_at`] would have got another number.
+    #[error("a batch of journal {path} cannot begin at {number}: the next item is {next}; submit again from there")]
+    WrongNumber {
+        /// The journal's directory.
+        path: PathBuf,
+        /// The number that the caller asked for.
+        number: u64,
+        /// The number of the next item when the batch's turn came.
+        next: u64,
+    },
 }
 
 impl JournalError {

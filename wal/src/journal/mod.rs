@@ -151,10 +151,21 @@ impl<D: Disk> Journal<D> {
     /// appended even if the result is dropped.
     ///
     /// While 64 MiB are queued, the result is [`JournalError::QueueFull`] at once. A refused batch
-    /// takes no numbers, and does not stop later batches.
+    /// takes no numbers, and does not stop later batches. Use [`Journal::submit_at`] for batches
+    /// that depend on each other.
     pub fn submit(&self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Pending {
         let batch = self.inner.check_process().and_then(|()| Batch::encode(items, self.path()));
         batch.map_or_else(Pending::refused, |batch| self.inner.queue.submit(batch))
+    }
+
+    /// Like [`Journal::submit`], but appends the batch only if its first item gets `number`. So a
+    /// refused batch also stops the batches that were numbered to follow it.
+    ///
+    /// The number is compared when the batch's turn comes, even if the batch is empty. A mismatch
+    /// gives [`JournalError::WrongNumber`], changes nothing, and fails no other batch.
+    pub fn submit_at(&self, number: u64, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Pending {
+        let batch = self.inner.check_process().and_then(|()| Batch::encode(items, self.path()));
+        batch.map_or_else(Pending::refused, |batch| self.inner.queue.submit(batch.at(number)))
     }
 
     /// The numbers of the items that are durable and not trimmed.

@@ -8,7 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use super::{JournalError, lock};
 
-/// A batch from [`crate::Journal::submit`]. Call [`Pending::wait`], or `.await` it on any runtime.
+/// A batch from [`crate::Journal::submit`] or [`crate::Journal::submit_at`]. Call
+/// [`Pending::wait`], or `.await` it on any runtime.
 ///
 /// # Cancel safety
 /// Dropping it stops the waiting, not the append.
@@ -16,8 +17,8 @@ use super::{JournalError, lock};
 #[must_use = "only the result tells whether the batch was appended"]
 pub struct Pending {
     completion: Arc<Completion>,
-    /// The positions of the batch's items among all items that share the sync.
-    items: Range<u64>,
+    /// The position of the batch among all batches that share the sync.
+    position: usize,
     /// The position of this future's waker in [`Completion::wakers`].
     waker_slot: Option<usize>,
 }
@@ -25,31 +26,36 @@ pub struct Pending {
 /// The result of one operation of the writer, shared by all batches in that operation.
 #[derive(Debug, Default)]
 pub(super) struct Completion {
-    first_number: OnceLock<Result<u64, JournalError>>,
+    outcome: OnceLock<Outcome>,
     wakers: Mutex<Vec<Waker>>,
 }
 
+/// The result of each call in an operation, or the error of all of them.
+type Outcome = Result<Vec<CallResult>, JournalError>;
+pub(super) type CallResult = Result<Range<u64>, JournalError>;
+
 impl Pending {
-    pub(super) fn new(completion: Arc<Completion>, items: Range<u64>) -> Pending {
-        Pending { completion, items, waker_slot: None }
+    pub(super) fn new(completion: Arc<Completion>, position: usize) -> Pending {
+        Pending { completion, position, waker_slot: None }
     }
 
     pub(super) fn refused(error: JournalError) -> Pending {
         let completion = Completion::default();
         completion.complete(Err(error));
-        Pending::new(Arc::new(completion), 0..0)
+        Pending::new(Arc::new(completion), 0)
     }
 
     /// Blocks until the batch is durable, and returns the numbers of its items.
     ///
     /// # Errors
-    /// As [`crate::Journal::append_batch`], and [`JournalError::QueueFull`].
+    /// As [`crate::Journal::append_batch`], and [`JournalError::QueueFull`] or
+    /// [`JournalError::WrongNumber`].
     pub fn wait(self) -> Result<Range<u64>, JournalError> {
-        self.numbers(self.completion.first_number.wait())
+        self.numbers(self.completion.outcome.wait())
     }
 
-    fn numbers(&self, first_number: &Result<u64, JournalError>) -> Result<Range<u64>, JournalError> {
-        first_number.clone().map(|first| first + self.items.start..first + self.items.end)
+    fn numbers(&self, outcome: &Outcome) -> CallResult {
+        outcome.as_ref().map_err(JournalError::clone)?[self.position].clone()
     }
 }
 
@@ -60,8 +66,8 @@ impl Future for Pending {
         let this = self.get_mut();
         // `complete` sets the result before it takes this lock, so no wake-up is lost.
         let mut wakers = lock(&this.completion.wakers);
-        if let Some(first_number) = this.completion.first_number.get() {
-            return Poll::Ready(this.numbers(first_number));
+        if let Some(outcome) = this.completion.outcome.get() {
+            return Poll::Ready(this.numbers(outcome));
         }
 
         match this.waker_slot {
@@ -76,8 +82,8 @@ impl Future for Pending {
 }
 
 impl Completion {
-    pub(super) fn complete(&self, first_number: Result<u64, JournalError>) {
-        self.first_number.get_or_init(|| first_number);
+    pub(super) fn complete(&self, outcome: Outcome) {
+        self.outcome.get_or_init(|| outcome);
 
         let wakers = std::mem::take(&mut *lock(&self.wakers));
         for waker in wakers {

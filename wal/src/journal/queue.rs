@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::batch::Batch;
-use super::pending::{Completion, Pending};
+use super::pending::{CallResult, Completion, Pending};
 use super::writer::{CHECK_EVERY, Operation, Writer};
 use super::{JournalError, lock};
 use crate::storage::disk::Disk;
@@ -42,7 +42,6 @@ struct State<D: Disk> {
 /// A queued operation. Later batches join an append until the writer takes it.
 struct Request {
     operation: Operation,
-    item_count: u64,
     bytes: usize,
     completion: Arc<Completion>,
 }
@@ -104,16 +103,41 @@ impl<D: Disk> Queue<D> {
             drop(state);
 
             match request {
-                Some(request) => {
-                    let first_number = writer.run(&request.operation);
+                Some(mut request) => {
+                    let results = self.assign_numbers(&mut request.operation, writer.end());
+                    let outcome = writer.run(&request.operation).map(|_| results);
                     // In this order, a lone caller finds the writer free for its next call.
                     self.put_back(writer);
-                    request.completion.complete(first_number);
+                    request.completion.complete(outcome);
                 }
                 None if is_closed => return writer.close(),
                 None => self.put_back(writer),
             }
         }
+    }
+
+    /// Numbers the batches of `operation` from `next` on, and removes each batch that requires
+    /// another number. Returns the results of all calls, which hold if the operation succeeds.
+    fn assign_numbers(&self, operation: &mut Operation, mut next: u64) -> Vec<CallResult> {
+        let Operation::Append(batches) = operation else { return vec![Ok(next..next)] };
+
+        let mut results = Vec::with_capacity(batches.len());
+        let mut accepted = Vec::with_capacity(batches.len());
+        for batch in batches.drain(..) {
+            match batch.required_number {
+                Some(number) if number != next => {
+                    results.push(Err(JournalError::WrongNumber { path: self.path.clone(), number, next }));
+                }
+                _ => {
+                    results.push(Ok(next..next + batch.count));
+                    next += batch.count;
+                    accepted.push(batch);
+                }
+            }
+        }
+
+        *batches = accepted;
+        results
     }
 
     fn wait_for_work(&self) -> Box<Writer<D>> {
@@ -166,7 +190,6 @@ impl<D: Disk> State<D> {
     }
 
     fn push(&mut self, mut operation: Operation) -> Pending {
-        let item_count = operation.item_count();
         let bytes = operation.batches().iter().map(Batch::queued_bytes).sum();
         self.queued_bytes += bytes;
 
@@ -177,13 +200,12 @@ impl<D: Disk> State<D> {
         {
             queued.append(batches);
             last.bytes += bytes;
-            last.item_count += item_count;
-            return Pending::new(Arc::clone(&last.completion), last.item_count - item_count..last.item_count);
+            return Pending::new(Arc::clone(&last.completion), queued.len() - 1);
         }
 
         let completion = Arc::default();
-        self.requests.push_back(Request { operation, item_count, bytes, completion: Arc::clone(&completion) });
-        Pending::new(completion, 0..item_count)
+        self.requests.push_back(Request { operation, bytes, completion: Arc::clone(&completion) });
+        Pending::new(completion, 0)
     }
 
     fn pop(&mut self) -> Option<Request> {

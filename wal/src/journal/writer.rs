@@ -310,7 +310,7 @@ impl<D: Disk> Writer<D> {
         closed
     }
 
-    fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> u64 {
         self.state.intended_end.unwrap_or(self.wal.tail().next_offset)
     }
 

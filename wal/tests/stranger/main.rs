@@ -12,6 +12,7 @@ mod journal;
 mod journal_cases;
 mod journal_crashes;
 mod journal_damage;
+mod journal_pipelining;
 mod log;
 mod process;
 #[cfg(target_os = "linux")]
