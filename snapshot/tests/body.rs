@@ -6,8 +6,7 @@ use std::io::{Read, Write};
 
 use graven_snapshot::body::{
     ASIDE_MAX, BodyError, BodyFlaw, BodyReader, BodyWriter, CHUNK_BYTES, Digest, HEADER_BYTES, Header, INFO_BYTES,
-    Info, Name, Options, Partial, SYNC_BYTES, info, partials, remove, remove_in_steps, set_aside, stored, sweep,
-    verify,
+    Info, Name, Options, Partial, SYNC_BYTES, info, partials, remove, set_aside, stored, sweep, verify,
 };
 use graven_wal::sim::{Fault, Op, SECTOR_BYTES, SimDisk, Unsynced};
 use graven_wal::{Disk, RealDisk};
@@ -524,10 +523,12 @@ fn it_works_on_a_real_disk() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_snapshot::body::remove_in_steps;
+
     use super::*;
 
-    /// Each call fails once: the final name has only a complete file, no temporary file remains, and
-    /// the next attempt works.
+    /// Each call fails once: the final name has only a complete file, no temporary file remains,
+    /// and the next attempt works.
     #[test]
     fn any_call_that_fails_leaves_nothing_half() {
         let bytes = body(2 * MIB + 77, 2);
@@ -627,8 +628,8 @@ mod slow {
                 assert_eq!(receive(&disk, &mut after).unwrap(), written, "call {cut}");
                 assert!(read(&disk, &file).unwrap() == bytes);
                 let repeated = (before + after) as u64 - written.chunks();
-                // A snapshot that has its final name is fetched again, because this test does not check
-                // for it.
+                // A snapshot that has its final name is fetched again, because this test does not
+                // check for it.
                 assert!(named || repeated <= 2, "call {cut}: {repeated} chunks were sent twice");
             }
         }

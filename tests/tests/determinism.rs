@@ -1,14 +1,9 @@
 //! A seed has the same trace, byte for byte, in one thread, in two parallel threads, and in two
 //! processes with different hash maps and addresses.
 
-use std::thread;
-
 use graven_test_support::isolated;
 use graven_tests::trace::TraceTo;
 use graven_tests::{Settings, run};
-
-/// One seed of almost every profile.
-const SEEDS: std::ops::Range<u64> = 0..13;
 
 #[test]
 fn one_seed_run_in_two_processes_gives_the_same_bytes() {
@@ -35,7 +30,12 @@ fn two_seeds_give_two_traces() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::thread;
+
     use super::*;
+
+    /// One seed of almost every profile.
+    const SEEDS: std::ops::Range<u64> = 0..13;
 
     #[test]
     fn one_seed_run_in_two_threads_at_once_gives_the_same_trace_byte_for_byte() {

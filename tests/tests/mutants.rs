@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use graven_test_support::{is_long, skipped_as_long, watch};
+use graven_test_support::watch;
 
 fn mutants(argument: &str) {
     watch();
@@ -18,12 +18,18 @@ fn every_mutant_applies() {
     mutants("--check");
 }
 
-#[test]
 #[cfg(feature = "all-tests")]
-fn in_a_long_run_every_mutant_is_found() {
-    if is_long() {
-        mutants("--all");
-    } else {
-        skipped_as_long();
+mod slow {
+    use graven_test_support::{is_long, skipped_as_long};
+
+    use super::*;
+
+    #[test]
+    fn in_a_long_run_every_mutant_is_found() {
+        if is_long() {
+            mutants("--all");
+        } else {
+            skipped_as_long();
+        }
     }
 }

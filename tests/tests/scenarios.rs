@@ -112,8 +112,8 @@ fn a_single_node_that_crashes_keeps_what_it_acknowledged() {
 mod slow {
     use super::*;
 
-    /// One disk is full, on the leader or on a follower. The cluster continues, and the node has all
-    /// entries once there is free space.
+    /// One disk is full, on the leader or on a follower. The cluster continues, and the node has
+    /// all entries once there is free space.
     #[test]
     fn a_cluster_with_one_full_disk_goes_on() {
         for seed in 0..20 {
@@ -138,8 +138,8 @@ mod slow {
         }
     }
 
-    /// The disk of the leader stalls: for five seconds, after which the node is a follower, or for more
-    /// than half a minute, after which its process ends.
+    /// The disk of the leader stalls: for five seconds, after which the node is a follower, or for
+    /// more than half a minute, after which its process ends.
     #[test]
     fn a_leader_whose_disk_hangs_is_followed_by_another() {
         for (seed, hangs, ends) in (0..3).flat_map(|seed| [(seed, 5_000_000, false), (seed, 33_000_000, true)]) {

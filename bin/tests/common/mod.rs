@@ -387,9 +387,14 @@ fn show_tail(path: &Path) {
     lines.iter().skip(lines.len().saturating_sub(30)).for_each(|line| eprintln!("{line}"));
 }
 
-/// A random generator with a new seed, or that of `GRAVEN_SEED`. Prints the seed.
-pub(crate) fn seeded() -> rand::rngs::StdRng {
+/// A new seed, or that of `GRAVEN_SEED`. Prints it.
+pub(crate) fn seed() -> u64 {
     let seed = std::env::var("GRAVEN_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
     println!("GRAVEN_SEED={seed}");
-    rand::SeedableRng::seed_from_u64(seed)
+    seed
+}
+
+/// A random generator with a [`seed`].
+pub(crate) fn seeded() -> rand::rngs::StdRng {
+    rand::SeedableRng::seed_from_u64(seed())
 }

@@ -8,7 +8,8 @@ use graven_net::tls::{Authority, Role};
 use serde_json::json;
 
 use crate::common::{Dev, Done, PATIENCE, client_command, finish, run, wait_for, wait_for_exit};
-use crate::member::{Load, is_whole, new_node};
+use crate::load::{Load, is_whole};
+use crate::member::new_node;
 use crate::work::Running;
 
 fn certs(dev: &Dev, args: &[&str]) -> Done {

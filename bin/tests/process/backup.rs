@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::bare_cluster::{Bare, can_trace, lines, works};
 use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, run, wait_for};
-use crate::member::Load;
+use crate::load::Load;
 
 /// Makes a hundred segments from a few megabytes.
 pub(crate) const TINY_SEGMENTS: &str = "wal.segment_bytes=64K";

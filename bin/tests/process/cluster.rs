@@ -179,27 +179,6 @@ fn without_a_majority_reads_go_on_and_appends_wait_for_it() {
     wait_for_equal_offsets(&dev);
 }
 
-/// Kills its processes when it is dropped.
-struct Nodes(Vec<Child>);
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-fn start_by_hand(config: &std::path::Path) -> (Child, String) {
-    let mut command = graven();
-    command.arg("start").arg("--config").arg(config);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("starts");
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("stdout is read");
-    (child, line)
-}
-
 #[test]
 fn leadership_goes_where_it_is_sent_while_appends_go_on() {
     let dev = Dev::start(3, &[]);
@@ -278,6 +257,28 @@ fn a_record_over_the_limit_stops_the_input_there() {
 #[cfg(feature = "all-tests")]
 mod slow {
     use super::*;
+
+    /// Kills its processes when it is dropped.
+    struct Nodes(Vec<Child>);
+
+    impl Drop for Nodes {
+        fn drop(&mut self) {
+            for child in &mut self.0 {
+                let _ = child.kill();
+                let _ = child.wait();
+            }
+        }
+    }
+
+    fn start_by_hand(config: &std::path::Path) -> (Child, String) {
+        let mut command = graven();
+        command.arg("start").arg("--config").arg(config);
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("starts");
+        let mut line = String::new();
+        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("stdout is read");
+        (child, line)
+    }
 
     #[test]
     fn status_has_the_99th_percentile_of_syncs_and_null_for_a_node_that_does_not_tell() {

@@ -203,8 +203,7 @@ fn snapshots(dir: &Path) -> Vec<PathBuf> {
 /// repaired if it needs that.
 #[test]
 fn a_flipped_bit_anywhere_in_a_stopped_node_costs_nothing() {
-    let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
-    println!("GRAVEN_SEED={seed}");
+    let seed = common::seed();
     // One round for each kind of place.
     let rounds = if is_long() { 200 } else { 11 };
     let mut state_of = seed;

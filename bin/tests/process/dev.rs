@@ -6,7 +6,7 @@ use std::process::Stdio;
 use graven_net::tls::UnixTime;
 use rustix::process::Signal;
 
-use crate::common::{Dev, PATIENCE, finish, is_running, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, finish, signal, wait_for, wait_for_exit};
 
 #[test]
 fn a_second_dev_and_contradicting_flags_are_refused() {
@@ -142,6 +142,7 @@ fn times_bound_what_is_read() {
 #[cfg(feature = "all-tests")]
 mod slow {
     use super::*;
+    use crate::common::is_running;
 
     #[test]
     fn records_come_back_in_order_and_survive_a_restart_of_all() {

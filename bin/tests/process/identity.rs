@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::common::{
     Dev, Done, PATIENCE, client_command, finish, free_base_port, graven, run, wait_for, wait_for_exit,
 };
-use crate::member::{Load, is_whole, voters};
+use crate::load::{Load, is_whole};
+use crate::member::voters;
 
 /// A node that a test started itself. Dropping it kills the process.
 struct Started(Child);

@@ -1,7 +1,7 @@
 //! The programs of docs/use/library.md and docs/use/embedding.md, which are also the examples
 //! `client` and `counter`.
 
-use crate::common::{Dev, free_base_port};
+use crate::common::Dev;
 use crate::readme::blocks;
 
 #[path = "../../examples/client.rs"]
@@ -59,6 +59,7 @@ fn the_client_runs_twice() {
 #[cfg(feature = "all-tests")]
 mod slow {
     use super::*;
+    use crate::common::free_base_port;
 
     #[test]
     fn the_embedded_nodes_go_on_from_their_logs() {

@@ -3,12 +3,13 @@
 //! The first group of modules covers the main job, and is fast enough without optimisation. The
 //! others need the feature `all-tests`, and `.ci/run` runs them with the profile `gate`.
 
+#[cfg(feature = "all-tests")]
 #[path = "../../../net/tests/common/attacker.rs"]
 mod attacker;
+#[cfg_attr(not(feature = "all-tests"), allow(dead_code, reason = "the slow tests use the rest of this fixture"))]
 #[path = "../common/mod.rs"]
 mod common;
 
-mod bare_cluster;
 mod bench_fsync;
 mod cluster;
 mod dev;
@@ -17,7 +18,6 @@ mod kafka;
 mod library;
 mod member;
 mod operations_page;
-mod raw_client;
 mod readme;
 mod snapshot;
 mod states;
@@ -32,6 +32,8 @@ mod audit;
 mod authority;
 #[cfg(feature = "all-tests")]
 mod backup;
+#[cfg(feature = "all-tests")]
+mod bare_cluster;
 #[cfg(feature = "all-tests")]
 mod bench;
 #[cfg(feature = "all-tests")]
@@ -75,6 +77,8 @@ mod lag;
 #[cfg(feature = "all-tests")]
 mod levels;
 #[cfg(feature = "all-tests")]
+mod load;
+#[cfg(feature = "all-tests")]
 mod local_bytes;
 #[cfg(feature = "all-tests")]
 mod lock;
@@ -88,6 +92,8 @@ mod outside;
 mod overtaken;
 #[cfg(feature = "all-tests")]
 mod packages;
+#[cfg(feature = "all-tests")]
+mod raw_client;
 #[cfg(feature = "all-tests")]
 mod recover;
 #[cfg(feature = "all-tests")]

@@ -1,15 +1,8 @@
 //! Membership changes under load.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-
 use serde_json::Value;
 
-use crate::common::{Dev, PATIENCE, free_base_port, run, wait_for, wait_for_exit};
+use crate::common::{Dev, free_base_port, run, wait_for};
 
 /// Creates and starts a node that is not a member yet. Returns its address.
 pub(crate) fn new_node(dev: &mut Dev, name: &str) -> String {
@@ -49,73 +42,6 @@ pub(crate) fn voters(dev: &Dev) -> Vec<String> {
     members.into_iter().filter(|(_, role)| role == "voter").map(|(name, _)| name).collect()
 }
 
-/// Appends numbered lines until it is stopped.
-pub(crate) struct Load {
-    child: Child,
-    stop: Arc<AtomicBool>,
-    feeder: JoinHandle<u64>,
-    acks: JoinHandle<u64>,
-}
-
-impl Load {
-    pub(crate) fn start(dev: &Dev) -> Load {
-        let mut child = dev
-            .command(&["append", "--acks"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("starts");
-        let mut stdin = child.stdin.take().expect("piped");
-        let stdout = BufReader::new(child.stdout.take().expect("piped"));
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let feeder = std::thread::spawn(move || {
-            let mut lines = 0_u64;
-            while !stopped.load(Ordering::Relaxed) {
-                for _ in 0..10 {
-                    writeln!(stdin, "{lines}").expect("the command reads");
-                    lines += 1;
-                }
-                // Limits the rate to keep the log small.
-                std::thread::sleep(std::time::Duration::from_millis(1));
-            }
-            lines
-        });
-        let acks = std::thread::spawn(move || {
-            let ranges = stdout.lines().map(|line| line.expect("a line"));
-            ranges.fold(0, |next, range| {
-                let (first, last) = range.split_once("..").expect("F..L");
-                assert_eq!(first.parse(), Ok(next), "acknowledged out of order");
-                last.parse::<u64>().expect("an offset") + 1
-            })
-        });
-        Load { child, stop, feeder, acks }
-    }
-
-    /// Ends the input. Checks that all lines were acknowledged, and returns their number.
-    pub(crate) fn end(mut self) -> u64 {
-        self.stop.store(true, Ordering::Relaxed);
-        let lines = self.feeder.join().expect("feeds");
-        let status = wait_for_exit(&mut self.child, PATIENCE);
-        let mut stderr = String::new();
-        self.child.stderr.take().expect("piped").read_to_string(&mut stderr).expect("stderr is read");
-        assert_eq!(status.code(), Some(0), "no append fails under a session: {stderr}");
-        assert_eq!(self.acks.join().expect("counts"), lines);
-        lines
-    }
-}
-
-pub(crate) fn is_whole(dev: &Dev, node: &str, lines: u64) {
-    wait_for("the node to have everything", || {
-        let read = dev.run(&["read", "--node", node, "--until", &lines.to_string(), "--format", "raw"]);
-        let text = (read.code() == 0).then(|| read.text())?;
-        (text.lines().count() as u64 == lines).then(|| {
-            assert!(text.lines().zip(0..).all(|(line, number)| line == number.to_string()), "{node} has other records");
-        })
-    });
-}
-
 #[test]
 fn what_would_lose_the_quorum_is_refused() {
     let dev = Dev::start(3, &[]);
@@ -140,19 +66,6 @@ fn what_would_lose_the_quorum_is_refused() {
     dev.run_with(&["append"], b"1\n").expect(0);
 }
 
-/// Gives a stopped node new ports, as after a move to another host.
-fn move_node(dev: &Dev, name: &str, from: u16) -> u16 {
-    let to = free_base_port(1);
-    let file = dev.config(name);
-    let text = std::fs::read_to_string(&file).expect("a configuration");
-    let moved = [0, 1]
-        .iter()
-        .fold(text.clone(), |text, port| text.replace(&format!(":{}\"", from + port), &format!(":{}\"", to + port)));
-    assert_ne!(moved, text);
-    std::fs::write(file, moved).expect("written");
-    to
-}
-
 #[test]
 fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
     let mut dev = Dev::start(1, &["snapshot.transfer_rate=1M"]);
@@ -162,13 +75,6 @@ fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
     dev.run(&["member", "replace", "n1", "n2", "--address", &n2, "--timeout", "4s"]).expect(0);
     dev.kill("n1");
     assert_eq!(dev.run(&["snapshot", "get", "orders"]).expect(0).stdout.len(), 8 << 20);
-}
-
-/// The file of a complete named snapshot on this node.
-fn snapshot_file(dev: &Dev, node: &str) -> Option<PathBuf> {
-    let mut files = std::fs::read_dir(dev.dir.join(node).join("data")).expect("listed").flatten();
-    let file = files.find(|file| graven_snapshot::body::id_of(&file.file_name().to_string_lossy()).is_some())?;
-    Some(file.path())
 }
 
 #[test]
@@ -196,7 +102,30 @@ fn a_wrong_address_of_a_needed_voter_costs_no_majority_and_can_be_corrected() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::path::PathBuf;
+
     use super::*;
+    use crate::load::{Load, is_whole};
+
+    /// Gives a stopped node new ports, as after a move to another host.
+    fn move_node(dev: &Dev, name: &str, from: u16) -> u16 {
+        let to = free_base_port(1);
+        let file = dev.config(name);
+        let text = std::fs::read_to_string(&file).expect("a configuration");
+        let moved = [0, 1].iter().fold(text.clone(), |text, port| {
+            text.replace(&format!(":{}\"", from + port), &format!(":{}\"", to + port))
+        });
+        assert_ne!(moved, text);
+        std::fs::write(file, moved).expect("written");
+        to
+    }
+
+    /// The file of a complete named snapshot on this node.
+    fn snapshot_file(dev: &Dev, node: &str) -> Option<PathBuf> {
+        let mut files = std::fs::read_dir(dev.dir.join(node).join("data")).expect("listed").flatten();
+        let file = files.find(|file| graven_snapshot::body::id_of(&file.file_name().to_string_lossy()).is_some())?;
+        Some(file.path())
+    }
 
     #[test]
     fn all_nodes_are_replaced_under_load_and_no_append_fails() {
@@ -303,7 +232,8 @@ mod slow {
             |old: &str, new: &str, address: &str| dev.run(&["member", "replace", old, new, "--address", address]);
         let itself = replace("n3", "n3", &n3).expect(2);
         assert!(itself.stderr.contains("graven member update n3"), "{}", itself.stderr);
-        // A node that votes already, the old and the new node swapped, and a member at another address.
+        // A node that votes already, the old and the new node swapped, and a member at another
+        // address.
         for (old, new, address) in [("n1", "n2", &n2), ("n4", "n1", &n4), ("n1", "n2", &n4)] {
             replace(old, new, address).expect(4);
             assert_eq!(voters(&dev), ["n1", "n2", "n3"], "{old} by {new} at {address}");
@@ -371,8 +301,8 @@ mod slow {
         dev.run_with(&["append"], b"2\n").expect(0);
         is_whole(&dev, "n3", 3);
         dev.run(&["member", "update", "n9", "--address", "127.0.0.1:9"]).expect(2);
-        // The node moves to the address of n2, which gets that of n3 in the log. Both nodes are still
-        // found, and the log is corrected.
+        // The node moves to the address of n2, which gets that of n3 in the log. Both nodes are
+        // still found, and the log is corrected.
         let taken = format!("127.0.0.1:{}", dev.base_port + 10);
         let list = |dev: &Dev| dev.run(&["member", "list"]).text();
         let before = list(&dev);

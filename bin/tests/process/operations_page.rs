@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use graven_test_support::{isolated, skipped};
+use graven_test_support::isolated;
 use tempfile::TempDir;
 
 use crate::common::{Dev, Done, finish, wait_for};
@@ -49,16 +49,6 @@ impl Terminal {
         }
         done
     }
-
-    fn n2(&self, key: &str) -> serde_json::Value {
-        self.dev.status()["nodes"][1][key].clone()
-    }
-
-    fn next_offset_of_leader(&self) -> Option<u64> {
-        let status = self.dev.status();
-        let nodes = status["nodes"].as_array()?;
-        nodes.iter().find(|node| node["name"] == status["leader"])?["next_offset"].as_u64()
-    }
 }
 
 #[test]
@@ -76,7 +66,21 @@ fn the_example_of_a_wiped_directory_does_what_the_page_says() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_test_support::skipped;
+
     use super::*;
+
+    impl Terminal {
+        fn n2(&self, key: &str) -> serde_json::Value {
+            self.dev.status()["nodes"][1][key].clone()
+        }
+
+        fn next_offset_of_leader(&self) -> Option<u64> {
+            let status = self.dev.status();
+            let nodes = status["nodes"].as_array()?;
+            nodes.iter().find(|node| node["name"] == status["leader"])?["next_offset"].as_u64()
+        }
+    }
 
     #[test]
     fn the_example_of_rot_does_what_the_page_says() {

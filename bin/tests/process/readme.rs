@@ -4,17 +4,11 @@
 //! depends on the election, so it is checked only for what the README says about it.
 
 use std::fmt::Write as _;
-use std::path::Path;
 
-use graven_test_support::{isolated, skipped};
-
-use crate::bare_cluster::{lines, works};
-use crate::common::{finish, wait_for};
+use crate::common::wait_for;
 use crate::operations_page::Terminal;
 
 const README: &str = include_str!("../../../README.md");
-const TOUR: &str = include_str!("../../../docs/start/tour.md");
-const NO_NAMESPACE: i32 = 77;
 
 /// Ends the quick start's consumer with the shell. `copied` waits until the consumer has written
 /// the given number of bytes, as it has when a person types.
@@ -23,26 +17,6 @@ set -e
 trap 'kill $!' EXIT
 copied() {
     until [ -e copy ] && [ "$(wc -c <copy)" -ge "$1" ]; do kill -0 $!; sleep 0.1; done
-}
-"#;
-
-/// Leaves a cluster as the quick start does: with records, and without n1. All processes end with
-/// the shell, which is the first process of their namespace.
-const PRELUDE: &str = r#"
-ip link set lo up || exit 77
-mkfifo ready
-graven dev --set wal.segment_bytes=64K --set raft.election_ms=1000 >ready 2>dev.log &
-read -r line <ready || { cat dev.log >&2; exit 1; }
-kill -9 $(cat graven-dev/n1/graven.pid)
-seq 364 | graven append --timeout 60s || exit
-set -e -o pipefail
-# Runs a command that never ends, until it has printed the first argument. The second one is a
-# command that causes this.
-follow() {
-    : >followed
-    eval "$3" >>followed &
-    until grep -q "$1" followed; do kill -0 $! && eval "$2" >/dev/null; sleep 0.1; done
-    cat followed
 }
 "#;
 
@@ -81,9 +55,10 @@ fn printed<'a>(transcript: &'a str, part: &str) -> &'a str {
 /// Files of the test stand in for those in `/etc`, which not every machine has.
 #[test]
 fn the_quick_start_works_as_printed() {
+    let lines = |numbers: std::ops::Range<u32>| String::from_iter(numbers.map(|number| format!("line {number}\n")));
     let terminal = Terminal::open();
-    std::fs::write(terminal.home.path().join("services"), lines(0, 361)).expect("written");
-    std::fs::write(terminal.home.path().join("hosts"), lines(361, 3)).expect("written");
+    std::fs::write(terminal.home.path().join("services"), lines(0..361)).expect("written");
+    std::fs::write(terminal.home.path().join("hosts"), lines(361..364)).expect("written");
     wait_for("n1 to lead", || terminal.dev.run(&["transfer", "n1"]).status.success().then_some(()));
 
     let shown = blocks(section(README, "Quick start"), "console").into_iter().flat_map(str::lines);
@@ -107,7 +82,37 @@ fn the_quick_start_works_as_printed() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::path::Path;
+
+    use graven_test_support::{isolated, skipped};
+
     use super::*;
+    use crate::bare_cluster::works;
+    use crate::common::finish;
+
+    const TOUR: &str = include_str!("../../../docs/start/tour.md");
+
+    const NO_NAMESPACE: i32 = 77;
+
+    /// Leaves a cluster as the quick start does: with records, and without n1. All processes end
+    /// with the shell, which is the first process of their namespace.
+    const PRELUDE: &str = r#"
+ip link set lo up || exit 77
+mkfifo ready
+graven dev --set wal.segment_bytes=64K --set raft.election_ms=1000 >ready 2>dev.log &
+read -r line <ready || { cat dev.log >&2; exit 1; }
+kill -9 $(cat graven-dev/n1/graven.pid)
+seq 364 | graven append --timeout 60s || exit
+set -e -o pipefail
+# Runs a command that never ends, until it has printed the first argument. The second one is a
+# command that causes this.
+follow() {
+    : >followed
+    eval "$3" >>followed &
+    until grep -q "$1" followed; do kill -0 $! && eval "$2" >/dev/null; sleep 0.1; done
+    cat followed
+}
+"#;
 
     #[test]
     fn the_commands_for_what_is_built_on_the_log_work_as_printed() {

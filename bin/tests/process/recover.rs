@@ -13,7 +13,8 @@ use graven_net::wire;
 
 use crate::attacker::exchange;
 use crate::common::{Dev, Done, run, wait_for};
-use crate::member::{is_whole, new_node, voters};
+use crate::load::is_whole;
+use crate::member::{new_node, voters};
 use crate::raw_client::connect_raw;
 
 /// Number of records in the large log.

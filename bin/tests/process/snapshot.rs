@@ -1,21 +1,14 @@
 //! Named snapshots on real nodes: uploads, downloads, their effect on trims, and clean-up after
 //! failed uploads.
 
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
-
 use graven::{Client, ErrorCode, Item, Outcome, Start, SubscribeOptions, Subscription};
-use graven_net::tls::Role;
 use graven_snapshot::body::BODY_BYTES_MAX;
 use graven_test_support::is_long;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::AsyncReadExt;
 
-use crate::attacker::put_with_wrong_digest;
-use crate::common::{self, Dev, PATIENCE, connect, until_taken, wait_for, wait_for_exit};
-use crate::raw_client::connect_raw;
+use crate::common::{Dev, connect};
 
 fn sized(smoke: usize, long: usize) -> usize {
     if is_long() { long } else { smoke }
@@ -36,33 +29,9 @@ fn files(dev: &Dev, node: &str) -> Vec<String> {
     names
 }
 
-const NODES: [&str; 3] = ["n1", "n2", "n3"];
-
-/// Waits until every node has this many snapshots and no incomplete ones.
-fn wait_for_files(dev: &Dev, count: usize) {
-    let whole = |node: &str| {
-        let files = files(dev, node);
-        files.len() == count && files.iter().all(|file| !file.contains('.'))
-    };
-    wait_for("the snapshots on all nodes and nothing else", || NODES.iter().all(|node| whole(node)).then_some(()));
-}
-
 fn append(dev: &Dev, count: usize) {
     let text: Vec<u8> = (0..count).flat_map(|number| format!("record {number}\n").into_bytes()).collect();
     dev.run_with(&["append"], &text).expect(0);
-}
-
-/// A `graven snapshot put` that has received its first bytes and waits for more.
-fn hanging_put(dev: &Dev, name: &str, bytes: &[u8]) -> Child {
-    let mut command = dev.command(&["snapshot", "put", name, "--offset", "1"]);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
-    let stdin = child.stdin.as_mut().expect("piped");
-    stdin.write_all(bytes).expect("taken");
-    let leader = dev.leader();
-    wait_for("a file that is being written", || {
-        files(dev, &leader).iter().any(|it| it.ends_with(".new")).then_some(())
-    });
-    child
 }
 
 #[test]
@@ -250,7 +219,41 @@ fn an_open_download_survives_the_replacement_of_its_snapshot() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::io::Write;
+    use std::path::PathBuf;
+    use std::process::{Child, Stdio};
+
+    use graven_net::tls::Role;
+
     use super::*;
+    use crate::attacker::put_with_wrong_digest;
+    use crate::common::{self, PATIENCE, until_taken, wait_for, wait_for_exit};
+    use crate::raw_client::connect_raw;
+
+    const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+    /// Waits until every node has this many snapshots and no incomplete ones.
+    fn wait_for_files(dev: &Dev, count: usize) {
+        let whole = |node: &str| {
+            let files = files(dev, node);
+            files.len() == count && files.iter().all(|file| !file.contains('.'))
+        };
+        wait_for("the snapshots on all nodes and nothing else", || NODES.iter().all(|node| whole(node)).then_some(()));
+    }
+
+    /// A `graven snapshot put` that has received its first bytes and waits for more.
+    fn hanging_put(dev: &Dev, name: &str, bytes: &[u8]) -> Child {
+        let mut command = dev.command(&["snapshot", "put", name, "--offset", "1"]);
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
+        let stdin = child.stdin.as_mut().expect("piped");
+        stdin.write_all(bytes).expect("taken");
+        let leader = dev.leader();
+        wait_for("a file that is being written", || {
+            files(dev, &leader).iter().any(|it| it.ends_with(".new")).then_some(())
+        });
+        child
+    }
 
     #[test]
     fn what_is_put_comes_back_and_the_log_waits_for_every_name() {
@@ -370,9 +373,9 @@ mod slow {
         wait_for_files(&dev, 2);
     }
 
-    /// A client that sends a wrong digest leaves no file on a real node's disk, even after a restart.
-    /// Neither does one that stalls for ever: its upload is aborted after half a minute, which only
-    /// long runs test.
+    /// A client that sends a wrong digest leaves no file on a real node's disk, even after a
+    /// restart. Neither does one that stalls for ever: its upload is aborted after half a minute,
+    /// which only long runs test.
     #[test]
     fn uploads_that_lie_or_stop_leave_nothing() {
         let mut dev = Dev::start(1, &[]);
@@ -423,8 +426,8 @@ mod slow {
         let away = NODES.into_iter().find(|node| *node != leader).expect("a follower");
         dev.kill(away);
         let body = noise(5, 3 << 20);
-        // On a busy machine the leader may change meanwhile, which leaves the outcome unknown. Storing
-        // the snapshot again is safe.
+        // On a busy machine the leader may change meanwhile, which leaves the outcome unknown.
+        // Storing the snapshot again is safe.
         wait_for("the snapshot to be taken", || {
             (dev.run_with(&["snapshot", "put", "a", "--offset", "70"], &body).code() == 0).then_some(())
         });
@@ -467,8 +470,8 @@ mod slow {
             client.append(records.clone()).await.expect("acknowledged");
             client.put_snapshot("fold", 1, &State::of(&records).body()[..]).await.expect("put");
             let mut slow = Consumer::start(&client).await;
-            // Reads the snapshot now. A node ends an unread download after 30 s, and the appends may
-            // take longer.
+            // Reads the snapshot now. A node ends an unread download after 30 s, and the appends
+            // may take longer.
             slow.follow(1, None).await.expect("the first snapshot");
             // More than the client and the node buffer for a slow reader.
             for number in 0..sized(200, 2_000) as u64 {

@@ -240,8 +240,7 @@ fn retention_that_has_stopped_is_reported_with_its_cause() {
 
 #[test]
 fn a_quota_that_the_file_system_does_not_show_is_named_and_stops_no_consumer() {
-    let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
-    println!("GRAVEN_SEED={seed}");
+    let seed = crate::common::seed();
 
     // btrfs has the least space for its metadata if the last segment just fits, with or without its
     // slack of 256 KiB. The long test goes on through all other remainders of a segment.

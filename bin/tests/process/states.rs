@@ -8,7 +8,6 @@ use std::time::Duration;
 use graven::config::NodeConfig;
 use graven::init::{NewCluster, NewNode, Setting};
 use graven::{ApplyError, Consistency, ErrorCode, Failure, Node, Record, StateMachine, WriteSnapshot};
-use serde_json::json;
 
 use crate::common::{PATIENCE, connect, free_base_port, run};
 
@@ -178,17 +177,6 @@ fn states_in(config: &Path) -> Vec<PathBuf> {
     states
 }
 
-/// The size of the files in the data directory of the node `name`, of the cluster in `dir`.
-fn data_bytes(dir: &Path, name: &str) -> u64 {
-    let entries = std::fs::read_dir(dir.join(name).join("data")).expect("a directory");
-    entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.len()).sum()
-}
-
-/// The path to which a damaged state is moved.
-fn aside(state: &Path) -> PathBuf {
-    state.with_file_name(format!("{}.damaged", state.file_name().expect("a name").to_string_lossy()))
-}
-
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
 }
@@ -329,7 +317,14 @@ fn a_node_that_was_away_for_long_is_given_a_state_and_the_tail() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use serde_json::json;
+
     use super::*;
+
+    /// The path to which a damaged state is moved.
+    fn aside(state: &Path) -> PathBuf {
+        state.with_file_name(format!("{}.damaged", state.file_name().expect("a name").to_string_lossy()))
+    }
 
     #[test]
     fn a_damaged_snapshot_is_kept_aside_and_the_one_before_it_used() {

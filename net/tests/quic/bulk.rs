@@ -11,7 +11,7 @@ use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, Group, HEADER_BYTES, HeaderSpec, Kind};
 use graven_net::bulk::{
     ALPN_BULK, BATCH_BYTES, BulkClient, BulkConfig, BulkError, BulkIdentity, BulkSource, CheckpointReader, FrameFilter,
-    FrameRange, Refusal, STREAMS_MAX, SnapshotWanted,
+    FrameRange, Refusal, STREAMS_MAX,
 };
 use graven_net::peer::Roster;
 use graven_net::server::{
@@ -385,6 +385,7 @@ async fn a_malformed_hello_ends_only_its_own_connection() {
 }
 
 /// Variants of `bytes` with extreme values of a byte, a length or a number in every position.
+#[cfg(feature = "fuzzing")]
 fn changed(bytes: &[u8]) -> Vec<Vec<u8>> {
     let worst = [&[0xFF][..], &[0], &[0xFF; 8], &[0, 0, 0, 0, 0, 0, 0, 128], &[253, 0xFF, 0xFF, 0xFF]];
     let put = |at: usize, by: &[u8]| {
@@ -576,49 +577,6 @@ async fn invalid_frames_are_not_returned() {
     }
 }
 
-/// A block of an answer, encoded by hand.
-fn block_of(tag: u8, bytes: &[u8]) -> Vec<u8> {
-    [&[tag][..], &u32::try_from(bytes.len()).unwrap().to_le_bytes(), bytes].concat()
-}
-
-/// A valid answer to each kind of request.
-fn answers(frames: &[Frame]) -> [(&'static str, Vec<u8>); 4] {
-    // The fields of both heads: metadata, size or number of chunks, position.
-    let head = graven_net::wire::encode::<64>(&(b"what it is".to_vec(), 1_u64, 0_u64)).unwrap();
-    let end = block_of(2, b"");
-    [
-        ("frames", [block(&frames[0]), block(&frames[1]), end.clone()].concat()),
-        ("checkpoint", [block_of(4, &head), block_of(5, b"c"), end.clone()].concat()),
-        ("snapshots", [block_of(6, b"one"), block_of(6, b"two"), end.clone()].concat()),
-        ("snapshot", [block_of(7, &head), block_of(8, b"chunk"), end].concat()),
-    ]
-}
-
-/// Sends a request of the kind `what`. Returns whether the answer was valid. Frames before an error
-/// must be unchanged.
-async fn ask_for(what: &str, client: &BulkClient, frames: &[Frame]) -> bool {
-    match what {
-        "frames" => {
-            let (found, error) = fetch(client, all(1, 2), u64::MAX).await;
-            assert!(found == frames[..found.len()], "a changed frame was accepted");
-            error.is_none()
-        }
-        "checkpoint" => {
-            let Ok(mut stream) = client.checkpoint(None).await else { return false };
-            while let Some(Ok(_)) = stream.next().await {}
-            assert!(stream.at() <= stream.size());
-            stream.at() == stream.size()
-        }
-        "snapshots" => client.snapshots().await.is_ok(),
-        _ => {
-            let Ok(mut stream) = client.snapshot(SnapshotWanted::Id(1), None, 1).await else { return false };
-            while let Some(Ok(_)) = stream.next().await {}
-            assert!(stream.at() <= stream.chunks());
-            stream.at() > 0
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fetch_from_a_silent_node_times_out() {
     let house = House::new();
@@ -679,7 +637,52 @@ async fn a_node_without_a_source_does_not_offer_the_protocol() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_net::bulk::SnapshotWanted;
+
     use super::*;
+
+    /// A block of an answer, encoded by hand.
+    fn block_of(tag: u8, bytes: &[u8]) -> Vec<u8> {
+        [&[tag][..], &u32::try_from(bytes.len()).unwrap().to_le_bytes(), bytes].concat()
+    }
+
+    /// A valid answer to each kind of request.
+    fn answers(frames: &[Frame]) -> [(&'static str, Vec<u8>); 4] {
+        // The fields of both heads: metadata, size or number of chunks, position.
+        let head = graven_net::wire::encode::<64>(&(b"what it is".to_vec(), 1_u64, 0_u64)).unwrap();
+        let end = block_of(2, b"");
+        [
+            ("frames", [block(&frames[0]), block(&frames[1]), end.clone()].concat()),
+            ("checkpoint", [block_of(4, &head), block_of(5, b"c"), end.clone()].concat()),
+            ("snapshots", [block_of(6, b"one"), block_of(6, b"two"), end.clone()].concat()),
+            ("snapshot", [block_of(7, &head), block_of(8, b"chunk"), end].concat()),
+        ]
+    }
+
+    /// Sends a request of the kind `what`. Returns whether the answer was valid. Frames before an
+    /// error must be unchanged.
+    async fn ask_for(what: &str, client: &BulkClient, frames: &[Frame]) -> bool {
+        match what {
+            "frames" => {
+                let (found, error) = fetch(client, all(1, 2), u64::MAX).await;
+                assert!(found == frames[..found.len()], "a changed frame was accepted");
+                error.is_none()
+            }
+            "checkpoint" => {
+                let Ok(mut stream) = client.checkpoint(None).await else { return false };
+                while let Some(Ok(_)) = stream.next().await {}
+                assert!(stream.at() <= stream.size());
+                stream.at() == stream.size()
+            }
+            "snapshots" => client.snapshots().await.is_ok(),
+            _ => {
+                let Ok(mut stream) = client.snapshot(SnapshotWanted::Id(1), None, 1).await else { return false };
+                while let Some(Ok(_)) = stream.next().await {}
+                assert!(stream.at() <= stream.chunks());
+                stream.at() > 0
+            }
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stalled_reader_holds_at_most_its_windows() {

@@ -1,8 +1,7 @@
 //! Tests of the client library against real listeners with a fake cluster behind them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use graven_net::client::{
@@ -12,7 +11,6 @@ use graven_net::client::{
 use graven_net::protocol::{ALPN, CLOSE_PROTOCOL, Hello, StreamKind};
 use graven_net::tls::{Authority, Role, TlsFiles, TlsIdentity, server_name};
 use graven_net::wire;
-use tokio::task::JoinSet;
 
 use crate::common::PATIENCE;
 use crate::fake::{self, Cluster};
@@ -753,6 +751,11 @@ async fn a_subscription_switches_from_damaged_nodes() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicUsize;
+
+    use tokio::task::JoinSet;
+
     use super::*;
 
     /// The subscriptions together want more than the connection carries, and share it fairly.

@@ -3,10 +3,9 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use graven_net::client::{Client, Item, Start, Subscription};
+use graven_net::client::Client;
 use graven_net::tls::Role;
 use graven_net::transport::{SOCKET_BUFFER_BYTES, bind};
 use tokio::net::UdpSocket;
@@ -80,8 +79,6 @@ fn delayed_sender(by: Arc<UdpSocket>, to: SocketAddr, tasks: &mut JoinSet<()>) -
 }
 
 const RECORD_BYTES: usize = 100_000;
-/// Number of records: enough for the windows to grow before the reader has caught up.
-const RECORDS: usize = 300;
 
 /// Starts a cluster of one node with `count` records, and a client that reaches it over a long
 /// path.
@@ -98,27 +95,6 @@ async fn filled(count: usize) -> (Cluster, Path, Client) {
     config.endpoints.insert("n1".to_owned(), path.address.to_string());
     let client = cluster.connect(config).await.unwrap();
     (cluster, path, client)
-}
-
-/// Reads the records from `next` to `end`, exclusive.
-async fn read(stream: &mut Subscription, mut next: usize, end: usize) {
-    while next < end {
-        match timeout(PATIENCE, stream.next())
-            .await
-            .expect("the subscription stalls")
-            .expect("the subscription ended")
-            .expect("the subscription failed")
-        {
-            Item::Records(records) => {
-                for record in &records {
-                    assert_eq!(record.offset, next as u64, "a record is missing or repeated");
-                    assert!(record.payload.len() == RECORD_BYTES && record.payload[0] == next as u8);
-                    next += 1;
-                }
-            }
-            other => panic!("unexpected {other:?}"),
-        }
-    }
 }
 
 /// Polls until `is_so` returns true. Fails with `what` after [`PATIENCE`].
@@ -158,7 +134,35 @@ async fn a_backup_over_a_long_path_has_its_own_connection() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use std::sync::atomic::Ordering;
+
+    use graven_net::client::{Item, Start, Subscription};
+
     use super::*;
+
+    /// Number of records: enough for the windows to grow before the reader has caught up.
+    const RECORDS: usize = 300;
+
+    /// Reads the records from `next` to `end`, exclusive.
+    async fn read(stream: &mut Subscription, mut next: usize, end: usize) {
+        while next < end {
+            match timeout(PATIENCE, stream.next())
+                .await
+                .expect("the subscription stalls")
+                .expect("the subscription ended")
+                .expect("the subscription failed")
+            {
+                Item::Records(records) => {
+                    for record in &records {
+                        assert_eq!(record.offset, next as u64, "a record is missing or repeated");
+                        assert!(record.payload.len() == RECORD_BYTES && record.payload[0] == next as u8);
+                        next += 1;
+                    }
+                }
+                other => panic!("unexpected {other:?}"),
+            }
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_reader_on_a_long_path_has_larger_windows_until_it_has_caught_up() {

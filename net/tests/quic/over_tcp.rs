@@ -4,24 +4,21 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use graven_net::client::{Client, ClientConfig, Consistency, ErrorCode, Outcome, Start};
+use graven_net::client::{Client, ClientConfig, Consistency, ErrorCode, Outcome};
 use graven_net::server::TcpExecutor;
 use graven_net::tls::{Authority, Role, Validity};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::common::PATIENCE;
-use crate::dialling::expect_handshakes;
 use crate::fake::Cluster;
 use crate::long_path::{Path, until};
 
 /// Longer than appends stay on QUIC before TCP is dialled.
 const SUSTAINED: Duration = Duration::from_millis(1700);
-/// A timeout below that of every dial, so a client that waits for a blocked port fails.
-const HASTY: Duration = Duration::from_millis(900);
 
 /// A client that appends consecutive numbers.
 struct Counting {
@@ -184,17 +181,6 @@ async fn a_request_does_not_wait_for_appends_that_are_held_up() {
     assert_eq!(cluster.stored(), [""; 0]);
 }
 
-/// A listener whose queue is full, so that the kernel drops further attempts as a firewall does.
-async fn full_listener(socket: TcpSocket) -> (TcpListener, Vec<TcpStream>) {
-    let listener = socket.listen(1).unwrap();
-    let address = listener.local_addr().unwrap();
-    let mut queued = Vec::new();
-    while let Ok(Ok(stream)) = timeout(Duration::from_millis(100), TcpStream::connect(address)).await {
-        queued.push(stream);
-    }
-    (listener, queued)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_keeps_appending_uses_tcp_with_every_leader() {
     let mut cluster = Cluster::start(3).await;
@@ -331,7 +317,27 @@ async fn appends_and_requests_outlast_a_renewed_certificate() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_net::client::Start;
+    use tokio::net::UdpSocket;
+    use tokio::time::timeout;
+
     use super::*;
+    use crate::dialling::expect_handshakes;
+
+    /// A timeout below that of every dial, so a client that waits for a blocked port fails.
+    const HASTY: Duration = Duration::from_millis(900);
+
+    /// A listener whose queue is full, so that the kernel drops further attempts as a firewall
+    /// does.
+    async fn full_listener(socket: TcpSocket) -> (TcpListener, Vec<TcpStream>) {
+        let listener = socket.listen(1).unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut queued = Vec::new();
+        while let Ok(Ok(stream)) = timeout(Duration::from_millis(100), TcpStream::connect(address)).await {
+            queued.push(stream);
+        }
+        (listener, queued)
+    }
 
     #[tokio::test]
     async fn sustained_appends_take_one_handshake_over_tcp() {

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::{
     peer::{APPEND_FRAMES_MAX, PeerConfig, PeerEvent, PeerPlane, Refusal, RefusedBy, Roster, SendError, StartError},
@@ -623,6 +622,8 @@ async fn nodes_on_the_ipv6_wildcard_and_on_ipv4_connect() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use bytes::Bytes;
+
     use super::*;
 
     #[tokio::test]

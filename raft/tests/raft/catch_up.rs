@@ -10,6 +10,7 @@ const APPEND_BYTES: u64 = 1_000;
 struct Recovery {
     cluster: Cluster,
     leader: u64,
+    #[cfg_attr(not(feature = "all-tests"), expect(dead_code, reason = "only the slow tests read it"))]
     stayed: u64,
     away: u64,
 }

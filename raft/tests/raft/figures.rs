@@ -247,8 +247,8 @@ fn figure_8_an_entry_of_the_leaders_own_term_commits_those_before_it() {
 mod slow {
     use super::*;
 
-    /// Figure 4: the changes between roles, with the pre-candidate of thesis 9.6 between follower and
-    /// candidate.
+    /// Figure 4: the changes between roles, with the pre-candidate of thesis 9.6 between follower
+    /// and candidate.
     ///
     /// | from | to | reason |
     /// |---|---|---|

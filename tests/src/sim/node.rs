@@ -202,7 +202,7 @@ impl Node {
     }
 
     /// Replaces the data directory by an empty one with the same id and a new incarnation.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "all-tests"))]
     pub(crate) fn wipe(&mut self, seed: u64) {
         self.incarnation += 1 << 64;
         let identity = Identity { cluster: self.cluster, node: self.id, incarnation: self.incarnation };
@@ -210,7 +210,7 @@ impl Node {
     }
 
     /// Moves the node to another cluster, to which its disk already belongs.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "all-tests"))]
     pub(crate) fn join_cluster(&mut self, cluster: u128) {
         self.cluster = cluster;
     }

@@ -142,6 +142,7 @@ impl Answers {
         self.0.len() as f64
     }
 
+    #[cfg(feature = "all-tests")]
     fn longest_us(&self) -> f64 {
         self.0.iter().max().map_or(f64::INFINITY, |longest| *longest as f64)
     }
@@ -193,21 +194,15 @@ const ELECTION_US: u64 = 1_000_000;
 const WARM_UP_US: u64 = 200_000;
 /// The resolution of random arrival times.
 const STEP_US: u64 = 10;
-/// The measured time of bulk loads, which is short because each node keeps its log in memory.
-const BULK_US: u64 = 300_000;
 
 const SMALL_APPEND: Operation = Operation::Append { bytes: 256 };
 /// A client with 4 MB in flight.
 const BULK: Load = Load { operation: Operation::Append { bytes: 64_000 }, pace: Pace::InFlight(64) };
-const STEADY: Load = Load { operation: SMALL_APPEND, pace: Pace::PerSecond(1_000) };
-const ONE_CALLER: Load = Load { operation: SMALL_APPEND, pace: Pace::InFlight(1) };
 const LIGHT: Load = Load { operation: SMALL_APPEND, pace: Pace::PerSecond(50) };
 
 const NEAR: Site = Site { round_trip_us: 2_000, sync_us: 1_000 };
 const FAR: Site = Site { round_trip_us: 8_000, sync_us: 0 };
 const FAST_DISKS: Site = Site { round_trip_us: 200, sync_us: 0 };
-const NETWORK_DISKS: Site = Site { sync_us: 3_000, ..FAST_DISKS };
-const SLOW_DISKS: Site = Site { sync_us: 10_000, ..FAST_DISKS };
 
 #[test]
 fn a_steady_read_does_not_wait_for_the_previous_round_trip() {
@@ -252,6 +247,17 @@ fn a_leader_stays_if_all_disks_are_slow_but_not_stalled() {
 #[cfg(feature = "all-tests")]
 mod slow {
     use super::*;
+
+    /// The measured time of bulk loads, which is short because each node keeps its log in memory.
+    const BULK_US: u64 = 300_000;
+
+    const STEADY: Load = Load { operation: SMALL_APPEND, pace: Pace::PerSecond(1_000) };
+
+    const ONE_CALLER: Load = Load { operation: SMALL_APPEND, pace: Pace::InFlight(1) };
+
+    const NETWORK_DISKS: Site = Site { sync_us: 3_000, ..FAST_DISKS };
+
+    const SLOW_DISKS: Site = Site { sync_us: 10_000, ..FAST_DISKS };
 
     #[test]
     fn a_steady_append_does_not_wait_for_the_previous_commit() {

@@ -330,8 +330,8 @@ fn lost_footer_is_healed_from_the_records() {
 mod slow {
     use super::*;
 
-    /// Each flipped bit is in unused space, or looks like an unfinished write at the very end (in the
-    /// last sync point, which no later record proves), or is reported as damage.
+    /// Each flipped bit is in unused space, or looks like an unfinished write at the very end (in
+    /// the last sync point, which no later record proves), or is reported as damage.
     #[test]
     fn every_flipped_bit_is_named_or_changes_nothing() {
         let (disk, frames) = closed_log();
@@ -366,8 +366,8 @@ mod slow {
         assert!(named > 8 * 4096 && healed >= 8 * 120, "named {named}, healed {healed}");
     }
 
-    /// Damage in a sealed segment never looks like an unfinished write. If the footer makes reading it
-    /// unnecessary, verification still finds it.
+    /// Damage in a sealed segment never looks like an unfinished write. If the footer makes reading
+    /// it unnecessary, verification still finds it.
     #[test]
     fn every_flipped_byte_of_a_sealed_segment_is_found_by_verification() {
         let disk = SimDisk::new(4);

@@ -1,9 +1,9 @@
 //! Reused segment files: old records never reappear, and borrowed bytes never change.
 
-use crate::common::{IDENTITY, Random, base, first, grow, new_log, options, read_all, records};
+use crate::common::{IDENTITY, Random, first, grow, new_log, options, read_all};
 use graven_frame::Frame;
 use graven_wal::sim::SimDisk;
-use graven_wal::{Disk, HardState, Options, PrepareState, RealDisk, Wal, inspect};
+use graven_wal::{Disk, Options, PrepareState, RealDisk, Wal, inspect};
 
 fn prepared<D: Disk>(wal: &mut Wal<D>) {
     while wal.prepare(1 << 20).expect("no fault") == PrepareState::More {}
@@ -75,11 +75,6 @@ fn borrowed_segment_is_removed_and_not_recycled() {
     assert_eq!(wal.stats().held_bytes, 0);
 }
 
-fn all_with(mut all: Vec<Frame>, frame: Frame) -> Vec<Frame> {
-    all.push(frame);
-    all
-}
-
 /// A closed log with a reused file as its active segment.
 fn recycled_log() -> (SimDisk, Vec<Frame>, String) {
     let disk = SimDisk::new(5);
@@ -136,10 +131,18 @@ fn unfinished_write_over_older_records_is_saved_and_cut() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
-    use super::*;
+    use graven_wal::HardState;
 
-    /// Power fails at every disk call while segments are reused. The log then has the written entries,
-    /// at least up to the last sync.
+    use super::*;
+    use crate::common::{base, records};
+
+    fn all_with(mut all: Vec<Frame>, frame: Frame) -> Vec<Frame> {
+        all.push(frame);
+        all
+    }
+
+    /// Power fails at every disk call while segments are reused. The log then has the written
+    /// entries, at least up to the last sync.
     #[test]
     fn power_cut_anywhere_while_segments_are_recycled() {
         let run = |disk: &SimDisk| -> (Vec<Frame>, u64) {

@@ -8,8 +8,7 @@
 use std::collections::BTreeMap;
 
 use graven_frame::{Frame, Kind};
-use graven_test_support::is_long;
-use graven_wal::sim::{SECTOR_BYTES, SimDisk};
+use graven_wal::sim::SimDisk;
 use graven_wal::{
     Damage, Disk, DiskFile, HardState, Identity, OpenError, Options, ReadError, SyncMethod, Wal, inspect,
 };
@@ -324,78 +323,8 @@ fn meaning_of(bytes: &[u8]) -> (Vec<(u64, u64, Option<u64>)>, u64) {
     (ranges, last)
 }
 
-/// Number of changes by effect.
-pub(crate) type Counts = BTreeMap<Outcome, u64>;
-
-/// Flips `bits` in every `step`th byte that has a meaning, and in every `spare_step`th of the
-/// others.
-pub(crate) fn every_flip(specimen: &Specimen, bits: &[u8], step: u64, spare_step: u64) -> Result<Counts, String> {
-    let mut counts = Counts::new();
-    for name in specimen.segments() {
-        for at in 0..specimen.files[&name].len() as u64 {
-            let step = if specimen.means_something((&name, at, at + 1)) { step } else { spare_step };
-            if !at.is_multiple_of(step) {
-                continue;
-            }
-            for bit in bits {
-                let bit = if bits.len() == 1 { (at % 8) as u8 } else { *bit };
-                let changed = specimen.disk.copy();
-                changed.rot(&name, at, |byte| *byte ^= 1 << bit);
-                let outcome = specimen.judge(&changed, (&name, at, at + 1));
-                let outcome = outcome.map_err(|error| format!("{name} byte {at} bit {bit}: {error}"))?;
-                *counts.entry(outcome).or_default() += 1;
-            }
-        }
-    }
-    Ok(counts)
-}
-
-/// Truncates every segment file to every `step`th length.
-pub(crate) fn every_cut(specimen: &Specimen, step: usize) -> Result<Counts, String> {
-    let mut counts = Counts::new();
-    for name in specimen.segments() {
-        let whole = specimen.files[&name].len();
-        for len in (0..whole).filter(|len| len % step == 0 || whole - len < 4 || len % 4096 < 2) {
-            let changed = specimen.disk.copy();
-            changed.edit(&name, |bytes| bytes.truncate(len));
-            let outcome = specimen.judge(&changed, (&name, len as u64, whole as u64));
-            let outcome = outcome.map_err(|error| format!("{name} cut to {len} bytes: {error}"))?;
-            *counts.entry(outcome).or_default() += 1;
-        }
-    }
-    Ok(counts)
-}
-
-/// Zeroes every sector, and exchanges neighbouring ones.
-pub(crate) fn every_sector(specimen: &Specimen) -> Result<Counts, String> {
-    let mut counts = Counts::new();
-    for name in specimen.segments() {
-        let sectors = specimen.files[&name].len() / SECTOR_BYTES;
-        for sector in 0..sectors {
-            let at = sector * SECTOR_BYTES;
-            let zeroed = specimen.disk.copy();
-            zeroed.edit(&name, |bytes| bytes[at..at + SECTOR_BYTES].fill(0));
-            let outcome = specimen.judge(&zeroed, (&name, at as u64, (at + SECTOR_BYTES) as u64));
-            let outcome = outcome.map_err(|error| format!("{name} sector {sector} zeroed: {error}"))?;
-            *counts.entry(outcome).or_default() += 1;
-            if sector + 1 < sectors {
-                let swapped = specimen.disk.copy();
-                swapped.edit(&name, |bytes| {
-                    let (one, two) = bytes[at..at + 2 * SECTOR_BYTES].split_at_mut(SECTOR_BYTES);
-                    one.swap_with_slice(two);
-                });
-                let outcome = specimen.judge(&swapped, (&name, at as u64, (at + 2 * SECTOR_BYTES) as u64));
-                let outcome =
-                    outcome.map_err(|error| format!("{name} sectors {sector} and next exchanged: {error}"))?;
-                *counts.entry(outcome).or_default() += 1;
-            }
-        }
-    }
-    Ok(counts)
-}
-
 /// Files that are missing, copied, exchanged, or from another log.
-pub(crate) fn every_file(specimen: &Specimen) -> Result<u64, String> {
+fn every_file(specimen: &Specimen) -> Result<u64, String> {
     let names = specimen.segments();
     let mut tried = 0;
     let mut expect = |what: String, changed: &SimDisk, right: &dyn Fn(&OpenError) -> bool| {
@@ -456,10 +385,6 @@ pub(crate) fn every_file(specimen: &Specimen) -> Result<u64, String> {
     Ok(tried)
 }
 
-fn bits() -> Vec<u8> {
-    if is_long() { (0..8).collect() } else { vec![0] }
-}
-
 pub(crate) fn specimens() -> [Specimen; 3] {
     [Specimen::plain(), Specimen::recycled(), Specimen::direct()]
 }
@@ -485,7 +410,84 @@ fn specimen_is_judged_invisible_as_it_is() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_test_support::is_long;
+    use graven_wal::sim::SECTOR_BYTES;
+
     use super::*;
+
+    /// Number of changes by effect.
+    type Counts = BTreeMap<Outcome, u64>;
+
+    /// Flips `bits` in every `step`th byte that has a meaning, and in every `spare_step`th of the
+    /// others.
+    fn every_flip(specimen: &Specimen, bits: &[u8], step: u64, spare_step: u64) -> Result<Counts, String> {
+        let mut counts = Counts::new();
+        for name in specimen.segments() {
+            for at in 0..specimen.files[&name].len() as u64 {
+                let step = if specimen.means_something((&name, at, at + 1)) { step } else { spare_step };
+                if !at.is_multiple_of(step) {
+                    continue;
+                }
+                for bit in bits {
+                    let bit = if bits.len() == 1 { (at % 8) as u8 } else { *bit };
+                    let changed = specimen.disk.copy();
+                    changed.rot(&name, at, |byte| *byte ^= 1 << bit);
+                    let outcome = specimen.judge(&changed, (&name, at, at + 1));
+                    let outcome = outcome.map_err(|error| format!("{name} byte {at} bit {bit}: {error}"))?;
+                    *counts.entry(outcome).or_default() += 1;
+                }
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Truncates every segment file to every `step`th length.
+    fn every_cut(specimen: &Specimen, step: usize) -> Result<Counts, String> {
+        let mut counts = Counts::new();
+        for name in specimen.segments() {
+            let whole = specimen.files[&name].len();
+            for len in (0..whole).filter(|len| len % step == 0 || whole - len < 4 || len % 4096 < 2) {
+                let changed = specimen.disk.copy();
+                changed.edit(&name, |bytes| bytes.truncate(len));
+                let outcome = specimen.judge(&changed, (&name, len as u64, whole as u64));
+                let outcome = outcome.map_err(|error| format!("{name} cut to {len} bytes: {error}"))?;
+                *counts.entry(outcome).or_default() += 1;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Zeroes every sector, and exchanges neighbouring ones.
+    fn every_sector(specimen: &Specimen) -> Result<Counts, String> {
+        let mut counts = Counts::new();
+        for name in specimen.segments() {
+            let sectors = specimen.files[&name].len() / SECTOR_BYTES;
+            for sector in 0..sectors {
+                let at = sector * SECTOR_BYTES;
+                let zeroed = specimen.disk.copy();
+                zeroed.edit(&name, |bytes| bytes[at..at + SECTOR_BYTES].fill(0));
+                let outcome = specimen.judge(&zeroed, (&name, at as u64, (at + SECTOR_BYTES) as u64));
+                let outcome = outcome.map_err(|error| format!("{name} sector {sector} zeroed: {error}"))?;
+                *counts.entry(outcome).or_default() += 1;
+                if sector + 1 < sectors {
+                    let swapped = specimen.disk.copy();
+                    swapped.edit(&name, |bytes| {
+                        let (one, two) = bytes[at..at + 2 * SECTOR_BYTES].split_at_mut(SECTOR_BYTES);
+                        one.swap_with_slice(two);
+                    });
+                    let outcome = specimen.judge(&swapped, (&name, at as u64, (at + 2 * SECTOR_BYTES) as u64));
+                    let outcome =
+                        outcome.map_err(|error| format!("{name} sectors {sector} and next exchanged: {error}"))?;
+                    *counts.entry(outcome).or_default() += 1;
+                }
+            }
+        }
+        Ok(counts)
+    }
+
+    fn bits() -> Vec<u8> {
+        if is_long() { (0..8).collect() } else { vec![0] }
+    }
 
     #[test]
     fn every_flipped_bit_is_invisible_healed_or_named() {

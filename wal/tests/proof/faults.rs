@@ -5,39 +5,7 @@ use graven_wal::sim::{Fault, Op, SimDisk};
 use graven_wal::{AppendError, HardState, OpenError, PrepareState, Wal};
 
 use crate::common::{grow, new_log, options, records};
-use crate::crashes::recover;
-use crate::script::{Ended, Model, Script, look};
-
-/// Makes every modifying call of a script fail once, then opens the log again, with and without a
-/// crash. Returns how often the log closed and how often it continued.
-pub(crate) fn every_failing_call(script: &Script) -> Result<(u64, u64), String> {
-    let start = script.fresh_disk(3);
-    let whole = start.copy();
-    drop(script.run(&whole, &mut Model::new()));
-    let (mut closed, mut went_on) = (0, 0);
-    for nth in 1..=whole.changes() {
-        for fault in [Fault::Io, Fault::Full, Fault::Short] {
-            let disk = start.copy();
-            let mut model = Model::new();
-            disk.fail_change(nth, fault);
-            let context =
-                |what: &str, error| format!("{}, call {nth} fails with {fault:?}, {what}: {error}", script.name);
-            match script.run(&disk, &mut model) {
-                Ended::Whole(_) => went_on += 1,
-                Ended::Closed(_) => closed += 1,
-                // A failed attempt to open the log does not prevent a later one.
-                Ended::NotOpened(_) => {}
-            }
-            for (number, crash) in
-                [disk.crash_keeping(|_| true), disk.crash_keeping(|_| false), disk.crash(nth)].iter().enumerate()
-            {
-                recover(crash, &script.options, &model).map_err(|error| context(&format!("crash {number}"), error))?;
-            }
-            recover(&disk, &script.options, &model).map_err(|error| context("restart", error))?;
-        }
-    }
-    Ok((closed, went_on))
-}
+use crate::script::look;
 
 /// Checks that after the first error nothing is written, and nothing is reported as durable.
 pub(crate) fn failed_sync_is_final() -> Result<(), String> {
@@ -72,7 +40,7 @@ pub(crate) fn failed_sync_is_final() -> Result<(), String> {
 
 /// Each read while opening fails or returns too few bytes. Opening reports an error and changes
 /// nothing.
-pub(crate) fn every_failing_read_of_an_open() -> Result<u64, String> {
+fn every_failing_read_of_an_open() -> Result<u64, String> {
     let disk = SimDisk::new(9);
     let mut wal = new_log(&disk);
     grow(&mut wal, 12, 2000);
@@ -169,6 +137,40 @@ fn full_disk_refuses_records_and_keeps_the_reserve() {
 #[cfg(feature = "all-tests")]
 mod slow {
     use super::*;
+    use crate::crashes::recover;
+    use crate::script::{Ended, Model, Script};
+
+    /// Makes every modifying call of a script fail once, then opens the log again, with and without
+    /// a crash. Returns how often the log closed and how often it continued.
+    fn every_failing_call(script: &Script) -> Result<(u64, u64), String> {
+        let start = script.fresh_disk(3);
+        let whole = start.copy();
+        drop(script.run(&whole, &mut Model::new()));
+        let (mut closed, mut went_on) = (0, 0);
+        for nth in 1..=whole.changes() {
+            for fault in [Fault::Io, Fault::Full, Fault::Short] {
+                let disk = start.copy();
+                let mut model = Model::new();
+                disk.fail_change(nth, fault);
+                let context =
+                    |what: &str, error| format!("{}, call {nth} fails with {fault:?}, {what}: {error}", script.name);
+                match script.run(&disk, &mut model) {
+                    Ended::Whole(_) => went_on += 1,
+                    Ended::Closed(_) => closed += 1,
+                    // A failed attempt to open the log does not prevent a later one.
+                    Ended::NotOpened(_) => {}
+                }
+                for (number, crash) in
+                    [disk.crash_keeping(|_| true), disk.crash_keeping(|_| false), disk.crash(nth)].iter().enumerate()
+                {
+                    recover(crash, &script.options, &model)
+                        .map_err(|error| context(&format!("crash {number}"), error))?;
+                }
+                recover(&disk, &script.options, &model).map_err(|error| context("restart", error))?;
+            }
+        }
+        Ok((closed, went_on))
+    }
 
     #[test]
     fn every_failing_call_closes_the_log_or_is_refused() {

@@ -4,33 +4,13 @@
 use std::collections::BTreeMap;
 
 use graven_frame::Frame;
-use graven_test_support::is_long;
 use graven_wal::repair::{After, Hole, LogRepair, Marker, RepairError, Repaired};
-use graven_wal::sim::{SECTOR_BYTES, SimDisk};
-use graven_wal::{LogBase, OpenError, Wal, inspect};
+use graven_wal::sim::SimDisk;
+use graven_wal::{LogBase, Wal};
 
 use crate::common::{Random, records};
-use crate::damage::{Specimen, segment_files, specimens, whole};
+use crate::damage::{Specimen, segment_files, whole};
 use crate::script::look;
-
-/// The kind of repair that was necessary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Took {
-    /// There was no damage.
-    Nothing,
-    /// The last entries were lost together with all records that prove them, which looks like an
-    /// unfinished write.
-    Window,
-    /// No entry was missing.
-    NoFrames,
-    Frames,
-    /// The end was cut.
-    Cut,
-    /// No opening block is left, so the identity of the log is unknown.
-    Nobodys,
-    /// The start of the log is unknown, so trimmed entries would be needed. Nothing was changed.
-    Released,
-}
 
 /// Passes the missing entries to the repair, a few at a time, until it is complete.
 fn feed(repair: &mut LogRepair<SimDisk>, frames: &[Frame]) -> Result<u64, String> {
@@ -64,47 +44,6 @@ fn repair_log(disk: &SimDisk, specimen: &Specimen) -> Result<(Option<Marker>, u6
         return Err(format!("{fed} entries were handed over: {repaired:?}"));
     }
     Ok((marker, fed, repaired, holes))
-}
-
-/// Repairs a damaged copy of the specimen, and expects the original log.
-pub(crate) fn heal(specimen: &Specimen, changed: &SimDisk) -> Result<Took, String> {
-    let before = segment_files(changed);
-    // The last record proves those before it, but no record proves the last one.
-    let (name, last) = &specimen.last;
-    let proof = before.get(name).and_then(|bytes| bytes.get(*last as usize..));
-    let window = proof != specimen.files[name].get(*last as usize..);
-    match LogRepair::open(changed.clone(), specimen.options.clone()) {
-        Ok(repair) if repair.holes().is_empty() => {
-            drop(repair);
-            return as_before(specimen, changed, None, true, window)
-                .map(|whole| if whole { Took::Nothing } else { Took::Window });
-        }
-        // The only opening block was damaged.
-        Err(OpenError::Damaged(damage)) if damage.what == "no segment has a valid opening" => return Ok(Took::Nobodys),
-        Err(error) => return Err(format!("open for repairing: {error}")),
-        Ok(repair) if repair.holes().iter().any(|hole| hole.needs_frames() && hole.first <= specimen.content.base) => {
-            drop(repair);
-            let same = segment_files(changed) == before;
-            return if same { Ok(Took::Released) } else { Err("looking at it changed it".to_owned()) };
-        }
-        Ok(_) => {}
-    }
-    if segment_files(changed) != before {
-        return Err("looking at it changed it".to_owned());
-    }
-    let (marker, fed, repaired, holes) = repair_log(changed, specimen)?;
-    nothing_lost(changed, &before)?;
-    as_before(specimen, changed, marker, repaired.hard_state_certain, window)
-        .map_err(|error| format!("{error}; {holes:?}"))?;
-    let verified = inspect::verify(changed).map_err(|error| error.to_string())?;
-    if !verified.damage.is_empty() || !verified.healed.is_empty() || verified.torn_bytes > 0 {
-        return Err(format!("repaired, and then {verified:?}"));
-    }
-    Ok(match (marker, fed) {
-        (Some(_), _) => Took::Cut,
-        (None, 0) => Took::NoFrames,
-        (None, _) => Took::Frames,
-    })
 }
 
 /// Checks that every original file is unchanged, or has a copy in the quarantine.
@@ -170,33 +109,6 @@ fn as_before(
         return Err(format!("hard state {:?} was lost: {:?}", wanted.hard_state, found.hard_state));
     }
     Ok(!shorter)
-}
-
-type Counts = BTreeMap<Took, u64>;
-
-/// Applies each change to a copy of the specimen and repairs it.
-fn each(specimen: &Specimen, changes: impl Iterator<Item = (String, SimDisk)>) -> Result<Counts, String> {
-    let mut counts = Counts::new();
-    for (what, changed) in changes {
-        let took = heal(specimen, &changed).map_err(|error| format!("{what}: {error}"))?;
-        *counts.entry(took).or_default() += 1;
-    }
-    Ok(counts)
-}
-
-/// Flips a bit in every `step`th byte that has a meaning.
-fn every_flip(specimen: &Specimen, step: u64) -> Result<Counts, String> {
-    let places = specimen.segments().into_iter().flat_map(|name| {
-        let len = specimen.files[&name].len() as u64;
-        (0..len).map(move |at| (name.clone(), at))
-    });
-    let meant = places.filter(|(name, at)| specimen.means_something((name, *at, at + 1)) && at.is_multiple_of(step));
-    let flips = meant.map(|(name, at)| {
-        let changed = specimen.disk.copy();
-        changed.rot(&name, at, |byte| *byte ^= 1 << (at % 8));
-        (format!("{name} byte {at}"), changed)
-    });
-    each(specimen, flips)
 }
 
 /// Several kinds of damage, each with the repair that it needs.
@@ -269,12 +181,12 @@ fn every_crash(specimen: &Specimen, what: &str, damaged: &SimDisk) -> Result<u64
     Ok(crashes)
 }
 
-pub(crate) fn every_crash_of_a_repair() -> Result<u64, String> {
+fn every_crash_of_a_repair() -> Result<u64, String> {
     let specimen = Specimen::plain();
     damages(&specimen).iter().map(|(what, damaged)| every_crash(&specimen, what, damaged)).sum()
 }
 
-pub(crate) fn every_crash_of_a_cut() -> Result<u64, String> {
+fn every_crash_of_a_cut() -> Result<u64, String> {
     let specimen = Specimen::plain();
     let (name, last) = specimen.last.clone();
     // The last entry, before the sync point that proves it.
@@ -409,7 +321,105 @@ fn memberships_are_found_beside_the_damage() {
 
 #[cfg(feature = "all-tests")]
 mod slow {
+    use graven_test_support::is_long;
+    use graven_wal::sim::SECTOR_BYTES;
+    use graven_wal::{OpenError, inspect};
+
     use super::*;
+    use crate::damage::specimens;
+
+    /// The kind of repair that was necessary.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    enum Took {
+        /// There was no damage.
+        Nothing,
+        /// The last entries were lost together with all records that prove them, which looks like
+        /// an unfinished write.
+        Window,
+        /// No entry was missing.
+        NoFrames,
+        Frames,
+        /// The end was cut.
+        Cut,
+        /// No opening block is left, so the identity of the log is unknown.
+        Nobodys,
+        /// The start of the log is unknown, so trimmed entries would be needed. Nothing was
+        /// changed.
+        Released,
+    }
+
+    /// Repairs a damaged copy of the specimen, and expects the original log.
+    fn heal(specimen: &Specimen, changed: &SimDisk) -> Result<Took, String> {
+        let before = segment_files(changed);
+        // The last record proves those before it, but no record proves the last one.
+        let (name, last) = &specimen.last;
+        let proof = before.get(name).and_then(|bytes| bytes.get(*last as usize..));
+        let window = proof != specimen.files[name].get(*last as usize..);
+        match LogRepair::open(changed.clone(), specimen.options.clone()) {
+            Ok(repair) if repair.holes().is_empty() => {
+                drop(repair);
+                return as_before(specimen, changed, None, true, window)
+                    .map(|whole| if whole { Took::Nothing } else { Took::Window });
+            }
+            // The only opening block was damaged.
+            Err(OpenError::Damaged(damage)) if damage.what == "no segment has a valid opening" => {
+                return Ok(Took::Nobodys);
+            }
+            Err(error) => return Err(format!("open for repairing: {error}")),
+            Ok(repair)
+                if repair.holes().iter().any(|hole| hole.needs_frames() && hole.first <= specimen.content.base) =>
+            {
+                drop(repair);
+                let same = segment_files(changed) == before;
+                return if same { Ok(Took::Released) } else { Err("looking at it changed it".to_owned()) };
+            }
+            Ok(_) => {}
+        }
+        if segment_files(changed) != before {
+            return Err("looking at it changed it".to_owned());
+        }
+        let (marker, fed, repaired, holes) = repair_log(changed, specimen)?;
+        nothing_lost(changed, &before)?;
+        as_before(specimen, changed, marker, repaired.hard_state_certain, window)
+            .map_err(|error| format!("{error}; {holes:?}"))?;
+        let verified = inspect::verify(changed).map_err(|error| error.to_string())?;
+        if !verified.damage.is_empty() || !verified.healed.is_empty() || verified.torn_bytes > 0 {
+            return Err(format!("repaired, and then {verified:?}"));
+        }
+        Ok(match (marker, fed) {
+            (Some(_), _) => Took::Cut,
+            (None, 0) => Took::NoFrames,
+            (None, _) => Took::Frames,
+        })
+    }
+
+    type Counts = BTreeMap<Took, u64>;
+
+    /// Applies each change to a copy of the specimen and repairs it.
+    fn each(specimen: &Specimen, changes: impl Iterator<Item = (String, SimDisk)>) -> Result<Counts, String> {
+        let mut counts = Counts::new();
+        for (what, changed) in changes {
+            let took = heal(specimen, &changed).map_err(|error| format!("{what}: {error}"))?;
+            *counts.entry(took).or_default() += 1;
+        }
+        Ok(counts)
+    }
+
+    /// Flips a bit in every `step`th byte that has a meaning.
+    fn every_flip(specimen: &Specimen, step: u64) -> Result<Counts, String> {
+        let places = specimen.segments().into_iter().flat_map(|name| {
+            let len = specimen.files[&name].len() as u64;
+            (0..len).map(move |at| (name.clone(), at))
+        });
+        let meant =
+            places.filter(|(name, at)| specimen.means_something((name, *at, at + 1)) && at.is_multiple_of(step));
+        let flips = meant.map(|(name, at)| {
+            let changed = specimen.disk.copy();
+            changed.rot(&name, at, |byte| *byte ^= 1 << (at % 8));
+            (format!("{name} byte {at}"), changed)
+        });
+        each(specimen, flips)
+    }
 
     #[test]
     fn every_flipped_bit_is_repaired() {

@@ -45,6 +45,7 @@ impl Script {
     }
 
     /// A workload of random steps; the same seed gives the same one.
+    #[cfg(feature = "all-tests")]
     pub(crate) fn random(seed: u64, len: usize) -> Script {
         let mut random = Random(seed);
         let steps = (0..len).map(|_| match random.below(16) {

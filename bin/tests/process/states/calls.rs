@@ -214,3 +214,9 @@ fn a_new_cluster_of_three_takes_little_disk() {
         assert!(bytes <= 64_000_000, "{bytes} bytes");
     });
 }
+
+/// The size of the files in the data directory of the node `name`, of the cluster in `dir`.
+fn data_bytes(dir: &Path, name: &str) -> u64 {
+    let entries = std::fs::read_dir(dir.join(name).join("data")).expect("a directory");
+    entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.len()).sum()
+}

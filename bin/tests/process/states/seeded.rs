@@ -314,8 +314,7 @@ async fn check_stopped(node: &Node<Hoarder>) {
 
 async fn play(members: usize) {
     use Mishap::*;
-    let seed: u64 = std::env::var("GRAVEN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
-    println!("GRAVEN_SEED={seed}");
+    let seed = crate::common::seed();
     let mut rng = StdRng::seed_from_u64(seed);
 
     let rounds = if is_long() { 10 } else { 1 };

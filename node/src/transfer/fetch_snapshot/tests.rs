@@ -25,6 +25,7 @@ use crate::embedded::machine_snapshots;
 use crate::metrics::Counter;
 use crate::transfer::snapshot_source::SnapshotSource;
 
+#[cfg(feature = "all-tests")]
 mod killed;
 mod speed;
 
@@ -391,8 +392,8 @@ async fn a_rate_and_the_room_of_the_log_are_kept() {
 mod slow {
     use super::*;
 
-    /// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download must
-    /// resume, never start over.
+    /// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download
+    /// must resume, never start over.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
         let house = House::new();

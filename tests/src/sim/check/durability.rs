@@ -68,7 +68,7 @@ impl Durability {
     }
 
     /// Notes that the disk of `node` was replaced by an empty one.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "all-tests"))]
     pub(crate) fn wiped(&mut self, node: u64) {
         self.nodes[node as usize] = Synced::default();
     }

@@ -154,25 +154,20 @@ async fn kill_ten_times(name: Name) {
     let times = sent as f64 / size as f64;
     println!("{sent} bytes sent for {size}, {times:.3} times, {} a kill", sent.saturating_sub(size) / KILLS);
     assert!(sent <= size + KILLS * LOST_BYTES_MAX, "{sent} bytes for {size}");
-    assert!(!long || times < 1.1, "{times:.3} times");
+    assert!(!is_long() || times < 1.1, "{times:.3} times");
     server.close().await;
 }
 
-#[cfg(feature = "all-tests")]
-mod slow {
-    use super::*;
+/// Kills the receiver ten times during one download. The sender's total traffic must not exceed the
+/// snapshot's size plus a fixed allowance per kill.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_killed_ten_times_in_a_transfer_is_sent_little_twice() {
+    kill_ten_times(name()).await;
+}
 
-    /// Kills the receiver ten times during one download. The sender's total traffic must not exceed the
-    /// snapshot's size plus a fixed allowance per kill.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_process_killed_ten_times_in_a_transfer_is_sent_little_twice() {
-        kill_ten_times(name()).await;
-    }
-
-    /// Kills the receiver ten times while the sender keeps saving newer state machine snapshots. The
-    /// download must still finish with the snapshot that it began with.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_process_killed_ten_times_is_given_the_state_that_it_began_with() {
-        kill_ten_times(Name::OWN).await;
-    }
+/// Kills the receiver ten times while the sender keeps saving newer state machine snapshots. The
+/// download must still finish with the snapshot that it began with.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_killed_ten_times_is_given_the_state_that_it_began_with() {
+    kill_ten_times(Name::OWN).await;
 }
