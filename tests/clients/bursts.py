@@ -1,6 +1,10 @@
 """Scenarios with many calls of one client at once."""
 
+import contextlib
 import threading
+import time
+import zlib
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 
@@ -15,11 +19,15 @@ def results(calls: list[Future[Any]]) -> list[Any]:
     return [call.result(2 * PATIENCE_S) for call in calls]
 
 
-def a_burst_over_tls_shares_connections(case: Case) -> None:
+def proxied_with_tls(case: Case) -> tuple[Proxy, Any]:
     proxy = Proxy(case.cluster.ports["n1"])
     _, ca = case.cluster.secure_address()
-    token = case.cluster.run("certs", "token", case.name[:20], "--role=append")
-    client = case.graven.Client(proxy.url.replace("http:", "https:"), token=token, ca=ca, timeout=PATIENCE)
+    token = case.cluster.run("certs", "token", f"burst-{zlib.crc32(case.name.encode())}", "--role=append")
+    return proxy, case.graven.Client(proxy.url.replace("http:", "https:"), token=token, ca=ca, timeout=PATIENCE)
+
+
+def a_burst_over_tls_shares_connections(case: Case) -> None:
+    proxy, client = proxied_with_tls(case)
     client.put(case.name, "value")
     stream = client.stream(case.name)
 
@@ -30,6 +38,62 @@ def a_burst_over_tls_shares_connections(case: Case) -> None:
     assert sorted(ack.first for ack in results(appends)) == list(range(100))
     # On a busy machine some attempts time out, and their connections are replaced.
     assert proxy.connections <= 5 * ADMITTED_MAX, proxy.connections
+
+
+def a_burst_uses_open_connections_while_handshakes_hang(case: Case) -> None:
+    dice = case.dice()
+    proxy, client = proxied_with_tls(case)
+    places = threading.Semaphore(dice.randint(1, 3))
+    proxy.gate = lambda: places
+    client.get(case.name)
+
+    gets = [client.submit("get", case.name) for _ in range(dice.randint(200, 300))]
+    wait_for("the calls that began no handshake", lambda: sum(not get.done() for get in gets) < ADMITTED_MAX)
+
+    proxy.gate = contextlib.nullcontext
+    places.release(proxy.connections)
+    assert not any(results(gets))
+
+
+def slow_handshakes_fail_no_follower(case: Case) -> None:
+    dice = case.dice()
+    # The longer delay outlasts a first attempt.
+    delay_s = dice.choice([1.7, 3.1])
+    proxy, client = proxied_with_tls(case)
+    stream = client.stream(case.name)
+    stream.append("a")
+
+    @contextlib.contextmanager
+    def slowly() -> Iterator[None]:
+        time.sleep(delay_s)
+        yield
+
+    proxy.gate = slowly
+    followers = [stream.read(follow=True) for _ in range(dice.randint(150, 180))]
+    firsts = [follower.submit("$next") for follower in followers]
+
+    assert client.get(case.name) is None
+    assert all(results(firsts))
+    results([follower.submit("$close") for follower in followers])
+
+
+def a_call_overtakes_a_burst_of_followers(case: Case) -> None:
+    proxy, client = case.proxied()
+    stream = client.stream(case.name)
+    stream.append("a")
+    is_open = threading.Event()
+    proxy.rewrite = lambda request: request if b"live=" not in request or is_open.wait(PATIENCE_S) else b""
+
+    # Each follower has another start, which tells it from a retry.
+    followers = [stream.read(start=-1 - number, follow=True) for number in range(4 * ADMITTED_MAX)]
+    firsts = [follower.submit("$next") for follower in followers]
+    assert client.get(case.name) is None
+    begun = {request for request in proxy.requests if b"live=" in request}
+    is_open.set()
+
+    assert all(results(firsts))
+    results([follower.submit("$close") for follower in followers])
+    assert len(begun) < len(followers), "the call has overtaken no follower"
 
 
 def a_burst_of_appends_with_a_wrong_scheme_fails_together(case: Case) -> None:

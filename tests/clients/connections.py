@@ -6,6 +6,7 @@ Writes certificates into the current directory.
 import asyncio
 import contextlib
 import os
+import random
 import select
 import socket
 import ssl
@@ -21,7 +22,7 @@ from urllib.parse import urlsplit
 import graven
 
 from authorities import Authority
-from nodes import HOST, PATIENCE_S, wait_for
+from nodes import HOST, PATIENCE_S, SEED, wait_for
 
 SECURE_URL, CA = sys.argv[1:]
 OUTSIDE = Authority(Path.cwd())
@@ -280,6 +281,34 @@ def a_context_that_cannot_trust_its_intermediate_gets_advice(caller: Caller) -> 
     assert caller.get() == "value"
 
 
+def a_dead_address_of_a_name_is_not_tried_first_again() -> None:
+    print(f"GRAVEN_SEED={SEED}", flush=True)
+    dice = random.Random(SEED)
+    server = Server(HEAD + b"\r\nvalue", closes=True)
+    hosts = [f"127.0.0.{number}" for number in range(2, dice.randint(5, 8))]
+    alive: list[str] = []
+    failed: list[str] = []
+    real_connect = socket.socket.connect
+
+    def resolve(name: str, port: int, *_: object, **__: object) -> list[Any]:
+        found = dice.sample(hosts, len(hosts)) if name == HIDDEN else [name]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port)) for host in found]
+
+    def connect(caller: socket.socket, address: tuple[str, int]) -> None:
+        if address[0] not in alive:
+            failed.append(address[0])
+            raise TimeoutError("timed out")
+        real_connect(caller, server.listener.getsockname())
+
+    client = graven.Client(f"http://{HIDDEN}", timeout=PATIENCE_S)
+    with mock.patch("socket.getaddrinfo", resolve), mock.patch("socket.socket.connect", connect):
+        for _ in range(10):
+            alive[:] = dice.sample(hosts, dice.randint(1, 2))
+            failed.clear()
+            assert all(client.get("key") for _ in range(5))
+            assert len(failed) == len(set(failed)), failed
+
+
 def an_interrupt_within_the_parser_ends_the_call() -> None:
     client = graven.Client(Server(VALUE).url, timeout=1)
     with mock.patch("graven._responses.Parser.on_body", side_effect=KeyboardInterrupt):
@@ -319,6 +348,7 @@ def main() -> None:
             with asyncio.Runner() as runner:
                 function(Caller(kind, runner))
 
+    a_dead_address_of_a_name_is_not_tried_first_again()
     an_interrupt_within_the_parser_ends_the_call()
     closing_the_client_ends_a_waiting_call()
     idle_threads_end()

@@ -132,6 +132,8 @@ class Proxy:
         # Whether each connection is closed instead of forwarding its next request.
         self.is_down = False
         self.rewrite: Callable[[bytes], bytes] = lambda request: request
+        # Entered before a connection is forwarded, and left at its end. It can hold back a handshake of TLS.
+        self.gate: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
         # The chunks that begin a request.
         self.requests: list[bytes] = []
         self.faults = 0
@@ -142,10 +144,16 @@ class Proxy:
         while True:
             caller = self.listener.accept()[0]
             self.connections += 1
+            threading.Thread(target=self.forward, args=(caller,), daemon=True).start()
+
+    def forward(self, caller: socket.socket) -> None:
+        with self.gate():
             node = socket.create_connection((HOST, self.port))
-            for ends in ((caller, node, False), (node, caller, True)):
-                ends[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                threading.Thread(target=self.pump, args=ends, daemon=True).start()
+            for end in (caller, node):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+            threading.Thread(target=self.pump, args=(node, caller, True), daemon=True).start()
+            self.pump(caller, node, False)
 
     def pump(self, source: socket.socket, sink: socket.socket, is_answer: bool) -> None:
         sent = 0

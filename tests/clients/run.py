@@ -43,7 +43,7 @@ class Suite:
     def __init__(self, options: argparse.Namespace, home: Path, stack: ExitStack) -> None:
         self.program, self.js, self.only = options.program.resolve(), options.js.resolve(), options.only
         self.home, self.stack, self.passed, self.failed = home, stack, list[str](), list[str]()
-        self.env = {**os.environ, "PYTHONPATH": str(samples.ROOT / "clients/python/src")}
+        self.env = {**os.environ, "PYTHONPATH": str(samples.ROOT / "clients/python/src"), "GRAVEN_SEED": str(SEED)}
         commands = {kind: [sys.executable, str(HERE / "driver.py"), kind] for kind in ("blocking", "asyncio")}
         commands["js"] = ["node", str(HERE / "driver.mjs"), str(self.js / "dist/index.js")]
         self.drivers = {kind: stack.enter_context(closing(Driver(it, self.env))) for kind, it in commands.items()}
@@ -100,12 +100,20 @@ class Suite:
             secured,
             bursts.a_burst_over_tls_shares_connections,
             bursts.a_burst_of_appends_with_a_wrong_scheme_fails_together,
+            bursts.a_burst_uses_open_connections_while_handshakes_hang,
         )
         checks |= self.for_each_client(
-            plain, bursts.a_burst_of_followers_and_idle_workers_blocks_no_call, bursts.a_burst_delays_no_renewal
+            plain,
+            bursts.a_burst_of_followers_and_idle_workers_blocks_no_call,
+            bursts.a_burst_delays_no_renewal,
+            bursts.a_call_overtakes_a_burst_of_followers,
         )
         for name, check in checks.items():
             self.check(name, check)
+
+    def slow_paths(self, secured: Cluster) -> Checks:
+        """Bursts that mostly wait, and so can run together."""
+        return self.for_each_client(secured, bursts.slow_handshakes_fail_no_follower)
 
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
@@ -138,6 +146,7 @@ class Suite:
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
         self.bursts(proxied, secured)
+        self.together(self.slow_paths(secured))
         if IS_LONG:
             programs = applications.Applications(cluster, self.directory(), self.env, self.js)
             self.check("frameworks", programs.frameworks)

@@ -2,13 +2,14 @@
 
 import contextlib
 import itertools
+import random
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from nodes import PATIENCE_S, Cluster, Proxy, wait_for
+from nodes import PATIENCE_S, SEED, Cluster, Proxy, wait_for
 from remote import ClientError
 
 SECOND = timedelta(seconds=1)
@@ -30,6 +31,10 @@ class Case:
     def proxied(self) -> tuple[Proxy, Any]:
         proxy = Proxy(self.cluster.ports["n1"])
         return proxy, self.client(proxy.url)
+
+    def dice(self) -> random.Random:
+        """Random numbers that `GRAVEN_SEED` repeats."""
+        return random.Random(f"{SEED}-{self.name}")
 
     def topic(self, client: Any) -> Any:
         self.cluster.run("stream", "create", self.name, "--partitions=3")
