@@ -63,6 +63,29 @@ const checks = {
     }
   },
 
+  async aQuickReaderGoesOnWhileItsCursorIsStored(name) {
+    await client.stream(name).append(Array(2000).fill("a"));
+    let storing;
+    const slowly = async (address, request) => {
+      if (request.method === "PUT") {
+        storing = request;
+        await new Promise((resume) => setTimeout(resume, 200));
+        storing = undefined;
+      }
+      return fetch(address, request);
+    };
+
+    // One commit could overlap the loop by chance, if its timer fires just between two records.
+    const overlapped = new Set();
+    for await (const { offset } of new Client(url, { timeout, fetch: slowly }).stream(name).read({ cursor: "c" })) {
+      if (storing) overlapped.add(storing);
+      if (overlapped.size === 3) break;
+
+      assert.ok(offset < 1999, "the loop has waited for its commits");
+      block(5);
+    }
+  },
+
   async aReaderThatNeverYieldsLetsTimersRun(name) {
     await client.stream(name).append(Array(20).fill("a"));
     let hasFired = false;

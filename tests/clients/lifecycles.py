@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import traceback
 import urllib.request
@@ -22,7 +23,7 @@ from typing import Any
 import anyio
 import graven
 
-from nodes import IS_LONG, PATIENCE_S
+from nodes import IS_LONG, PATIENCE_S, Proxy
 
 URL, TOPIC, SECURE_URL, CA = sys.argv[1:]
 # No lease ends by itself during a check.
@@ -332,6 +333,28 @@ async def a_reader_that_never_awaits_stores_its_cursor(name: str) -> None:
 
         assert record.offset < 4, "the cursor has not moved"
         time.sleep(1)
+
+
+@check
+async def a_quick_reader_goes_on_while_its_cursor_is_stored(name: str) -> None:
+    client.stream(name).append(["a"] * 2000)
+    is_storing = threading.Event()
+
+    def delay_commits(request: bytes) -> bytes:
+        if request.startswith(b"PUT"):
+            is_storing.set()
+            time.sleep(0.2)
+            is_storing.clear()
+        return request
+
+    proxy = Proxy(int(URL.rpartition(":")[2]))
+    proxy.rewrite = delay_commits
+    async for record in graven.AsyncClient(proxy.url, timeout=PATIENCE_S).stream(name).read(cursor="c"):
+        if is_storing.is_set():
+            break
+
+        assert record.offset < 1999, "the loop has waited for each commit"
+        time.sleep(0.005)
 
 
 @check

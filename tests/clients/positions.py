@@ -1,5 +1,8 @@
 """Scenarios in which a reader's position meets trims, drops and new records."""
 
+import itertools
+import json
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -94,3 +97,34 @@ def a_reader_does_not_move_the_cursor_of_a_later_stream(case: Case) -> None:
         with raises("not_found"):
             next(read)
         assert texts(source.read(cursor="reader")) == ["new"]
+
+
+def a_wide_cursor_is_stored_together_and_in_full(case: Case) -> None:
+    dice = case.dice()
+    partitions = dice.randint(200, 230)
+    count = 3 * partitions
+    direct = case.client().topic(case.name)
+    direct.create(partitions=partitions)
+    direct.append([{"$record": {"data": "a", "key": str(dice.random())}} for _ in range(count)])
+    delayed: list[bytes] = []
+    overlaps: list[int] = []
+
+    def delay_commits(request: bytes) -> bytes:
+        """Makes the whole commit last longer than a client waits for a silent node."""
+        if request.startswith(b"PUT"):
+            delayed.append(request)
+            overlaps.append(len(delayed))
+            time.sleep(1)
+            delayed.remove(request)
+        return request
+
+    proxy, client = case.proxied()
+    proxy.rewrite = delay_commits
+    read = client.topic(case.name).read(cursor="c", follow=True)
+    taken = list(itertools.islice(read.lines(), count - dice.randrange(20)))
+    read.leave_loop()
+
+    again = list(direct.read(cursor="c").lines())
+    assert len(again) == count - len(taken) + 1, f"{len(again)} of {count} records come after {len(taken)}"
+    assert json.loads(again[0]) == json.loads(taken[-1])
+    assert max(overlaps) > 2, "the partitions are stored one after the other"

@@ -111,9 +111,10 @@ class Suite:
         for name, check in checks.items():
             self.check(name, check)
 
-    def slow_paths(self, secured: Cluster) -> Checks:
+    def slow_paths(self, plain: Cluster, secured: Cluster) -> Checks:
         """Bursts that mostly wait, and so can run together."""
-        return self.for_each_client(secured, bursts.slow_handshakes_fail_no_follower)
+        checks = self.for_each_client(secured, bursts.slow_handshakes_fail_no_follower)
+        return checks | self.for_each_client(plain, positions.a_wide_cursor_is_stored_together_and_in_full)
 
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
@@ -146,7 +147,7 @@ class Suite:
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
         self.bursts(proxied, secured)
-        self.together(self.slow_paths(secured))
+        self.together(self.slow_paths(proxied, secured))
         if IS_LONG:
             programs = applications.Applications(cluster, self.directory(), self.env, self.js)
             self.check("frameworks", programs.frameworks)
