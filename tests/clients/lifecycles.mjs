@@ -181,6 +181,22 @@ const checks = {
     await tasks.return();
   },
 
+  async aCopyOfAStoredRecordKeepsTheFieldsThatItDoesNotReplace(name) {
+    const stream = client.stream(name);
+    const binary = Uint8Array.of(200);
+    await stream.append({ data: null, key: binary, headers: [[binary, binary]] });
+    const [record] = await all(stream.read());
+    const contents = ({ text, isNull, rawKey, rawHeaders }) => ({ text, isNull, rawKey, rawHeaders });
+
+    await stream.append([record, structuredClone(record), { ...record, data: "new" }, { ...record, key: null }]);
+    await stream.append({ ...record }, { key: Uint8Array.of(1), headers: {} });
+
+    const changes = [{}, {}, { text: "new", isNull: false }, { rawKey: null }];
+    changes.push({ rawKey: Uint8Array.of(1), rawHeaders: [] });
+    const copies = await all(stream.read({ start: 1 }));
+    assert.deepEqual(copies.map(contents), changes.map((change) => ({ ...contents(record), ...change })));
+  },
+
   async headersMayBeAnyIterableOfPairs(name) {
     const stream = client.stream(name);
     const pairs = [["trace", "7"]];

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from nodes import IS_LONG, wait_for
+from remote import ClientError
 from scenarios import NO_WAIT, SECOND, Case, raises, texts
 
 HOUR = 3600 * SECOND
@@ -133,6 +134,42 @@ def a_transaction_appends_tombstones_and_scheduled_records_to_a_topic(case: Case
     records = client.topic(case.name, partition).read(follow=True)
     assert next(records).is_null and next(records).is_null
     assert texts(records, 3) == ["own", "x", "y"]
+
+
+@scenario
+def a_record_that_was_read_is_appended_unchanged_or_refused(case: Case) -> None:
+    dice = case.dice()
+
+    def field() -> bytes | None:
+        return dice.choice([None, b"", "\ufeffä".encode(), dice.randbytes(4)])
+
+    def new_record() -> dict[str, object]:
+        headers = [[dice.randbytes(2), field()] for _ in range(dice.randrange(3))]
+        return {"$record": {"data": field(), "key": field(), "headers": headers}}
+
+    def contents(records: Any) -> list[object]:
+        return [(record.data, record.is_null, record.raw_key, record.raw_headers) for record in records]
+
+    client = case.client()
+    client.stream(case.name).append([new_record() for _ in range(20)])
+    originals = list(client.stream(case.name).read())
+    copy = client.stream(f"{case.name}-copy")
+    copy.create()
+
+    ways: list[Callable[[Any], object]] = [
+        copy.append,
+        lambda record: copy.append([record]),
+        lambda record: client.transact(case.graven.Transaction().append(copy, record)),
+    ]
+    accepted = []
+    for record in originals:
+        try:
+            dice.choice(ways)(record)
+            accepted.append(record)
+        except ClientError as error:
+            assert error.code == "TypeError", error
+
+    assert contents(copy.read()) == contents(accepted)
 
 
 @scenario
