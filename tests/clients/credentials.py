@@ -60,3 +60,12 @@ def a_password_in_the_address_is_sent_and_never_shown(case: Case) -> None:
     wrong = url.replace("//", "//me:secret@")
     for error in (error_of(case.client(wrong).get, "key"), error_of(case.client, f"{wrong}:port")):
         assert url in str(error) and "secret" not in str(error), error
+
+
+def a_token_may_be_read_from_a_file_with_a_byte_order_mark(case: Case) -> None:
+    url, ca = case.cluster.secure_address()
+    token = case.cluster.run("certs", "token", case.name[:20], "--role=read").strip()
+    assert case.graven.Client(url, token=f"\ufeff{token}\r\n", ca=ca, timeout=PATIENCE).get(case.name) is None
+
+    with raises("usage"):
+        case.graven.Client(url, token="\ufeff\r\n", ca=ca)

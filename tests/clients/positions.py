@@ -70,6 +70,26 @@ def a_resumed_read_of_the_last_records_gets_no_newer_ones(case: Case) -> None:
 
 
 @scenario
+def a_follower_that_skips_trimmed_records_ends_with_its_stream(case: Case) -> None:
+    dice = case.dice()
+    client = case.client()
+    for kept in (0, dice.randint(1, 3)):
+        name = f"{case.name}-{kept}"
+        trimmed = dice.randint(2, 6)
+        written = [str(offset) for offset in range(trimmed + kept)]
+        client.stream(name).append(written)
+        positions = [record.position for record in client.stream(name).read()]
+        case.cluster.run("stream", "close", name)
+        case.cluster.run("stream", "trim", name, f"--before={trimmed}")
+
+        for offset, position in enumerate(positions, 1):
+            source = dice.choice([client.stream(name), client.topic(name, 0)])
+            for start in ({"after": position}, {"start": offset}):
+                read = source.read(follow=True, skip_trimmed=True, **start)
+                assert texts(read) == written[max(offset, trimmed) :], start
+
+
+@scenario
 def a_new_cursor_obeys_its_start_or_fails(case: Case) -> None:
     topic = create_uneven(case)
     second = list(topic.read())[1]

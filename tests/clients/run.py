@@ -84,6 +84,7 @@ class Suite:
             secured,
             credentials.a_password_in_the_address_is_sent_and_never_shown,
             credentials.a_node_that_is_down_does_not_hide_a_wrong_scheme,
+            credentials.a_token_may_be_read_from_a_file_with_a_byte_order_mark,
         )
         for case in self.cases("a_wrong_scheme_is_not_retried", secured):
             checks[case.name] = functools.partial(credentials.a_wrong_scheme_is_not_retried, case, plain)
