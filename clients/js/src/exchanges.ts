@@ -7,7 +7,7 @@ export interface Message {
   headers: Record<string, string>;
   body?: string;
   /** Called when the request has a connection; at once if the platform does not report that. */
-  onConnected: (isNew: boolean) => void;
+  onConnected: () => void;
 }
 
 /** The headers of a response. Names are in lower case. */
@@ -39,7 +39,7 @@ export function sendWithFetch(fetch: Fetch): Send {
       body = response.body?.getReader();
       return response;
     };
-    onConnected(false);
+    onConnected();
     return { head: open(), read: async () => (await body?.read())?.value, abort: () => stop.abort() };
   };
 }

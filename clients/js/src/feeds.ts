@@ -44,8 +44,8 @@ interface Item extends Member {
 export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): AsyncGenerator<T> {
   const { signal, strict } = options;
   const tombstones = new TombstoneCheck(nodes, query, strict);
-  const attempts = new Attempts(nodes, { method: "GET", path, query, signal });
   const hasEvents = query.live !== undefined || "watch" in query;
+  const attempts = new Attempts(nodes, { method: "GET", path, query, signal, kind: hasEvents ? "follow" : "call" });
   // A read from the start skips the gaps that dead records leave in the log, also once resumed.
   const skipsGaps = (query.from ?? "start") === "start" && !query.after;
   const skipsTrimmed = Boolean(query.skip_trimmed);

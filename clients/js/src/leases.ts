@@ -39,7 +39,7 @@ export class Lease {
     const attemptMs = Math.min(ATTEMPT_MS, this.durationMs / 4);
     const isWanted = () => !this.hasEnded;
     try {
-      await this.nodes.send({ ...this.renewal, attemptMs, timeoutMs: this.durationMs, isWanted, isRenewal: true });
+      await this.nodes.send({ ...this.renewal, attemptMs, timeoutMs: this.durationMs, isWanted, kind: "renewal" });
     } catch (error) {
       this.hasEnded ||= error instanceof GravenError && ENDED.includes(error.code);
       this.#due = performance.now() + Math.min(PAUSE_MAX_MS, this.durationMs / 10);

@@ -73,11 +73,11 @@ export function sendWithNode(ca: string | Uint8Array | undefined): Send | undefi
 
     const outgoing = load(isSecure ? "https" : "http").request(options);
     outgoing.on("socket", (socket) => {
-      if (socket.connecting) socket.once(isSecure ? "secureConnect" : "connect", () => onConnected(true));
-      else onConnected(false);
+      if (socket.connecting) socket.once(isSecure ? "secureConnect" : "connect", onConnected);
+      else onConnected();
     });
     // The socket of a proxy's agent may emit neither event.
-    outgoing.on("finish", () => onConnected(false));
+    outgoing.on("finish", onConnected);
     return new NodeExchange(outgoing, body);
   };
 }

@@ -42,8 +42,8 @@ export interface Request {
   signal?: AbortSignal;
   /** Whether a caller still waits for the result. Otherwise the request is not retried. */
   isWanted?: () => boolean;
-  /** Renewals have their own queue, so that a burst of other calls costs no lease. */
-  isRenewal?: boolean;
+  /** The request's queue; by default `longPoll` with `waitMs`, and otherwise `call`. */
+  kind?: keyof Nodes["queues"];
   /** Throws if a successful response is not a node's answer to this request. */
   check?: (answer: Answer) => void;
 }
@@ -87,8 +87,15 @@ export class Nodes {
   readonly addresses: Address[];
   /** The index of the node that gets the next request. It changes only after a failure. */
   current = 0;
-  readonly calls = new AdmissionQueue();
-  readonly renewals = new AdmissionQueue();
+  /** The latest attempt that has timed out, with the number of its request's failures so far. */
+  lastTimeout?: { at: number; failures: number };
+  /** A burst of one kind of request delays no other kind, and so costs no lease. */
+  readonly queues = {
+    call: new AdmissionQueue(),
+    renewal: new AdmissionQueue(),
+    longPoll: new AdmissionQueue(),
+    follow: new AdmissionQueue(),
+  };
   readonly #warnings = new Set<string>();
 
   constructor(
@@ -128,6 +135,7 @@ export class Nodes {
 /** The attempts of one request, until it succeeds, is refused for good, or its time is over. */
 export class Attempts {
   #node: number;
+  #began = 0;
   #waitEnd = 0;
   #deadline = 0;
   #failures = 0;
@@ -147,7 +155,8 @@ export class Attempts {
   /** Begins a new timeout. */
   restart(): void {
     const { timeoutMs = Infinity, waitMs = 0 } = this.request;
-    this.#waitEnd = performance.now() + waitMs;
+    this.#began = performance.now();
+    this.#waitEnd = this.#began + waitMs;
     this.#deadline = this.#waitEnd + Math.min(this.nodes.timeoutMs, timeoutMs);
     this.#failures = 0;
     this.#setupErrors.clear();
@@ -155,8 +164,8 @@ export class Attempts {
 
   /** Waits until the next attempt may begin. Throws the last error if the time is over. */
   async next(): Promise<Connection> {
-    const { isRenewal, signal } = this.request;
-    const queue = isRenewal ? this.nodes.renewals : this.nodes.calls;
+    const { kind, waitMs, signal } = this.request;
+    const queue = this.nodes.queues[kind ?? (waitMs ? "longPoll" : "call")];
     const ticket = queue.newTicket();
     try {
       if (!queue.tryAdmit(ticket)) {
@@ -164,13 +173,25 @@ export class Attempts {
         if (!isAdmitted || performance.now() >= this.#deadline) {
           throw this.#last ?? new GravenError("timeout", "the time was over while the request waited for earlier ones");
         }
-        // The earlier requests may have found a node silent meanwhile.
-        this.#node = this.nodes.current;
+        this.#onDequeued();
       }
       return this.#prepare(ticket);
     } catch (error) {
       ticket.release();
       throw error;
+    }
+  }
+
+  #onDequeued(): void {
+    // The earlier requests may have found a node silent meanwhile.
+    this.#node = this.nodes.current;
+
+    // After their timeout, skip to the next round, which has twice the time. Otherwise each part of
+    // a burst would time out on the same slow handshakes.
+    const { lastTimeout, addresses } = this.nodes;
+    if (lastTimeout && lastTimeout.at > this.#began) {
+      const rounds = Math.ceil(lastTimeout.failures / addresses.length);
+      this.#failures = Math.max(this.#failures, rounds * addresses.length);
     }
   }
 
@@ -200,10 +221,14 @@ export class Attempts {
     const Kind = error instanceof SetupError ? SetupError : GravenError;
     this.#last = new Kind(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
     if (!error.isTemporary) throw this.#last;
+
+    this.#failures += 1;
+    if (error.code === "timeout") this.nodes.lastTimeout = { at: performance.now(), failures: this.#failures };
+
     const following = (this.#node + 1) % this.nodes.addresses.length;
     if (this.nodes.current === this.#node) this.nodes.current = following;
     this.#node = following;
-    const pause = Math.min(PAUSE_MS * 2 ** this.#failures++, PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
+    const pause = Math.min(PAUSE_MS * 2 ** (this.#failures - 1), PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
     await sleep(Math.max(Math.min(pause, this.#deadline - performance.now()), 0), signal);
   }
 
@@ -270,9 +295,8 @@ export class Connection {
   async open(): Promise<Head> {
     const { method, body, waitMs } = this.request;
     const headers = { ...this.address.headers, ...this.request.headers };
-    const onConnected = (isNew: boolean) => {
-      this.ticket.onConnected(isNew);
-      // Idle workers must not keep other requests waiting.
+    const onConnected = () => {
+      // Idle workers must not keep further workers waiting.
       if (waitMs) this.ticket.release();
     };
 

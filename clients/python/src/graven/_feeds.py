@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Generic
 
-from ._requests import Attempts, Nodes, Request, T, parse_error
+from ._requests import Attempts, Kind, Nodes, Request, T, parse_error
 from ._responses import Response
 from ._results import Error, Json
 from ._tombstones import TombstoneCheck
@@ -28,8 +28,8 @@ class Feed(Generic[T]):
     ) -> None:
         self._parse = parse
         self.query = query
-        self._request = Request("GET", path, query, lambda _: None)
         self._has_events = query.get("live") is not None or "watch" in query
+        self._request = Request("GET", path, query, lambda _: None, kind=Kind.FOLLOW if self._has_events else Kind.CALL)
         # A read from the start skips the gaps that dead records leave in the log, also after it has resumed.
         self._skips_gaps = query.get("from") in (None, "start") and query.get("after") is None
         self._skips_trimmed = "skip_trimmed" in query

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from ._requests import ATTEMPT_S, PAUSE_MAX_S, Duration, Request, seconds
+from ._requests import ATTEMPT_S, PAUSE_MAX_S, Duration, Kind, Request, seconds
 from ._results import Error
 from ._runtime import Job
 from ._transport import Transport
@@ -22,7 +22,7 @@ class Lease:
         self._duration_s = seconds(duration)
         # A node that hangs must leave enough of the lease for the other nodes.
         attempt_s = min(ATTEMPT_S, self._duration_s / 4)
-        self._renewal = replace(renewal, attempt_s=attempt_s, timeout_s=self._duration_s, is_renewal=True)
+        self._renewal = replace(renewal, attempt_s=attempt_s, timeout_s=self._duration_s, kind=Kind.RENEWAL)
         self._renewed = time.monotonic()
         self._due = self._renewed + self._duration_s / 3
         self.has_ended = False

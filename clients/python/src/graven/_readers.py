@@ -156,14 +156,15 @@ class Reader(Source[T]):
         feed = self._feed
         body = self._body
         self._body = None
-        admitted = None if body else await transport.admit(feed.attempts)
+        attempt, ticket = (None, None) if body else await transport.admit(feed.attempts)
         try:
-            if admitted:
-                attempt, ticket = admitted
+            if attempt and ticket:
                 body, response = await transport.open(attempt, ticket)
                 if not response.is_success:
                     response.content = await body.read_body(attempt.timeout_s)
                     raise error_of(response)
+                # The body may last for any time.
+                ticket.release()
                 feed.on_response(response)
 
             assert body
@@ -178,6 +179,8 @@ class Reader(Source[T]):
         finally:
             if body and not self._body:
                 transport.runtime.pool.release(body)
+            if ticket:
+                ticket.release()
 
         pause = feed.on_end()
         return None if feed.is_complete else pause

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
 from os import PathLike
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
@@ -34,6 +35,15 @@ UPLOAD_BYTES_PER_S = 256 << 10
 PAUSE_S, PAUSE_MAX_S = 0.02, 1.0
 
 
+class Kind(Enum):
+    """The queue of a request. A burst of one kind delays no other kind, and so costs no lease."""
+
+    CALL = auto()
+    RENEWAL = auto()
+    LONG_POLL = auto()
+    FOLLOW = auto()
+
+
 @dataclass
 class Request(Generic[T]):
     """A request that is safe to repeat at any node."""
@@ -57,8 +67,16 @@ class Request(Generic[T]):
     timeout_s: float = math.inf
     # Whether a caller still waits for the result. Otherwise the request is not retried.
     is_wanted: Callable[[], bool] = lambda: True
-    # Renewals have their own queue, so that a burst of other calls costs no lease.
-    is_renewal: bool = False
+    # A request with `wait_s` is always a long poll.
+    kind: Kind = Kind.CALL
+
+
+@dataclass(frozen=True)
+class TimedOut:
+    """An attempt that has timed out, with the number of its request's failures so far."""
+
+    at: float
+    failures: int
 
 
 class Nodes:
@@ -81,6 +99,7 @@ class Nodes:
             raise Error("usage", "name at least one node, such as http://localhost:5472")
         # The index of the node that gets the next request. It changes only after a failure.
         self.current = 0
+        self.last_timeout: TimedOut | None = None
 
 
 class Attempts:
@@ -96,8 +115,8 @@ class Attempts:
         self.restart()
 
     @property
-    def is_renewal(self) -> bool:
-        return self._request.is_renewal
+    def kind(self) -> Kind:
+        return Kind.LONG_POLL if self._request.wait_s else self._request.kind
 
     @property
     def left_s(self) -> float:
@@ -105,7 +124,8 @@ class Attempts:
 
     def restart(self) -> None:
         """Begins a new timeout."""
-        self._wait_end = time.monotonic() + self._request.wait_s
+        self._began = time.monotonic()
+        self._wait_end = self._began + self._request.wait_s
         self._deadline = self._wait_end + min(self._nodes.timeout_s, self._request.timeout_s)
         self._failures = 0
         self._setup_errors.clear()
@@ -116,6 +136,14 @@ class Attempts:
             raise self._last or Error("timeout", "the time was over while the request waited for earlier ones")
         # The earlier requests may have found a node silent meanwhile.
         self._node = self._nodes.current
+
+        # After their timeout, skip to the next round, which has twice the time. Otherwise each part of a burst would
+        # time out on the same slow handshakes.
+        timed_out = self._nodes.last_timeout
+        if timed_out and timed_out.at > self._began:
+            node_count = len(self._nodes.addresses)
+            rounds = math.ceil(timed_out.failures / node_count)
+            self._failures = max(self._failures, rounds * node_count)
 
     def next(self) -> Attempt:
         """Builds the next attempt. Raises the last error if the time is over."""
@@ -149,7 +177,11 @@ class Attempts:
         self._last = type(error)(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
         if not error.is_temporary:
             raise self._last from None
+
         self._failures += 1
+        if error.code == "timeout":
+            self._nodes.last_timeout = TimedOut(time.monotonic(), self._failures)
+
         following = (self._node + 1) % len(self._nodes.addresses)
         if self._nodes.current == self._node:
             self._nodes.current = following

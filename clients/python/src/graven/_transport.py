@@ -7,9 +7,9 @@ import time
 import warnings
 from collections.abc import Iterable
 
-from ._admission import Admission, Ticket
+from ._admission import Queue, Ticket
 from ._connections import Attempt, Connection
-from ._requests import Attempts, Nodes, Request, T
+from ._requests import Attempts, Kind, Nodes, Request, T
 from ._responses import Response
 from ._results import Error
 from ._runtime import Action, Job, Runtime
@@ -24,8 +24,7 @@ class Transport:
         self.nodes = nodes
         self.runtime = runtime
         self.cleanups: set[Cleanup] = set()
-        self._calls = Admission(runtime)
-        self._renewals = Admission(runtime)
+        self._queues: dict[Kind, Queue] = {kind: [] for kind in Kind}
 
     async def send(self, request: Request[T], attempts: Attempts | None = None) -> T:
         attempts = attempts or Attempts(self.nodes, request)
@@ -36,11 +35,15 @@ class Transport:
             except Exception as error:
                 if not is_transport_error(error):
                     raise
-                await self.runtime.sleep(attempts.on_failure(error))
-                continue
-            if attempts.is_result(response):
-                break
-            await self.runtime.sleep(attempts.on_failure(response))
+                pause = attempts.on_failure(error)
+            else:
+                if attempts.is_result(response):
+                    break
+                pause = attempts.on_failure(response)
+            finally:
+                # Released last, so that the next request finds the connection idle, or learns of the failure.
+                ticket.release()
+            await self.runtime.sleep(pause)
 
         try:
             return request.parse(response)
@@ -49,8 +52,8 @@ class Transport:
             raise malformed(writes=request.writes) from cause
 
     async def admit(self, attempts: Attempts) -> tuple[Attempt, Ticket]:
-        """Waits until the next attempt may begin. `open` releases its ticket."""
-        ticket = Ticket(self._renewals if attempts.is_renewal else self._calls)
+        """Waits until the next attempt may begin. The caller must release the ticket."""
+        ticket = Ticket(self.runtime, self._queues[attempts.kind])
         try:
             await ticket.wait(attempts)
             return attempts.next(), ticket
@@ -76,8 +79,7 @@ class Transport:
                 raise closed()
 
             connection = await pool.acquire(attempt)
-            ticket.on_connected(is_new=not connection.idle_since)
-            # Idle workers must not keep other requests waiting.
+            # Idle workers must not keep further workers waiting.
             if attempt.is_long_poll:
                 ticket.release()
             response = await connection.send(attempt.data, attempt.timeout_s)
@@ -85,8 +87,6 @@ class Transport:
             if connection:
                 pool.release(connection)
             raise
-        finally:
-            ticket.release()
 
         if warning := response.headers.get("graven-warning"):
             # Even if warnings are errors, a request that has succeeded must not fail.
