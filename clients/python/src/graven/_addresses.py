@@ -8,7 +8,7 @@ import re
 import ssl
 import urllib.request
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 import certifi
@@ -21,10 +21,12 @@ _PORTS = {"http": 80, "https": 443}
 _HEADER_VALUE = re.compile(r"[\t -~]*")
 
 
-@dataclass(frozen=True)
+@dataclass
 class Endpoint:
     host: str
     port: int
+    # The time of the last failure to connect, for each IP address of the host that has not worked since.
+    failed_at: dict[str, float] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

@@ -5,10 +5,13 @@ import contextlib
 import select
 import socket
 import ssl
+import time
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, cast
 
 from ._addresses import Endpoint
+from ._signals import is_from_handler
 
 # The most bytes of one read or write.
 PIECE_BYTES = 64 << 10
@@ -51,8 +54,12 @@ class BlockingSocket(Socket):
         self._is_interrupted = False
 
     async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
-        self._socket = socket.create_connection((endpoint.host, endpoint.port), timeout_s)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        async def connect_to(ip: str) -> None:
+            self._socket = socket.create_connection((ip, endpoint.port), timeout_s)
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+        resolved = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        await _connect_in_turn(endpoint, resolved, connect_to)
 
     async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None:
         self._socket = context.wrap_socket(self._within(timeout_s), server_hostname=host)
@@ -105,11 +112,18 @@ class LoopSocket(Socket, asyncio.BufferedProtocol):
         self._waiter: asyncio.Future[bool] | None = None
 
     async def connect(self, endpoint: Endpoint, timeout_s: float) -> None:
-        # uvloop lacks this option.
-        is_standard = isinstance(self._loop, asyncio.BaseEventLoop)
-        options: dict[str, Any] = {"happy_eyeballs_delay": NEXT_ADDRESS_S} if is_standard else {}
+        async def connect_to(host: str, **options: Any) -> None:
+            async with asyncio.timeout(timeout_s):
+                await self._loop.create_connection(lambda: self, host, endpoint.port, **options)
+
+        if isinstance(self._loop, asyncio.BaseEventLoop):
+            await connect_to(endpoint.host, happy_eyeballs_delay=NEXT_ADDRESS_S)
+            return
+
+        # uvloop cannot try several addresses at once.
         async with asyncio.timeout(timeout_s):
-            await self._loop.create_connection(lambda: self, endpoint.host, endpoint.port, **options)
+            resolved = await self._loop.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        await _connect_in_turn(endpoint, resolved, connect_to)
 
     async def start_tls(self, context: ssl.SSLContext, host: str, timeout_s: float) -> None:
         async with asyncio.timeout(timeout_s):
@@ -257,6 +271,32 @@ class NestedTlsSocket(Socket):
             self._incoming.write(data)
         else:
             self._incoming.write_eof()
+
+
+async def _connect_in_turn(
+    endpoint: Endpoint, resolved: Sequence[Any], connect_to: Callable[[str], Awaitable[None]]
+) -> None:
+    """Tries the results of `getaddrinfo` until one connects. Addresses that have failed come last."""
+    # This text keeps the scope of an IPv6 address.
+    ips = [socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, address in resolved]
+    failed_at = endpoint.failed_at
+    for withdrawn in failed_at.copy().keys() - ips:
+        failed_at.pop(withdrawn, None)
+
+    ips.sort(key=lambda ip: failed_at.get(ip, 0))
+    for number, ip in enumerate(ips, 1):
+        try:
+            await connect_to(ip)
+        except OSError as error:
+            if is_from_handler(error):
+                raise
+            failed_at[ip] = time.monotonic()
+            if number == len(ips):
+                raise
+        else:
+            failed_at.pop(ip, None)
+            return
+    raise OSError(f"{endpoint.host} has no address")
 
 
 def _is_readable(descriptor: int) -> bool:
