@@ -7,7 +7,7 @@
 import { abortable, within } from "./aborts.js";
 
 /** A node runs this many requests for one caller. */
-const IN_FLIGHT_MAX = 64;
+export const IN_FLIGHT_MAX = 64;
 /** A timer with a longer delay fires at once. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 

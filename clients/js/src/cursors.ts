@@ -1,14 +1,17 @@
 /** A read that resumes at a cursor, and advances it. Each record is delivered at least once. */
 
 import { abortable, CLEANUP_MS, within } from "./aborts.js";
+import { IN_FLIGHT_MAX } from "./admission.js";
 import { GravenError } from "./errors.js";
-import { feed, type FeedOptions, type Trimmed } from "./feeds.js";
+import { BUSY_MAX_MS, feed, type FeedOptions, type Trimmed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
 import { type Nodes, type Query, type Request, segment } from "./requests.js";
 import { wholeTopic } from "./writer.js";
 
 /** Progress is stored after this delay, so that many records share one request. */
 const COMMIT_MS = 1000;
+/** The partitions that are stored at once. This leaves room for the client's other calls. */
+const STORING_MAX = IN_FLIGHT_MAX / 2;
 
 type Limits = Pick<Request, "timeoutMs" | "signal">;
 
@@ -50,11 +53,15 @@ export class CursorReader {
     try {
       for await (const line of lines) {
         if (this.#error) throw this.#error;
+        const deliveredAt = performance.now();
         yield new StoredRecord(line);
         this.#onHandled(line.partition, line.offset + 1);
 
-        // If the caller blocks the event loop, a commit in the background would take many records.
-        if (performance.now() >= this.#due) await abortable(within(CLEANUP_MS, this.#commitScheduled()), signal);
+        // If each record blocks the event loop for long, a commit in the background would take
+        // many seconds.
+        const now = performance.now();
+        const isSlow = now - deliveredAt > BUSY_MAX_MS;
+        if (isSlow && now >= this.#due) await abortable(within(CLEANUP_MS, this.#commitScheduled()), signal);
       }
       await this.#commit({ signal });
     } finally {
@@ -102,21 +109,35 @@ export class CursorReader {
     const committed = this.#committing.then(async () => {
       clearTimeout(this.#timer);
       this.#timer = undefined;
-      for (const [partition, offset] of [...this.#handled]) {
-        if (!this.#stored.has(partition)) {
-          const [created] = await this.#create({ partition, from: 0 }, limits);
-          this.#stored.set(partition, created ?? 0);
-        }
-        while ((this.#stored.get(partition) ?? 0) < offset) {
-          await this.#advance(partition, this.#sent.get(partition) ?? offset, limits);
-        }
-      }
+      await this.#storeAll(limits);
     });
 
     this.#committing = committed.catch((error) => {
       if (error instanceof GravenError && !error.isTemporary) this.#error = error;
     });
     return committed;
+  }
+
+  async #storeAll(limits: Limits): Promise<void> {
+    const pending = [...this.#handled].filter(([partition, offset]) => offset > (this.#stored.get(partition) ?? 0));
+    const storePending = async () => {
+      for (let next; (next = pending.pop()); ) await this.#store(...next, limits);
+    };
+
+    const jobs = Array.from({ length: Math.min(pending.length, STORING_MAX) }, storePending);
+    // Even after a failure, the next commit must not begin while requests are in flight.
+    await Promise.allSettled(jobs);
+    await Promise.all(jobs);
+  }
+
+  async #store(partition: number, offset: number, limits: Limits): Promise<void> {
+    if (!this.#stored.has(partition)) {
+      const [created] = await this.#create({ partition, from: 0 }, limits);
+      this.#stored.set(partition, created ?? 0);
+    }
+    while ((this.#stored.get(partition) ?? 0) < offset) {
+      await this.#advance(partition, this.#sent.get(partition) ?? offset, limits);
+    }
   }
 
   async #advance(partition: number, offset: number, limits: Limits): Promise<void> {

@@ -22,7 +22,7 @@ const MOVES_MAX = 3;
  * A loop over buffered items yields to the event loop after this time. Its body may never do so,
  * which would starve the renewal of leases, and aborts.
  */
-const BUSY_MAX_MS = 50;
+export const BUSY_MAX_MS = 50;
 
 export interface FeedOptions {
   signal?: AbortSignal;

@@ -2,10 +2,12 @@
 
 import functools
 import threading
+import time
 
+from ._admission import IN_FLIGHT_MAX
 from ._client import ClientCore
 from ._feeds import Feed
-from ._readers import Reader
+from ._readers import BUSY_MAX_S, Reader
 from ._records import Record
 from ._requests import PAUSE_S, Request, segment
 from ._responses import Response
@@ -14,6 +16,8 @@ from ._transport import Cleanup, Transport
 
 # Progress is stored after this delay, so that many records share one request.
 COMMIT_S = 1.0
+# The partitions that are stored at once. This leaves room for the client's other calls.
+STORING_MAX = IN_FLIGHT_MAX // 2
 
 
 class CursorReader(Reader[Record]):
@@ -23,11 +27,13 @@ class CursorReader(Reader[Record]):
         self._path = f"/v1/cursors/{segment(cursor)}"
         self._is_open = False
         self._delivered: Record | None = None
+        self._delivered_at = 0.0
         # Offsets by partition: handled by the caller, sent without an answer so far, and confirmed. A partition that
         # has no cursor yet is not in `_stored`.
         self._handled: dict[int, int] = {}
         self._sent: dict[int, int] = {}
         self._stored: dict[int, int] = {}
+        self._stored_at = 0.0
         self._committing = threading.Lock()
         self._cleanup: Cleanup | None = None
         # The transport with a commit that is scheduled and has not begun.
@@ -41,15 +47,17 @@ class CursorReader(Reader[Record]):
         if self._delivered:
             self._on_handled(self._delivered)
             self._delivered = None
-            # If the caller blocks the event loop, a commit in the background would take many records to finish.
-            if self._cleanup and self._cleanup.is_overdue:
+            # If each record blocks the event loop for long, a commit in the background would take many seconds.
+            is_slow = time.monotonic() - self._delivered_at > BUSY_MAX_S
+            if is_slow and self._cleanup and self._cleanup.is_overdue:
                 await self._cleanup.finish()
         self._maybe_pass_skipped()
 
         self._delivered = await super().next()
+        self._delivered_at = time.monotonic()
         if not self._delivered:
             self._maybe_pass_skipped()
-            await self._commit(self._core.transport())
+            await self._commit_shielded(self._core.transport())
         return self._delivered
 
     def leave_loop(self) -> None:
@@ -104,9 +112,16 @@ class CursorReader(Reader[Record]):
 
     def _schedule_commit(self, transport: Transport) -> None:
         if self._scheduled_on is not transport:
-            self._cleanup = Cleanup(transport, functools.partial(self._commit, transport), self._path)
+            commit = functools.partial(self._commit, transport)
+            self._cleanup = Cleanup(transport, commit, self._path, lambda: self._stored_at)
             self._scheduled_on = transport
             self._cleanup.start_after(COMMIT_S)
+
+    async def _commit_shielded(self, transport: Transport) -> None:
+        """Commits in a job. A cancelled caller must not unlock `_committing` while requests are in flight."""
+        job = transport.runtime.spawn(functools.partial(self._commit, transport))
+        await job.promise.wait()
+        job.promise.result()
 
     async def _commit(self, transport: Transport) -> None:
         while not self._committing.acquire(blocking=False):
@@ -114,11 +129,7 @@ class CursorReader(Reader[Record]):
 
         try:
             self._scheduled_on = None
-            for partition, offset in self._handled.copy().items():
-                if partition not in self._stored:
-                    await self._create(transport, partition)
-                while self._stored[partition] < offset:
-                    await self._advance(transport, partition, self._sent.setdefault(partition, offset))
+            await self._store_all(transport)
         except Error as error:
             if not error.is_temporary:
                 self._error = error
@@ -127,6 +138,36 @@ class CursorReader(Reader[Record]):
             raise
         finally:
             self._committing.release()
+
+    async def _store_all(self, transport: Transport) -> None:
+        handled = self._handled.copy()
+        pending = [partition for partition, offset in handled.items() if offset > self._stored.get(partition, 0)]
+
+        async def store_pending() -> None:
+            while True:
+                try:
+                    partition = pending.pop()
+                except IndexError:
+                    return
+
+                try:
+                    await self._store(transport, partition, handled[partition])
+                except Error:
+                    # During exit the jobs may run in turn, and each would wait for its own timeout.
+                    pending.clear()
+                    raise
+
+        jobs = [transport.runtime.spawn(store_pending) for _ in range(min(len(pending), STORING_MAX))]
+        for job in jobs:
+            await job.promise.wait()
+        for job in jobs:
+            job.promise.result()
+
+    async def _store(self, transport: Transport, partition: int, offset: int) -> None:
+        if partition not in self._stored:
+            await self._create(transport, partition)
+        while self._stored[partition] < offset:
+            await self._advance(transport, partition, self._sent.setdefault(partition, offset))
 
     async def _create(self, transport: Transport, partition: int) -> None:
         """Creates the cursor in a partition that was added to the topic."""
@@ -141,3 +182,4 @@ class CursorReader(Reader[Record]):
 
         await transport.send(Request("PUT", self._path, query, lambda _: None, str(offset).encode(), writes=True))
         self._stored[partition] = self._sent.pop(partition)
+        self._stored_at = time.monotonic()

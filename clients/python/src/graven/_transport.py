@@ -5,7 +5,7 @@ import math
 import threading
 import time
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from ._admission import Queue, Ticket
 from ._connections import Attempt, Connection
@@ -15,7 +15,7 @@ from ._results import Error
 from ._runtime import Action, Job, Runtime
 from ._signals import is_from_handler
 
-# A caller that stops waits at most this long for its clean-up. It is enough to leave one silent node.
+# A caller that stops waits this long for a clean-up that makes no progress. It is enough to leave one silent node.
 CLEANUP_S = 5.0
 
 
@@ -95,10 +95,15 @@ class Transport:
         return connection, response
 
     async def finish(self, cleanups: Iterable["Cleanup"]) -> None:
-        """Runs the clean-ups at once, and waits for at most `CLEANUP_S`."""
-        deadline = time.monotonic() + CLEANUP_S
-        for job in [cleanup.start() for cleanup in list(cleanups)]:
-            await job.promise.wait(max(deadline - time.monotonic(), 0))
+        """Runs the clean-ups at once. Waits for each until it ends, or has made no progress for `CLEANUP_S`."""
+        began = time.monotonic()
+        jobs = {cleanup: cleanup.start() for cleanup in list(cleanups)}
+        for cleanup, job in jobs.items():
+            while not job.promise.is_done:
+                left_s = max(began, cleanup.progressed_at()) + CLEANUP_S - time.monotonic()
+                if left_s <= 0:
+                    break
+                await job.promise.wait(left_s)
 
     async def close(self) -> None:
         try:
@@ -116,8 +121,16 @@ class Cleanup:
     closed, or when its event loop or the program ends.
     """
 
-    def __init__(self, transport: Transport, action: Action[None], subject: str = "") -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        action: Action[None],
+        subject: str = "",
+        progressed_at: Callable[[], float] = lambda: 0,
+    ) -> None:
         self.subject = subject
+        # The time of the latest answer, for an action with many requests.
+        self.progressed_at = progressed_at
         self.has_succeeded = False
         self._transport = transport
         self._action = action
