@@ -125,9 +125,11 @@ export function encodeRecords(records: Records, shared: RecordFields) {
   const list = (Array.isArray(records) ? records : [records]) as (Data | NewRecord)[];
   const sharedHeaders = encodeHeaders(shared.headers ?? []);
   return list.map((item) => {
-    const record: NewRecord = isData(item) ? { data: item } : item;
-    const unknown = Object.keys(record).find((name) => !RECORD_FIELDS.has(name));
+    const given: NewRecord = isData(item) ? { data: item } : item;
+    const unknown = Object.keys(given).find((name) => !RECORD_FIELDS.has(name));
     if (unknown !== undefined) throw new TypeError(`"${unknown}" is none of a record's fields data, key, headers`);
+
+    const record = withStoredBytes(given, shared);
     const key = record.key ?? shared.key ?? null;
     const headers = record.headers ? encodeHeaders(record.headers) : sharedHeaders;
     return {
@@ -137,6 +139,22 @@ export function encodeRecords(records: Records, shared: RecordFields) {
       headers: headers.length ? headers : undefined,
     };
   });
+}
+
+/**
+ * Restores the exact content of a `StoredRecord`, or of a copy such as `{ ...record, key }`. Its
+ * `key` and `headers` are lossy getters, which a copy lacks, and a tombstone's `data` is empty.
+ */
+function withStoredBytes(record: NewRecord, shared: RecordFields): NewRecord {
+  const { isNull, rawKey, rawHeaders } = record as Partial<StoredRecord>;
+  const isReplaced = (name: keyof RecordFields) =>
+    name in record ? Object.hasOwn(record, name) : shared[name] !== undefined;
+
+  return {
+    data: isNull && record.data?.length === 0 ? null : record.data,
+    key: rawKey && !isReplaced("key") ? rawKey : record.key,
+    headers: rawHeaders && !isReplaced("headers") ? rawHeaders : record.headers,
+  };
 }
 
 function encodeHeaders(headers: NonNullable<RecordFields["headers"]>) {
