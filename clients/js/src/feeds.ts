@@ -74,7 +74,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, options
       for (let chunk; (chunk = await connection.read(silenceMs)); ) {
         for (const { id, data } of parser.receive(chunk)) {
           if (data === undefined) {
-            if (id !== undefined && !query.after) {
+            if (id !== undefined && mayResumeAt(id, query)) {
               query.lastEventId = id;
               earlierTrims.onPosition();
             }
@@ -166,6 +166,15 @@ function parseItem(data: string): Item {
 
 function missed(trimmed: Trimmed): GravenError {
   return new GravenError("trimmed", "records were trimmed before they were read", "refused", trimmed);
+}
+
+/**
+ * Whether the id of an event without data becomes the start of the next response. It overrides
+ * `after` only if it has passed missing records and names its stream, as in `OFFSET@STREAM`. With a
+ * bare offset, the node would not notice a drop or a restore.
+ */
+function mayResumeAt(id: string, { after }: Query): boolean {
+  return !after || (id.includes("@") && parseInt(id) > parseInt(String(after)));
 }
 
 function onItem(query: Query, item: Item, eventId: string | undefined): Item {

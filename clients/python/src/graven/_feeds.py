@@ -77,7 +77,7 @@ class Feed(Generic[T]):
                 event, self._event = self._event, {}
                 if b"data" in event:
                     yield from self._on_line(event[b"data"], event[b"id"].decode())
-                elif b"id" in event and self.query.get("after") is None:
+                elif b"id" in event and self._may_resume_at(event[b"id"].decode()):
                     self.query["lastEventId"] = event[b"id"].decode()
                     self.earlier_trims.on_position()
 
@@ -97,6 +97,19 @@ class Feed(Generic[T]):
         if isinstance(cause, Error) and self.earlier_trims.withdraw_from(self.query, cause):
             return 0
         return self.attempts.on_failure(cause)
+
+    def _may_resume_at(self, position: str) -> bool:
+        """Whether the id of an event without data becomes the start of the next response.
+
+        It overrides `after` only if it has passed missing records and names its stream, as in `OFFSET@STREAM`. With a
+        bare offset, the node would not notice a drop or a restore.
+        """
+        after = self.query.get("after")
+        if after is None:
+            return True
+
+        offset, _, stream = position.partition("@")
+        return bool(stream) and int(offset) > int(str(after).partition("-")[0])
 
     def _on_line(self, text: bytes, event_id: str | None) -> Iterator[T]:
         line = json.loads(text.decode())
