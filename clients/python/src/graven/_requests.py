@@ -86,15 +86,20 @@ class Nodes:
         self.timeout_s = seconds(timeout)
         if not self.timeout_s > 0:
             raise Error("usage", "the timeout must be positive")
-        if token is not None and not re.fullmatch(r"\s*[!-~]+\s*", token):
-            raise Error("usage", "the token is not one that `graven certs token` has printed")
+
+        if token is not None:
+            # An editor may have saved the token's file with a byte order mark.
+            token = token.removeprefix("\ufeff").strip()
+            if not re.fullmatch(r"[!-~]+", token):
+                raise Error("usage", "the token is not one that `graven certs token` has printed")
+
         try:
             tls = ca if ca is None or isinstance(ca, ssl.SSLContext) else trusting(ca)
         except OSError as cause:
             raise Error("usage", f"cannot load the authority {ca}: {cause}") from cause
 
         texts = [urls] if isinstance(urls, str) else urls
-        self.addresses = [Address(text, token and token.strip(), tls) for text in texts]
+        self.addresses = [Address(text, token, tls) for text in texts]
         if not self.addresses:
             raise Error("usage", "name at least one node, such as http://localhost:5472")
         # The index of the node that gets the next request. It changes only after a failure.
