@@ -97,7 +97,10 @@ class Cluster:
         command = [str(self.program), "start", f"--config={self.dir / node}/graven.toml"]
         with (self.dir / node / "graven.log").open("ab") as log:
             self.restarted.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
-        wait_for(f"the start of {node}", lambda: self.listens(node))
+
+        # The node listens before it replaces the pid of its predecessor.
+        pid_file = self.dir / node / "graven.pid"
+        wait_for(f"the start of {node}", lambda: pid_file.read_text().strip() == str(self.restarted[-1].pid))
 
     def listens(self, node: str) -> bool:
         with socket.socket() as probe:
