@@ -159,12 +159,23 @@ async fn work_and_stop(files: &[PathBuf]) -> Ledger {
     until("all let go of their first records", || nodes.iter().all(|node| node.status().first_offset > 1000)).await;
     // Two nodes with a snapshot are enough for a trim, so the third one may not have its own yet.
     until("each has one", || files.iter().all(|file| !states_in(file).is_empty())).await;
+    for file in files {
+        let open = open_files_of(file);
+        assert!((1..40).contains(&open), "{open} files are open, with 261 spare segments");
+    }
+
     let held = ledger(&nodes[0]).await;
     assert!(held.records >= 4000, "{held:?}");
     for node in nodes {
         node.shutdown().await.expect("it runs");
     }
     held
+}
+
+fn open_files_of(config: &Path) -> usize {
+    let dir = NodeConfig::load(config).expect("made by init").data_dir.canonicalize().expect("exists");
+    let descriptors = std::fs::read_dir("/proc/self/fd").expect("the process's descriptors");
+    descriptors.flatten().filter(|entry| entry.path().read_link().is_ok_and(|path| path.starts_with(&dir))).count()
 }
 
 fn states_in(config: &Path) -> Vec<PathBuf> {
