@@ -318,3 +318,9 @@ fn dev_refuses_what_is_not_its_own() {
     dev(&["--base-port", "65530"]).expect(2);
     dev(&["--base-port", "65513"]).expect(2);
 }
+
+#[test]
+fn an_unknown_option_is_not_advised_as_the_program_to_run() {
+    let done = run(["work", "--stream", "orders", "--cursor", "c", "--", "true"]).expect(2);
+    assert!(done.stderr.contains("'--stream'") && !done.stderr.contains("-- --stream"), "{}", done.stderr);
+}

@@ -150,3 +150,17 @@ fn number(node: &NodeStatus, field: &str) -> Option<u64> {
 /// part. File systems without a limit report 8 EiB.
 const CAPPED_ROOM_BYTES: u64 = 1 << 57;
 const NAME_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_space_that_a_node_does_not_count_is_not_owed() {
+        let mut node = NodeStatus::unreachable("n1".to_owned(), None);
+        node.disk_free_bytes = Some(1 << 63);
+        node.more.insert(ROOM_BYTES.to_owned(), Some(NodeValue::Number((1 << 58) - 1000)));
+        node.more.insert(OWED_BYTES.to_owned(), Some(NodeValue::Number(1000)));
+        assert_eq!(NodeSpace::of(&node).owed_bytes, Some(1000));
+    }
+}
