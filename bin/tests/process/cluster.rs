@@ -205,7 +205,8 @@ fn a_certificate_of_another_cluster_and_a_role_too_low_are_exit_5() {
     let temp = tempfile::tempdir().expect("a temporary directory");
     let other = temp.path().join("other");
     let dir = other.to_str().expect("UTF-8");
-    common::run(["init", "--dir", dir, "--node", &format!("n1=127.0.0.1:{}", dev.base_port)]).expect(0);
+    let node = format!("n1=127.0.0.1:{}", dev.base_port);
+    common::run(["init", "--dir", dir, "--node", &node, "--set", common::SMALL_SEGMENTS]).expect(0);
     let client = other.join("client.toml");
     let refused = common::finish(graven().arg("--client").arg(&client).args(["append", "--json"]), b"x\n").expect(5);
     assert_eq!(refused.error()["code"], "unauthenticated");

@@ -21,7 +21,9 @@ const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 /// Writes the first record of `stream` into the log of a stopped node, as the producer's batch with
 /// the number `sequence`. Clients begin at 0, and the wrap is 2^31 records from there.
 fn forge_first_batch(dir: &Path, stream: u64, sequence: u32) {
-    let (mut wal, found) = Wal::open(RealDisk::open(dir), Options::default()).expect("whole");
+    // Opening extends each spare segment to this size.
+    let options = Options { segment_bytes: 1 << 20, ..Options::default() };
+    let (mut wal, found) = Wal::open(RealDisk::open(dir), options).expect("whole");
     let last = wal.reader().header(found.last_index).expect("readable");
     let producer = Some(Producer::of_kafka(PRODUCER, 0, sequence));
     let head = StreamHead { name: TOPIC.to_owned(), producer, ..StreamHead::default() };

@@ -262,6 +262,7 @@ fn a_machine_that_lost_its_store_is_given_its_own_nodes_state() {
     runtime().block_on(async {
         let nodes = start_all(&files).await;
         while first_segment.exists() {
+            assert!(nodes[0].status().next_offset < 500_000, "100 MB were appended without a trim");
             propose(&nodes, 500).await;
         }
         let before = ledger(&nodes[0]).await;
