@@ -124,6 +124,8 @@ fn a_renewed_client_keeps_its_role_and_its_restriction() {
     let file = dev.dir.join("client-shop/client.toml");
     as_client(&file, &["key", "put", "shop/open", "1"]).expect(0);
     as_client(&file, &["key", "put", "bank/open", "1"]).expect(5);
+    let refused = as_client(&file, &["append", "--stream", "bank/orders"]).expect(5);
+    assert!(refused.stderr.contains(r#"may not append to "bank/orders""#), "{}", refused.stderr);
 
     new_client(&dev, "n1");
     let cluster = Authority::load(dev.dir.join("ca")).expect("an authority").cluster();
