@@ -180,10 +180,10 @@ fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
             let first = first.strip_prefix("error: ").unwrap_or(first);
             let sentence = first.split_whitespace().collect::<Vec<_>>().join(" ");
 
-            // clap suggests `-- --name` for any unknown option, which would make it a value or
-            // the program to run.
+            // clap suggests `-- --name` for an unknown option, even where `--` begins a program.
+            let needs_program = text.contains(" -- <COMMAND>");
             let mut tips = text.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
-            let tip = tips.find(|tip| !tip.contains("'-- --"));
+            let tip = tips.find(|tip| !(needs_program && tip.contains("'-- --")));
             let tip = tip.map(|tip| format!("; {tip}")).unwrap_or_default();
             Err(Failure::usage(format!("{sentence}{tip}; see --help")))
         }
