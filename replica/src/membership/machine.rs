@@ -2,8 +2,8 @@
 //!
 //! A trimmed log is then worthless without the machine's state. The record lets plain daemons and
 //! backups know that while no machine runs. The leader writes it as soon as any member runs a
-//! machine, and only an administrator clears it. But a daemon whose cluster has streams does not
-//! record a follower's machine, because the record would stop new streams and retention.
+//! machine, and only an administrator clears it. But a cluster with streams does not record a
+//! learner's machine, because the record would stop new streams and retention.
 //!
 //! The entry has the kind `Trim`. Its body has 9 bytes, little-endian: 1 (`u32`), 2 (`u32`), and
 //! whether there is a machine (`u8`).
@@ -96,7 +96,7 @@ impl Replica {
 
     pub(crate) fn note_machines(&mut self, now: Tick) {
         let is_recorded = self.tables.machine.latest().is_present();
-        self.ctx.awaits_machine = is_recorded && self.reports.running_machine(&self.ctx, now).is_none();
+        self.ctx.awaits_machine = is_recorded && self.reports.running_machines(&self.ctx, now).next().is_none();
     }
 
     /// Requests to clear the record that the cluster has a state machine. Is refused while a member
@@ -106,7 +106,8 @@ impl Replica {
             return self.ctx.answer(request, Err(rejection));
         }
 
-        if let Some(node) = self.reports.running_machine(&self.ctx, now.tick) {
+        let running = self.reports.running_machines(&self.ctx, now.tick).next();
+        if let Some(node) = running {
             let member = self.ctx.members.newest().and_then(|members| members.by_id(node.0));
             let name = member.map_or("a member", |member| &member.name);
             let message = format!("{name} runs a state machine; run `graven start` in its place, or remove it");
@@ -121,10 +122,10 @@ impl Replica {
 
     /// The entry that records a running machine, if this node leads and the log lacks that record.
     pub(crate) fn next_machine_record(&self, now: Tick) -> Option<ControlEntry> {
+        let counts = |node| self.ctx.core.membership().is_voter(node) || !self.tables.has_streams();
         let is_due = self.ctx.leads()
             && self.records_machine() == Some(false)
-            && (self.ctx.config.state_machine || self.tables.streams.latest_len() == 0)
-            && self.reports.running_machine(&self.ctx, now).is_some()
+            && self.reports.running_machines(&self.ctx, now).any(counts)
             && self.ctx.not_serving().is_none();
         is_due.then(|| MachineRecord::Present.entry())
     }

@@ -144,10 +144,10 @@ impl FollowerReports {
         ctx.config.state_machine.then_some(if self.state_reaches_log { reaches_log } else { MachineState::Missing })
     }
 
-    /// A node that runs a state machine: this node, or a follower that has just reported one.
-    pub(crate) fn running_machine(&self, ctx: &Context, now: Tick) -> Option<NodeId> {
-        let recent = self.heard.iter().filter(|(_, heard)| now.since(heard.at.tick) < RECENT_US);
-        recent.map(|(node, _)| *node).chain([ctx.id()]).find(|node| self.machine_of(ctx, *node).is_some())
+    /// The nodes that run a state machine: this node, and followers that have just reported one.
+    pub(crate) fn running_machines(&self, ctx: &Context, now: Tick) -> impl Iterator<Item = NodeId> {
+        let recent = self.heard.iter().filter(move |(_, heard)| now.since(heard.at.tick) < RECENT_US);
+        recent.map(|(node, _)| *node).chain([ctx.id()]).filter(move |node| self.machine_of(ctx, *node).is_some())
     }
 
     /// The last status report of `node`, which may be this node.

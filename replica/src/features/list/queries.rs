@@ -31,6 +31,11 @@ impl Tables {
     /// the log later. This is the size of each log entry of such a copy.
     pub(crate) const COPY_BYTES: u64 = PART_BYTES;
 
+    /// Whether any stream exists, including uncommitted ones.
+    pub(crate) fn has_streams(&self) -> bool {
+        self.streams.latest_len() > 0
+    }
+
     /// Extracts the table commands from a transaction's log entry, each as a frame of its own.
     pub(crate) fn commands_in(frame: &Frame) -> Result<Vec<Frame>, FrameError> {
         table_commands(frame)
