@@ -70,3 +70,12 @@ fn a_retention_that_no_member_confirms_is_kept_with_a_warning() {
     assert_eq!(new.retention.bytes, Some(1 << 20));
     assert!(done.stderr.contains("no running member has confirmed"), "{}", done.stderr);
 }
+
+#[test]
+fn the_retention_of_another_cluster_is_not_taken() {
+    let other = crate::common::Dev::start(1, &[SMALL_SEGMENTS, "retention.bytes=1M"]);
+    let bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    let (new, done) = join(&bare, 2, &["--client", other.client.to_str().expect("UTF-8")]);
+    assert_eq!(new.retention.bytes, None);
+    assert!(done.stderr.contains("no running member has confirmed"), "{}", done.stderr);
+}

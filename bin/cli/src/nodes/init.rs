@@ -85,7 +85,9 @@ impl Init {
         let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
         let source = joining.settings_file().map(|file| file.display().to_string());
 
-        let (running, members) = running_retention(&joining.dir, global);
+        // A node's directory can also be made while the cluster is down or out of reach.
+        let answers = context::block_on(global, ask_members(&joining.dir, global));
+        let (running, members) = running_retention(answers.as_deref().unwrap_or_default());
         let created = if self.replace {
             joining.create_in_place_with(&running)
         } else {
@@ -100,11 +102,7 @@ impl Init {
         let aside = aside.map(|dir| dir.display().to_string());
 
         if members.is_empty() {
-            out::warn(format_args!(
-                "no running member has confirmed the retention in {}; compare it with a member's before you start the \
-                 node, because a leader deletes records on all nodes",
-                made.node_file.display()
-            ));
+            warn_of_unconfirmed(&made.node_file, answers.err());
         }
 
         let requests = requests::beside(std::slice::from_ref(&made.node_file), None);
@@ -127,7 +125,7 @@ impl Init {
             format_args!("its settings are {source}; add what was changed on the hosts, such as [bucket] or data_dir"),
         );
         if !members.is_empty() {
-            note(global, format_args!("its retention is that of the running {}", members.join(", ")));
+            note(global, format_args!("apart from --set, its retention is that of the running {}", members.join(", ")));
         }
         if let Some(aside) = aside {
             note(global, format_args!("the earlier directory of {name} is now {aside}"));
@@ -153,27 +151,42 @@ impl Init {
     }
 }
 
-/// The retention of the cluster in `dir`, and the names of the members that have reported it.
-fn running_retention(dir: &Path, global: &Global) -> (RunningRetention, Vec<String>) {
+/// The retention of `members`, and the names of those that have reported it.
+fn running_retention(members: &[NodeStatus]) -> (RunningRetention, Vec<String>) {
     let mut running = RunningRetention::default();
     let mut names = Vec::new();
-
-    // A node's directory can also be made while the cluster is down or out of reach.
-    for member in context::block_on(global, ask_members(dir, global)).unwrap_or_default() {
-        if let Some(settings) = text_of(&member, SHARED_SETTINGS) {
+    for member in members {
+        if let Some(settings) = text_of(member, SHARED_SETTINGS) {
             running.add(settings);
-            names.push(member.name);
+            names.push(member.name.clone());
         }
     }
     (running, names)
 }
 
+fn warn_of_unconfirmed(node_file: &Path, failure: Option<Failure>) {
+    let cause = match failure {
+        Some(Failure::Error(error)) => error.message,
+        _ => "none reports its settings".to_owned(),
+    };
+    out::warn(format_args!(
+        "no running member has confirmed the retention in {} ({cause}); compare it with a member's before you start \
+         the node, because a leader deletes records on all nodes",
+        node_file.display()
+    ));
+}
+
 async fn ask_members(dir: &Path, global: &Global) -> CliResult<Vec<NodeStatus>> {
-    // The user's default client file may belong to another cluster.
+    let cluster = Signer::load(dir.join("ca")).map_err(Failure::config)?.cluster();
     let file = global.client.clone().unwrap_or_else(|| dir.join("client.toml"));
-    let mut config = ClientConfig::load(file).map_err(Failure::config)?;
+    let mut config = ClientConfig::load(&file).map_err(Failure::config)?;
     config.timeout = global.timeout.min(MEMBERS_TIMEOUT);
-    Ok(Client::connect_over_quic(config).await?.status().await.nodes)
+
+    let status = Client::connect_over_quic(config).await?.status().await;
+    if status.cluster_id.is_some_and(|id| id != format!("{cluster:032x}")) {
+        return Err(Failure::config(format!("{} leads to another cluster", file.display())));
+    }
+    Ok(status.nodes)
 }
 
 /// How long `init --join` waits for a connection to a member: several round trips on a long path.
