@@ -135,7 +135,8 @@ def main():
         parser.error(f"unknown checks: {' '.join(unknown)}")
     harness.reset_inherited_state()
     # `registry` needs Karapace, which cannot be downloaded.
-    names = options.names or ([name for name in CHECKS if name != "registry"] if harness.LONG else QUICK)
+    available = [name for name in CHECKS if name != "registry" or shutil.which("karapace")]
+    names = options.names or (available if harness.LONG else QUICK)
     (options.work / "runs").mkdir(parents=True, exist_ok=True)
     print(f"GRAVEN_SEED={harness.SEED}", flush=True)
 
