@@ -241,7 +241,7 @@ def main() -> NoReturn:
         sys.exit(run(options))
     if reason := obstacle():
         skip(f"the model test {reason}")
-        return
+        sys.exit(0)
     os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-Bu", *sys.argv, "--in-namespaces"])
 
 
