@@ -33,6 +33,8 @@ import replays
 import s3
 import sequences
 from cluster import NODES, RETENTION_BYTES, Cluster
+from consumers import disks, rounds
+from consumers.phases import PHASES, WITH_SOUND_DISKS
 from languages import Installation
 from rules import Violation
 from world import EVENTS, Action, World
@@ -62,13 +64,15 @@ class Plan:
     """The run of one cluster."""
 
     seed: int
-    # A key of `EPISODES`, "readers" for readers.py, or "features" for all else.
+    # A key of `EPISODES`, "readers" for readers.py, "consumers", or "features" for all else.
     part: str
     has_bucket: bool
     deadline: float
     installation: Installation
     # The tables that the part "tables" fills; without any, its seed chooses.
     tables: tuple[str, ...] = ()
+    # The phases of the part "consumers".
+    phases: tuple[str, ...] = ()
 
 
 def parse_options() -> argparse.Namespace:
@@ -80,7 +84,10 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
-    parser.add_argument("--part", choices=PARTS, help="default: readers, features; in long runs all")
+    parser.add_argument(
+        "--part", choices=[*PARTS, "consumers"], help="default: readers, features; in long runs all but consumers"
+    )
+    parser.add_argument("--phase", choices=PHASES, action="append", help="run only this phase of the consumers")
     parser.add_argument("--table", choices=[*full_tables.EPISODES, "all"], action="append", help="fill only this table")
     parser.add_argument("--python", type=Path, help="a Python with the dependencies of clients/python")
     parser.add_argument("--js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
@@ -146,6 +153,7 @@ def report(world: World, error: Exception, program: Path, plan: Plan) -> str:
     command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
     command += ["--bucket"] if world.cluster.bucket else ["--no-bucket"]
     command += [f"--part={plan.part}", *(f"--table={table}" for table in plan.tables)]
+    command += [f"--phase={phase}" for phase in plan.phases if plan.phases != tuple(PHASES)]
     command += [f"--{language}={path}" for language, path in vars(plan.installation).items() if path]
     print(f"repeat: {shlex.join(command)}")
     return name
@@ -154,13 +162,15 @@ def report(world: World, error: Exception, program: Path, plan: Plan) -> str:
 def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
     """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
     home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{plan.seed}-")), None
-    cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy=plan.part in EPISODES)
+    is_roomy = plan.part in (*EPISODES, "consumers")
+    cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy)
     if plan.part == "retention":
         cluster.retention_bytes = RETENTION_BYTES
     world = World(plan.seed, cluster, counts, plan.installation)
     try:
         fill_tables = partial(full_tables.play, tables=plan.tables)
         parts: dict[str, Part] = {**EPISODES, "tables": fill_tables, "readers": readers.play, "features": play}
+        parts["consumers"] = partial(rounds.play, phases=plan.phases)
         parts[plan.part](world, plan.deadline)
     except Exception as error:
         violated = report(world, error, program, plan)
@@ -183,6 +193,15 @@ def run(options: argparse.Namespace) -> int:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     for module in ["checks", "faults", *(f"features.{it.name}" for it in pkgutil.iter_modules(features.__path__))]:
         importlib.import_module(module)
+
+    phases = tuple(options.phase or (PHASES if options.part == "consumers" else ()))
+    if phases:
+        options.part = "consumers"
+        options.bucket = bool(options.bucket)
+        if not disks.can_delay_syncs():
+            skip("the slow disks of the model test need strace")
+            phases = tuple(phase for phase in phases if PHASES[phase] in WITH_SOUND_DISKS)
+
     if options.bucket is None and not s3.program():
         skip("the model test's bucket needs MinIO")
         options.bucket = False
@@ -210,7 +229,7 @@ def run(options: argparse.Namespace) -> int:
         print(f"seed {seed}")
         has_bucket = (seed - options.seed) % 3 == 0 if options.bucket is None else options.bucket
         for part in parts:
-            plan = Plan(seed, part, has_bucket, deadline, installation, tables)
+            plan = Plan(seed, part, has_bucket, deadline, installation, tables, phases)
             if part in EPISODES:
                 end = min(deadline, time.monotonic() + options.seconds / 60)
                 plan = replace(plan, has_bucket=bool(options.bucket), deadline=end)

@@ -1,0 +1,1 @@
+"""Live consumers of every source, by every way in, beside writes and faults. See phases.py."""
