@@ -5,23 +5,23 @@
 //! it received. After any other status it gives up for good. Therefore:
 //!
 //! - a temporary error is answered with 200 and a response that ends early, see [`refusal`];
-//! - an event id is sent even before the first record, so that the client can resume, see
-//!   [`position`].
+//! - an event id is sent even before the first record, so that the client can resume.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use graven_node::handle::Headcount;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Frame as BodyFrame;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
+use tokio::sync::SetOnce;
 
 use super::body::{Body, BodyError};
 use super::errors::HttpError;
 use super::keys;
-use crate::read::positions::Position;
 use crate::request::query::Query;
 
 pub(crate) const EVENTS: &str = "text/event-stream";
@@ -34,10 +34,36 @@ const UNBUFFERED: (HeaderName, HeaderValue) =
 /// The response also stays open this long, to slow down clients that ignore the hint.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A server-sent event with only an id, from which the client can resume after a reconnect. The id
-/// is `next - 1`, or -1 if `next` is 0.
-pub(crate) fn position(next: u64) -> Bytes {
-    Position::bare(next).event().into()
+/// How often an idle event stream sends an SSE comment, so that both sides notice a dead
+/// connection. It is short enough for clients to notice a silent node within ten seconds.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(4);
+/// The first bytes of an event stream, sent at once. They set the browser's reconnection delay to
+/// one second.
+pub(crate) const BEGIN: &[u8] = b"retry: 1000\n\n";
+/// An empty SSE comment, sent as a keep-alive. Clients ignore it.
+pub(crate) const COMMENT: &[u8] = b":\n\n";
+
+/// The state that all live responses of the port share.
+#[derive(Debug, Default)]
+pub(crate) struct LiveEvents {
+    /// The live readers of `/v1/log`.
+    pub(crate) followers: Headcount,
+    stopped: SetOnce<()>,
+}
+
+impl LiveEvents {
+    /// Ends all live responses, because the HTTP port is shutting down.
+    pub(crate) fn stop(&self) {
+        let _ = self.stopped.set(());
+    }
+
+    pub(crate) async fn stopped(&self) {
+        self.stopped.wait().await;
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped.initialized()
+    }
 }
 
 /// The id of the last event that a reconnecting client has received. Browsers send it as the header

@@ -31,7 +31,7 @@ use super::HttpPort;
 use super::body::{Body, BodyError, BodyLimit, ChunkSource, LINES, full, json_response, streamed, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
-use crate::read::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
+use crate::events::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
 use crate::request::headers::{Preconditions, check_storable, entity_tag};
 use crate::request::query::{Query, Selection, path_name};
 

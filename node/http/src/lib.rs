@@ -58,10 +58,10 @@ use tokio::sync::{SetOnce, watch};
 use self::access::tokens::TokenCache;
 use self::body::BodyBudget;
 use self::errors::HttpError;
+use self::events::LiveEvents;
 use self::limits::callers::CallerLimits;
 use self::limits::response_memory::ResponseMemory;
 use self::limits::unread_bodies::UnreadBodies;
-use self::read::live::LiveEvents;
 use self::routes::RequestCounts;
 
 /// A running HTTP port. Dropping this value starts the port's shutdown, without waiting for the

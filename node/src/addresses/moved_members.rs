@@ -8,16 +8,16 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use graven_net::server::{MemberChange, Request, Response, ask_leader};
+use graven_net::server::{LeaderView, MemberChange, Request, Response, ask_leader};
 use graven_net::task;
 use graven_raft::Role;
-use graven_replica::View;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use super::peers_file::{MovedPeers, infer_moved_address};
 use crate::config::Advertise;
 use crate::context::{NodeContext, ReplicatedLog};
+use crate::requests::ask::read_index;
 use crate::service::change_members;
 
 /// Capacity of the queue that reports members reached at a new address. A cluster never has more
@@ -37,19 +37,21 @@ pub(crate) struct Reached {
 /// Starts the task that records members' new addresses in the log. It ends with the node.
 pub(crate) fn start(context: &NodeContext, reached: mpsc::Receiver<Reached>, moved: MovedPeers) {
     task::spawn(write_addresses(Arc::downgrade(&context.log), reached, moved));
-    task::spawn(write_own_addresses(Arc::downgrade(&context.log), context.log.view.clone()));
+    let name = context.local.config.name.clone();
+    task::spawn(write_own_addresses(Arc::downgrade(&context.log), name, context.log.leader.clone()));
 }
 
 /// Records the addresses that this node advertises, if it is the only member when it first leads.
-async fn write_own_addresses(log: Weak<ReplicatedLog>, mut view: watch::Receiver<View>) {
-    if view.wait_for(|view| view.role == Role::Leader).await.is_err() {
+async fn write_own_addresses(log: Weak<ReplicatedLog>, name: String, mut leader: watch::Receiver<LeaderView>) {
+    if leader.wait_for(|view| view.leader.as_ref() == Some(&name)).await.is_err() {
         return;
     }
 
     for _ in 0..ATTEMPTS_MAX {
         let Some(log) = log.upgrade() else { return };
         let Some(change) = own_change(&log) else { return };
-        if change_members(&log, change).await.is_ok() {
+        // A leader changes members only after its first commit, which a read index waits for.
+        if read_index(&log).await.is_ok() && change_members(&log, change).await.is_ok() {
             return info!("this node's new addresses are in the log");
         }
         drop(log);

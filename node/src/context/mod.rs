@@ -17,6 +17,7 @@ pub(crate) mod longest_turn;
 pub(crate) mod machine_health;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
+pub(crate) mod readers;
 pub(crate) mod recent_elections;
 mod replicated_log;
 pub(crate) mod snapshot_readers;
@@ -26,6 +27,7 @@ pub(crate) mod state_requests;
 mod storage;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
+pub(crate) mod tails;
 pub(crate) mod topic_waiters;
 pub(crate) mod uploads;
 pub(crate) mod work_positions;
@@ -60,6 +62,7 @@ use self::state_requests::StateRequests;
 pub(crate) use self::storage::Storage;
 use self::stream_changes::StreamChanges;
 use self::stream_followers::StreamFollowers;
+use self::tails::Tails;
 use self::topic_waiters::TopicWaiters;
 use self::uploads::Uploads;
 use self::work_positions::WorkPositions;
@@ -89,6 +92,7 @@ pub(crate) struct NodeContext {
     pub(crate) snapshots: SnapshotsState,
     pub(crate) staged: Arc<StagedState>,
     pub(crate) streams: Arc<StreamsState>,
+    pub(crate) tails: Arc<Tails>,
     pub(crate) work: Arc<WorkState>,
     pub(crate) zones: Arc<Zones>,
 }

@@ -12,12 +12,11 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::local_node::LocalNode;
 use super::peer_status::PeerStatus;
+use super::readers::Readers;
 use crate::handle::last_answer::LastAnswer;
 use crate::requests::input::Input;
 
-/// The handle to the replicated log. A node has exactly one, in an `Arc`. It must not become
-/// `Clone`, because the protocol thread counts every further receiver of `view` as an active
-/// reader.
+/// The handle to the replicated log. A node has exactly one, in an `Arc`.
 pub(crate) struct ReplicatedLog {
     /// The node that holds this replica of the log.
     pub(crate) local: Arc<LocalNode>,
@@ -31,6 +30,7 @@ pub(crate) struct ReplicatedLog {
     /// The id of the log's current [history](graven_replica::histories). The id changes with each
     /// restore or recovery, because those may reuse offsets.
     pub(crate) history: watch::Receiver<u64>,
+    pub(crate) readers: Arc<Readers>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
     pub(crate) peer_status: Arc<PeerStatus>,

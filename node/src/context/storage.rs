@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use graven_replica::LogOffset;
 use graven_replica::workers::archive::reader::RecordReader;
+use graven_wal::Age;
 use graven_wal::LogReader;
 use tokio::sync::watch;
 
@@ -46,5 +48,10 @@ impl Storage {
             log_activity: Arc::default(),
             write_times: Arc::default(),
         }
+    }
+
+    /// Whether the log from `log_offset` on can be read without waiting for the disk.
+    pub(crate) fn is_in_memory(&self, log_offset: LogOffset) -> bool {
+        log_offset >= self.records.front() && self.reader.age_at(log_offset.0) == Age::Current
     }
 }

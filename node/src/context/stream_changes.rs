@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use graven_net::lock::lock;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topics::split_partition;
-use graven_replica::features::streams::table::Streams;
-use graven_replica::{LogOffset, LogPosition, StreamOffset};
+use graven_replica::LogOffset;
+use graven_replica::features::streams::table::{Stream, Streams};
 use tokio::sync::watch;
 
 /// Maximum number of buffered stream changes. A reader that misses changes must list its streams
@@ -94,15 +94,7 @@ impl Readers {
 pub(crate) struct Change {
     pub(crate) id: u64,
     /// The stream's new state; `None` if the stream was dropped.
-    pub(crate) state: Option<Changed>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct Changed {
-    pub(crate) name: Arc<str>,
-    /// The position of the stream's newest append.
-    pub(crate) newest: LogPosition,
-    pub(crate) next_offset: StreamOffset,
+    pub(crate) state: Option<Arc<Stream>>,
 }
 
 /// One reader's position in the [`StreamChanges`].
@@ -115,7 +107,7 @@ pub(crate) struct ChangeReader {
     registration: Registration,
     /// The serial number of the next stream change that this reader will read; `None` before the
     /// first read.
-    next: Option<u64>,
+    pub(crate) next: Option<u64>,
 }
 
 /// Removes a reader from the [`StreamChanges`] when it is dropped.
@@ -151,19 +143,14 @@ impl StreamChanges {
         listed.changes.drain(..surplus);
         listed.next += changed.len() as u64;
         listed.changes.extend(changed.iter().map(|&id| {
-            let stream = streams.get(id).filter(|stream| !stream.info.is_dropped);
-            let state = stream.map(|stream| Changed {
-                name: stream.name(),
-                newest: stream.newest(),
-                next_offset: stream.next_offset(),
-            });
+            let state = streams.get(id).filter(|stream| !stream.info.is_dropped).cloned();
             Change { id, state }
         }));
 
         let mut has_drops = false;
         for change in listed.changes.range(listed.changes.len() - changed.len()..) {
             match &change.state {
-                Some(state) => listed.readers.wake(&state.name, listed.next),
+                Some(state) => listed.readers.wake(&state.info.name, listed.next),
                 None => has_drops = true,
             }
         }
@@ -195,7 +182,7 @@ impl ChangeReader {
 
         let unread = next.and_then(|next| usize::try_from(listed.next - next).ok());
         let first = unread.and_then(|unread| listed.changes.len().checked_sub(unread));
-        let is_wanted = |change: &&Change| change.state.as_ref().is_none_or(|state| is_wanted(&state.name));
+        let is_wanted = |change: &&Change| change.state.as_ref().is_none_or(|state| is_wanted(&state.info.name));
         (listed.horizon, first.map(|first| listed.changes.range(first..).filter(is_wanted).cloned().collect()))
     }
 

@@ -23,7 +23,7 @@ struct Followed {
 /// A subscription to the state of one stream, ended on drop.
 #[derive(Debug)]
 pub struct Following {
-    id: u64,
+    pub(crate) id: u64,
     /// The stream's current state.
     pub stream: watch::Receiver<Seen>,
     all: Arc<StreamFollowers>,
@@ -40,7 +40,11 @@ impl StreamFollowers {
         let mut all = self.lock();
         let followed = all.entry(id).or_insert_with(|| Followed { stream: watch::Sender::new(None), followers: 0 });
         followed.followers += 1;
-        followed.stream.send_replace(seen);
+        // The other readers are not woken: if `seen` is new, `publish` is about to wake them.
+        followed.stream.send_if_modified(|stream| {
+            *stream = seen;
+            false
+        });
         Following { id, stream: followed.stream.subscribe(), all: Arc::clone(self) }
     }
 
@@ -92,7 +96,7 @@ mod tests {
         let all = Arc::new(StreamFollowers::default());
         let (mut one, mut two) = (all.follow(1, None), all.follow(2, None));
         let also_one = all.follow(1, None);
-        one.stream.mark_unchanged();
+        assert!(!one.stream.has_changed().expect("there is a sender"), "a new reader wakes nobody");
         all.publish(Some(HashSet::from([1, 7])), |_| None);
         let changed = |following: &Following| following.stream.has_changed().expect("there is a sender");
         assert!(changed(&one) && !changed(&two));

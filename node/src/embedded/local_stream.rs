@@ -9,6 +9,7 @@ use graven_replica::LogOffset;
 
 use super::state_machine::NodeError;
 use crate::context::NodeContext;
+use crate::context::tails::copy_of;
 use crate::requests::ask::retry_while_leaderless;
 use crate::service::read::positions::lost_in_log;
 use crate::service::read::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
@@ -82,15 +83,6 @@ impl LocalStream {
             };
         }
     }
-}
-
-/// Copies `frame` out of its segment, so that records which the program keeps hold no disk space.
-fn copy_of(frame: &Frame) -> Result<Frame, FrameError> {
-    let mut bytes = Vec::with_capacity(frame.encoded_len());
-    for piece in std::iter::once(frame.head()).chain(frame.body().chunks()) {
-        bytes.extend_from_slice(piece);
-    }
-    Frame::parse(bytes.into()).map(|(copy, _)| copy)
 }
 
 fn damaged(cause: &FrameError) -> Failure {

@@ -9,6 +9,7 @@ pub(crate) mod last_answer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -23,7 +24,7 @@ use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 pub use graven_replica::append::retries::sequence_used;
 use graven_replica::features::producers::KafkaProducer;
 use graven_replica::membership::Members;
-use graven_replica::{LogOffset, StreamOffset, View};
+use graven_replica::{StreamOffset, View};
 use tokio::sync::watch;
 
 pub use self::budget::{Budget, BudgetCharge};
@@ -32,6 +33,7 @@ pub use super::certificate::{is_refusal, keep_reloading, label as certificate_la
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;
 pub use super::context::peer_status::{CommitStall, Peers};
+pub use super::context::readers::{Counted, Headcount};
 pub use super::context::stream_followers::Following;
 pub use super::errors::StartError;
 use super::metrics::Stat;
@@ -50,9 +52,10 @@ pub use crate::requests::append_unit::{AppendResults, Appending};
 use crate::requests::ask;
 pub use crate::requests::refused::client_error;
 pub use crate::service::access::token_cache::{Digest, Resource, TokenCache};
-pub use crate::service::read::client_feed::ClientFeed;
+pub use crate::service::read::client_feed::{ClientFeed, OwnFeed};
 pub use crate::service::read::positions::{IssuedPosition, ReadPosition, lost_in_stream};
-pub use crate::service::read::subscriptions::NodeFeed;
+pub use crate::service::read::wait::Wait;
+use crate::service::read::wait::{TCP_TURN, Turns};
 use crate::service::status::cluster;
 pub use crate::service::status::fields::KAFKA_ADDRESS;
 pub use crate::start::open::load_tls;
@@ -67,11 +70,13 @@ pub struct NodeHandle {
     /// tasks run on the port's threads.
     pub(crate) forwarder: Arc<AppendForwarder>,
     pub(crate) rounds: Arc<AppendRounds>,
+    pub(crate) turns: Arc<Turns>,
 }
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle { context: Arc::clone(context), forwarder: Arc::default(), rounds: Arc::default() }
+        let turns = Turns::new(TCP_TURN, context.local.config.limits.port_threads);
+        NodeHandle { context: Arc::clone(context), forwarder: Arc::default(), rounds: Arc::default(), turns }
     }
 
     /// The supervisor that ends the node when a task that it watches panics.
@@ -214,10 +219,21 @@ impl NodeHandle {
         Box::pin(async { graven_net::task::spawn(check).await.map_err(crate::disk::calls::ended)? })
     }
 
-    /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights
-    /// with [`Admitted::read_log`].
-    pub fn log_feed(&self, from: LogOffset, until: Option<LogOffset>) -> NodeFeed {
-        NodeFeed::new(&self.context.log, &self.context.storage, from, until)
+    /// Creates the wait for one live reader of this port.
+    pub fn wait(&self) -> Wait {
+        Wait::of_client(&self.context.log, &self.turns, false)
+    }
+
+    /// The end of each stream, by id, that has committed records which this node cannot read yet.
+    /// A leader acknowledges a record before its own sync, if a majority was faster.
+    pub fn unsynced_ends(&self) -> BoxFuture<'_, Result<BTreeMap<u64, StreamOffset>, Failure>> {
+        Box::pin(async {
+            if !self.context.log.readers.has_unsynced_commits.load(Ordering::Acquire) {
+                return Ok(BTreeMap::new());
+            }
+            ask::inspect(&self.context.log, |replica| replica.streams().pending_ends(replica.core().commit()).collect())
+                .await
+        })
     }
 
     /// The retained size in bytes and the retention of each stream in `ids`; `None` for a dropped

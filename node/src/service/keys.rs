@@ -1,7 +1,6 @@
 //! Requests about the key-value table, from clients and the HTTP port.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
@@ -11,10 +10,11 @@ use graven_replica::features::keys::commands::{KeyBatch, KeyRequest, conflict};
 use graven_replica::features::keys::table;
 use graven_replica::features::keys::table::KeyValue;
 use graven_replica::{Answer, Rejection, Replica};
-use tokio::time::timeout;
+use tokio::time::Instant;
 
 use super::access::rights::ranges;
 use super::operations::execute::Execute;
+use super::read::wait::{HEARTBEAT, Turns, Wait};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::requests::ask::{check_up_to_date, inspect, inspect_linearizable, submit};
 use crate::requests::refused::Refused;
@@ -22,9 +22,6 @@ use crate::requests::refused::Refused;
 /// Maximum number of keys or key changes in one response.
 const PAGE: usize = 1024;
 const PAGE_BYTES: usize = 256 << 10;
-/// How long a watch request waits for key changes. An empty response then shows the client that the
-/// node is alive.
-const IDLE: Duration = Duration::from_secs(1);
 
 /// Changes a key and waits for the commit. Fails unless this node is the leader. Returns the
 /// revision of the change.
@@ -66,7 +63,12 @@ fn revision(answer: Answer) -> Result<u64, Refused> {
 }
 
 /// Returns one page of the keys or key changes in `range` that the caller may read.
-pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
+pub(crate) async fn page(
+    context: &NodeContext,
+    turns: &Arc<Turns>,
+    caller: &Caller,
+    range: KeyRange,
+) -> Result<KeyPage, Failure> {
     let scope = caller.scope.clone();
     match range {
         KeyRange::Key(key) => {
@@ -89,7 +91,7 @@ pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange
             inspect_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
         }
         KeyRange::Changes { prefix, after } => {
-            let mut page = changes(context, prefix, after).await?;
+            let mut page = changes(context, &Wait::of_client(&context.log, turns, false), prefix, after).await?;
             page.items.retain(|change| is_readable(scope.as_deref(), &change.key));
             Ok(page)
         }
@@ -127,14 +129,16 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
     KeyPage { items, revision: keys.revision(), next }
 }
 
-/// Returns the changes after revision `after`, or an empty page if there are none within [`IDLE`].
-async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<KeyPage, Failure> {
-    // Holding a clone of `view` marks this node as having readers, and the leader then sends new
-    // commits to this node without delay.
-    let _reader = context.log.view.clone();
+/// Returns the changes after revision `after`, or an empty page as a heartbeat.
+async fn changes(context: &NodeContext, wait: &Wait, prefix: String, after: u64) -> Result<KeyPage, Failure> {
+    let sent = Instant::now();
     let mut revision = context.keys.revision.clone();
-    let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
-    check_up_to_date(&context.log).await?;
+    let has_changes = wait.until(sent + HEARTBEAT, revision.wait_for(|revision| *revision > after)).await?.is_some();
+    if has_changes {
+        wait.turn(sent).await;
+    }
+    // A watch also ends on a node that lacks only keys, which the check for lag does not compare.
+    wait.unless_lagging(check_up_to_date(&context.log)).await??;
 
     let next = |after| Some(KeyRange::Changes { prefix: prefix.clone(), after });
     if !has_changes {
@@ -143,7 +147,7 @@ async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<Ke
 
     let inspect =
         async { inspect(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
-    let all = context.keys.last_changes.get(after, IDLE, async { inspect.await.map(Arc::new) }).await?;
+    let all = context.keys.last_changes.get(after, HEARTBEAT, async { inspect.await.map(Arc::new) }).await?;
     let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();
     Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
 }

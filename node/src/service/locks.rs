@@ -82,9 +82,7 @@ pub(super) async fn holder(
     known: Option<u64>,
 ) -> Result<Option<LockHolder>, Failure> {
     let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
-    // Holding a clone of `view` marks this node as having readers, and the leader then sends new
-    // commits to this node without delay.
-    let _reader = context.log.view.clone();
+    let _waiting = context.log.readers.waiting.enter();
     let mut changes = context.lock_changes.clone();
 
     // The read is linearizable, because a lagging node could otherwise return a previous holder of

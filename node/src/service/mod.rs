@@ -58,7 +58,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 pub use topics::Partition;
 
 use self::read::client_feed::ClientFeed;
-use self::read::lag::{GuardedFeed, LagWatch};
+use self::read::wait::{QUIC_TURN, Turns, Wait};
 use self::storage::snapshots::Uploads;
 use self::streams::types::StreamTypes;
 use crate::context::{NodeContext, listener_config};
@@ -76,7 +76,7 @@ pub(crate) struct NodeService {
     uploads: Arc<Uploads>,
     /// Semaphore that limits the number of concurrent backups.
     backups: Arc<Semaphore>,
-    lag: LagWatch,
+    turns: Arc<Turns>,
     stream_types: StreamTypes,
 }
 
@@ -88,12 +88,13 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
         context: Arc::clone(context),
         uploads: Arc::default(),
         backups: Arc::new(Semaphore::new(storage::backup::BACKUPS_MAX)),
-        lag: LagWatch::start(&context.log),
+        turns: Turns::new(QUIC_TURN, context.local.config.limits.port_threads),
         stream_types: StreamTypes::default(),
     };
     let limits = context.clients.limits.clone();
     let server = Server::start_with_limits(config, context.local.tls.clone(), service, Some(bulk), limits).await?;
     server.serve_forwarded(&context.clients.listener);
+    read::lag::start(&context.log);
 
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.local.config.limits.port_threads == 1;
@@ -108,7 +109,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
 const ONE_THREAD_PROCESSORS_MAX: usize = 2;
 
 impl Service for NodeService {
-    type Feed = GuardedFeed<ClientFeed>;
+    type Feed = ClientFeed;
 
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy> {
         let Some(charge) = self.context.clients.budget.try_charge(group.body().len()) else {
@@ -166,7 +167,7 @@ impl Service for NodeService {
     async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
         let (source, position) = read::positions::of_start(&request.start)?;
         let Opened { from, feed } = read::positions::open(&self.context, &caller, &source, position, &request).await?;
-        Ok(Opened { from, feed: self.lag.guard(feed, request.resume) })
+        Ok(Opened { from, feed: feed.with_wait(Wait::of_client(&self.context.log, &self.turns, request.resume)) })
     }
 
     fn has_deleted_files_in_use(&self) -> bool {
@@ -210,7 +211,7 @@ impl Service for NodeService {
     }
 
     async fn keys_of(&self, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
-        keys::page(&self.context, caller, range).await
+        keys::page(&self.context, &self.turns, caller, range).await
     }
 
     async fn forward(&self) -> Result<ForwardedStream, String> {

@@ -114,6 +114,7 @@ impl OpenedNode {
             leader: published.leader,
             members: published.members,
             history: published.history,
+            readers: published.readers,
             up_to_date: LastAnswer::default(),
             peer_status: Arc::default(),
             peer_streams: OnceLock::new(),
@@ -138,6 +139,7 @@ impl OpenedNode {
             },
             staged: Arc::default(),
             streams: Arc::new(streams),
+            tails: Arc::default(),
             work: Arc::default(),
             zones,
         }))

@@ -7,7 +7,7 @@ pub use crate::levels::STREAM_SETS_LEVEL;
 
 /// The set of streams that a subscription reads. Matching streams that are created later are added
 /// to the set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum StreamSet {
     /// All partitions of a topic.
     Topic {

@@ -180,6 +180,9 @@ pub(super) fn open(
         let mut task_state = SubscriptionTask::new(inner.clone(), options, replay);
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
+        if task_state.options.unpins {
+            task_state.options.node = None;
+        }
         let tombstones_end = task_state.replay.as_ref().and_then(Replay::tombstones_end);
 
         let from = task_state.next_offset();

@@ -47,6 +47,8 @@ pub struct SubscribeOptions {
     pub(crate) stream: Option<SubscribedStream>,
     /// If set, the subscription reads this set of streams instead of the whole log.
     pub(crate) set: Option<StreamSet>,
+    /// Whether `node` applies only until the subscription is open.
+    pub(crate) unpins: bool,
 }
 
 /// The named stream that a subscription reads.
@@ -72,7 +74,15 @@ impl SubscribeOptions {
             stream_id: None,
             stream: None,
             set: None,
+            unpins: false,
         }
+    }
+
+    /// Lets the subscription leave `node` after it has begun there. Public only for the `graven`
+    /// command.
+    #[doc(hidden)]
+    pub fn unpin_once_open(&mut self) {
+        self.unpins = true;
     }
 
     /// Options to read a stream, a topic or a prefix from its start to its current end, with

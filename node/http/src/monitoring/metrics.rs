@@ -49,7 +49,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     of_node.register_collector(Box::new(NodeMetrics {
         node: node.clone(),
         disk,
-        followers: port.live.followers(),
+        followers: port.live.followers.count(),
         requests: port.requests.read(),
         cursors,
         groups,

@@ -2,17 +2,18 @@
 //!
 //! Reads are linearizable: each begins with a read index.
 
-pub(crate) mod live;
 pub(crate) mod positions;
 pub(crate) mod replay;
 pub(crate) mod source;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
 use graven_net::wall_clock::now_ms;
-use graven_node::handle::{Admitted, ClientFeed, NodeHandle, ReadPosition};
+use graven_node::handle::{Admitted, ClientFeed, Counted, NodeHandle, OwnFeed, ReadPosition, StreamFeed};
 use graven_node::render::range::{From, Until, parse_from, parse_until};
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{Preview, RecordId};
@@ -21,16 +22,14 @@ use graven_protocol::streams::StreamStart;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use serde_json::json;
-use tokio::time::Instant;
 
-use self::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use self::positions::Position;
 use self::replay::{Removed, Replay, Streams};
 use self::source::{ResolvedSource, Source, check_offsets, source_id};
 use super::HttpPort;
 use super::body::{Body, BodyError, ChunkSource, LINES, empty, full, typed};
 use super::errors::HttpError;
-use super::events::{self, EVENTS};
+use super::events::{self, BEGIN, COMMENT, EVENTS, KEEP_ALIVE, LiveEvents};
 use super::topics::{partition_warning, with_warning};
 use super::work::flag;
 use crate::request::query::Query;
@@ -229,12 +228,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let source_id = set.as_ref().and_then(|set| source_id(by, set));
-    let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.clone().map(Streams::Set));
-    let source = match (&stream, set) {
-        (Some(stream), _) => ReadSource::Stream(stream.id),
-        (None, Some(set)) => ReadSource::Set(set),
-        (None, None) => ReadSource::Log,
-    };
+    let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.map(Streams::Set));
+    let source = streams.as_ref().map_or(ReadSource::Log, Streams::source);
 
     if let Some(streams) = &streams {
         match range.from {
@@ -245,14 +240,11 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let (Opened { from, mut feed }, mut limits) = range.open(by, &source, next).await?;
-    if let ClientFeed::Set(feed) = &mut feed {
-        // Let the feed report its position only once per keep-alive interval. The report also
-        // serves as the keep-alive, so an idle reader wakes up only once per interval.
-        feed.set_progress_interval(KEEP_ALIVE);
-        if range.skips_trimmed {
-            // Clients expect the earlier trims before the first position, however slow the search.
-            feed.first_loss().await?;
-        }
+    if range.skips_trimmed
+        && let OwnFeed::Set(feed) = feed.own()
+    {
+        // Clients expect the earlier trims before the first position, however slow the search.
+        feed.first_loss().await?;
     }
 
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
@@ -263,7 +255,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         return Ok(empty(StatusCode::NO_CONTENT));
     }
 
-    let is_plain_stream = matches!(&feed, ClientFeed::Stream(feed) if !feed.may_have_gaps());
+    let is_plain_stream = feed.stream().map(StreamFeed::may_have_gaps) == Some(false);
     let removed = match &streams {
         Some(streams) if !is_plain_stream => Removed::find(by, streams, from).await?,
         _ => None,
@@ -295,14 +287,15 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(by, feed, Position::bare(from), limits, Format::Lines(range.preview), &range.source, replay))
-    } else if limits.is_unbounded() && range.source == Source::Log && range.preview == Preview::WHOLE {
-        // Use the buffer of encoded events that all live readers share. Its events contain whole
-        // records, so it cannot serve a client that asked for shortened ones (a preview).
-        (EVENTS, Follower::new(&port.live, node, from).with_gaps(limits.gaps).into_body())
+        let lines = RangeBody { replay, ..RangeBody::new(by, feed, Position::bare(from), limits, &range) };
+        (LINES, lines.into_body_after(None))
     } else {
+        // A read that ends at a time notices its end at a heartbeat, so it keeps the short interval.
+        let wait = if limits.until_ms.is_some() { node.wait() } else { node.wait().with_heartbeat(KEEP_ALIVE) };
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
-        (EVENTS, body(by, feed, position, limits, Format::Events(range.preview), &range.source, None))
+        let endless = limits.is_unbounded().then(|| (Arc::clone(&port.live), port.live.followers.enter()));
+        let events = RangeBody { endless, ..RangeBody::new(by, feed.with_wait(wait), position, limits, &range) };
+        (EVENTS, events.into_body_after(Some(Bytes::from_static(BEGIN))))
     };
 
     let mut response = typed(kind, body);
@@ -425,10 +418,6 @@ impl RecordRef<'_> {
 
 /// Appends a record to `out` as a server-sent event. The offset is the event's id. The data is one
 /// line of JSON, which escapes newlines, so a record cannot terminate the event.
-pub(crate) fn event(record: &RecordRef<'_>, preview: Preview, out: &mut Vec<u8>) {
-    event_of(record, &Selection::Plain, preview, out);
-}
-
 fn event_of(record: &RecordRef<'_>, selection: &Selection, preview: Preview, out: &mut Vec<u8>) {
     out.extend_from_slice(b"id: ");
     out.extend_from_slice(record.offset.to_string().as_bytes());
@@ -463,11 +452,11 @@ pub(crate) fn each_record(
 
 /// An event that reports a trimmed range. Its id is the last trimmed offset, so a reader that
 /// reconnects continues after the range.
-pub(crate) fn trimmed_event(report: &str, to: u64) -> Vec<u8> {
+fn trimmed_event(report: &str, to: u64) -> Vec<u8> {
     format!("id: {}\ndata: {report}\n\n", to.saturating_sub(1)).into_bytes()
 }
 
-pub(crate) fn trimmed(from: u64, to: u64) -> String {
+fn trimmed(from: u64, to: u64) -> String {
     json!({"trimmed": {"from": from, "to": to}}).to_string()
 }
 
@@ -482,40 +471,69 @@ struct RangeBody {
     limits: ReadBounds,
     format: Format,
     selection: Selection,
-    /// When the last data or keep-alive was sent.
-    sent: Instant,
+    /// Set for a live read without limits, whose client reconnects whenever the response ends.
+    endless: Option<(Arc<LiveEvents>, Counted)>,
     /// Whether the reader has received an event id, from which it can resume.
     has_id: bool,
     replay: Option<Replay>,
 }
 
-fn body(
-    by: &Admitted,
-    feed: ClientFeed,
-    position: Position,
-    limits: ReadBounds,
-    format: Format,
-    source: &Source,
-    replay: Option<Replay>,
-) -> Body {
-    let begin = matches!(format, Format::Events(_)).then(|| Bytes::from_static(BEGIN));
-    let records = RangeBody {
-        by: by.clone(),
-        source: source.clone(),
-        from: position.next,
-        feed,
-        position,
-        limits,
-        format,
-        selection: source.selection(),
-        sent: Instant::now(),
-        has_id: false,
-        replay,
-    };
-    records.into_body_after(begin)
-}
-
 impl RangeBody {
+    fn new(by: &Admitted, feed: ClientFeed, position: Position, limits: ReadBounds, range: &Range) -> RangeBody {
+        RangeBody {
+            by: by.clone(),
+            source: range.source.clone(),
+            from: position.next,
+            feed,
+            position,
+            limits,
+            format: if range.is_live { Format::Events(range.preview) } else { Format::Lines(range.preview) },
+            selection: range.source.selection(),
+            endless: None,
+            has_id: false,
+            replay: None,
+        }
+    }
+
+    /// Waits for the feed's next item. `None` tells the client of an endless read to reconnect,
+    /// because this node stops or lags.
+    async fn next_item(&mut self) -> Option<FeedItem> {
+        let Some((live, _)) = &self.endless else { return Some(self.feed.next(READ_BYTES).await) };
+        let item = tokio::select! {
+            biased;
+            () = live.stopped(), if self.has_id => return None,
+            item = self.feed.next(READ_BYTES) => item,
+        };
+        Some(item).filter(|item| !matches!(item, FeedItem::End(failure) if failure.code == ErrorCode::Unavailable))
+    }
+
+    /// Encodes the records of `frames` that are within the limits, and moves the position.
+    fn encode(&mut self, frames: Vec<Frame>) -> Result<Vec<u8>, BodyError> {
+        let RangeBody { feed, position, limits, format, selection, .. } = self;
+        let encode_all = |frames| {
+            let mut events = Vec::new();
+            each_record(frames, 0, |record| format.write(record, selection, &mut events)).ok().map(|_| events)
+        };
+        if self.endless.is_some()
+            && format.preview() == Preview::WHOLE
+            && let Some(events) = feed.shared_text(position.next, selection, &encode_all)
+        {
+            position.next = frames.last().map_or(position.next, Frame::next_offset);
+            return Ok(events);
+        }
+
+        let mut out = Vec::new();
+        each_record(frames, position.next, |record| {
+            if limits.take(record.offset, record.timestamp) {
+                format.write(record, selection, &mut out);
+                position.next = record.offset + 1;
+            } else if record.timestamp < limits.since_ms {
+                position.next = record.offset + 1;
+            }
+        })?;
+        Ok(out)
+    }
+
     /// Whether the read is complete, given that the feed has no more records before `next`.
     async fn ends_at(&mut self, next: u64) -> bool {
         // No later record need ever come to end a live read whose time is up.
@@ -556,7 +574,7 @@ impl ChunkSource for RangeBody {
                 self.limits = ReadBounds { until: Some(replay.end), is_at_end: false, ..self.limits };
             }
 
-            let item = self.feed.next(READ_BYTES).await;
+            let item = self.next_item().await?;
             if let FeedItem::Progress { next_offset } | FeedItem::CaughtUp { next_offset } = item
                 && self.selection.is_set()
                 && next_offset > self.position.next
@@ -573,30 +591,20 @@ impl ChunkSource for RangeBody {
 
             match item {
                 FeedItem::Frames(frames) => {
-                    let limits = &mut self.limits;
-                    let format = self.format;
-                    let written = each_record(frames, self.position.next, |record| {
-                        if limits.take(record.offset, record.timestamp) {
-                            format.write(record, &self.selection, &mut out);
-                            self.position.next = record.offset + 1;
-                        } else if record.timestamp < limits.since_ms {
-                            self.position.next = record.offset + 1;
-                        }
-                    });
-                    if let Err(cause) = written {
-                        return Some(Err(cause));
-                    }
+                    out = match self.encode(frames) {
+                        Ok(out) => out,
+                        Err(cause) => return Some(Err(cause)),
+                    };
 
                     // Records before a future start keep the feed from reporting progress.
-                    if out.is_empty() && matches!(format, Format::Events(_)) && self.sent.elapsed() > KEEP_ALIVE {
-                        self.sent = Instant::now();
+                    if out.is_empty() && matches!(self.format, Format::Events(_)) && !self.limits.is_at_end {
                         return Some(Ok(self.position.event().into()));
                     }
 
                     // Yield to other tasks explicitly. Shortened previews of large records never
                     // fill the socket's buffer, so without a yield this read would starve other
                     // requests.
-                    if format.preview() != Preview::WHOLE {
+                    if self.format.preview() != Preview::WHOLE {
                         tokio::task::yield_now().await;
                     }
                 }
@@ -617,16 +625,11 @@ impl ChunkSource for RangeBody {
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
                     if matches!(self.format, Format::Events(_)) && !self.has_id =>
                 {
-                    self.sent = Instant::now();
                     self.has_id = true;
                     return Some(Ok(self.position.event().into()));
                 }
                 FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
-                    self.by.node.check_up_to_date().await.ok()?;
-                    if self.sent.elapsed() > KEEP_ALIVE {
-                        self.sent = Instant::now();
-                        return Some(Ok(Bytes::from_static(COMMENT)));
-                    }
+                    return Some(Ok(Bytes::from_static(COMMENT)));
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                 FeedItem::Done => self.limits.is_at_end = true,
@@ -642,7 +645,6 @@ impl ChunkSource for RangeBody {
         if self.position.stream != 0 {
             out.extend_from_slice(self.position.event().as_bytes());
         }
-        self.sent = Instant::now();
         self.has_id = true;
         Some(Ok(out.into()))
     }

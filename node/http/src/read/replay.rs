@@ -4,8 +4,9 @@
 //! read is then extended, so that it does not miss that record's key.
 
 use graven_net::server::{Failure, Start, SubscribeRequest};
-use graven_node::handle::{Admitted, ClientFeed};
+use graven_node::handle::{Admitted, ClientFeed, ReadPosition};
 use graven_protocol::archive::{Compacted, DescribeCompacted, RemovedTombstones};
+use graven_protocol::positions::ReadSource;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use hyper::header::{HeaderMap, HeaderValue};
@@ -29,6 +30,13 @@ pub(crate) enum Streams {
 }
 
 impl Streams {
+    pub(crate) fn source(&self) -> ReadSource {
+        match self {
+            Streams::One(stream) => ReadSource::Stream(stream.id),
+            Streams::Set(set) => ReadSource::Set(set.clone()),
+        }
+    }
+
     pub(crate) fn question(&self) -> DescribeCompacted {
         match self {
             Streams::One(stream) => DescribeCompacted::Stream(stream.name.clone()),
@@ -52,14 +60,7 @@ impl Replay {
         self.moves += 1;
 
         let request = SubscribeRequest { start: Start::Beginning, until: Some(end), skip_trimmed: false, resume: true };
-        let feed = match &self.streams {
-            Streams::One(stream) => {
-                ClientFeed::Stream(Box::new(self.by.read_stream((stream.id, start), &request).await?.feed))
-            }
-            Streams::Set(set) => {
-                ClientFeed::Set(Box::new(self.by.read_set((set.clone(), start), &request).await?.feed))
-            }
-        };
+        let feed = self.by.read(&self.streams.source(), ReadPosition::At(start), &request).await?.feed;
 
         // Fail if compaction has removed an unread tombstone, because the client would miss a
         // deletion. The feed opened above detects only later removals.

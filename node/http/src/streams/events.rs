@@ -15,14 +15,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
-use graven_node::handle::StreamFeed;
+use graven_node::handle::{ClientFeed, StreamFeed};
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::reads::{Kind, Messages, Reader, next_cursor, trimmed};
 use crate::body::{Body, BodyError, streamed};
+use crate::events::{COMMENT, LiveEvents};
 use crate::read::READ_BYTES;
-use crate::read::live::{COMMENT, LiveEvents};
 
 /// An event stream is ended after this long and the client reconnects. The limit lets HTTP caches
 /// share the responses between clients.
@@ -46,7 +46,7 @@ pub(crate) enum Encoding {
 pub(crate) struct Events {
     reader: Reader,
     live: Arc<LiveEvents>,
-    feed: StreamFeed,
+    feed: ClientFeed,
     encoding: Encoding,
     /// Messages that were read but not sent yet.
     waiting: Messages,
@@ -107,7 +107,7 @@ impl Events {
         reader: Reader,
         live: &Arc<LiveEvents>,
         kind: Kind,
-        feed: StreamFeed,
+        feed: ClientFeed,
         next: u64,
         cursor: Option<u64>,
     ) -> Result<Events, Failure> {
@@ -135,7 +135,7 @@ impl Events {
     }
 
     async fn choose_encoding(&mut self) -> Result<(), Failure> {
-        while self.feed.end().is_some_and(|(end, _)| self.next < end.0) {
+        while self.feed.stream().and_then(StreamFeed::end).is_some_and(|(end, _)| self.next < end.0) {
             match self.feed.next(READ_BYTES).await {
                 FeedItem::Frames(frames) => {
                     self.waiting.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
@@ -209,7 +209,6 @@ impl Events {
                         continue;
                     }
                     FeedItem::Progress { .. } => {
-                        self.reader.by.node.check_up_to_date().await.ok()?;
                         self.reader.touch().await;
                         if Instant::now() < quiet_until {
                             continue;
@@ -227,7 +226,7 @@ impl Events {
                 }
             }
 
-            let (end, is_closed) = self.feed.end()?;
+            let (end, is_closed) = self.feed.stream()?.end()?;
             let is_at_end = self.next >= end.0;
             let position = Position { next: self.next, is_at_end, is_closed: is_closed && is_at_end };
             if out.is_empty() && (self.last_control == Some(position) || self.waiting.next > self.next) {

@@ -12,8 +12,9 @@ use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
 use graven_net::wall_clock::{now_ms, since_epoch};
-use graven_node::handle::{Admitted, StreamFeed, json_element};
+use graven_node::handle::{Admitted, ClientFeed, OwnFeed, ReadPosition, StreamFeed, json_element};
 use graven_protocol::access::Access;
+use graven_protocol::positions::ReadSource;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_protocol::topics::split_partition;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
@@ -26,8 +27,8 @@ use super::{CLOSED, NEXT_OFFSET, describe, essence, existing};
 use crate::HttpPort;
 use crate::body::{Body, BodyError, ChunkSource, empty, full};
 use crate::errors::HttpError;
+use crate::events::LiveEvents;
 use crate::events::{self, EVENTS};
-use crate::read::live::LiveEvents;
 use crate::read::positions::Position;
 use crate::read::{READ_BYTES, each_record};
 use crate::request::query::Query;
@@ -292,14 +293,17 @@ impl Reader {
         }
     }
 
-    async fn open(&self, from: u64, until: Option<u64>) -> Result<StreamFeed, Failure> {
+    async fn open(&self, from: u64, until: Option<u64>) -> Result<ClientFeed, Failure> {
         let request = SubscribeRequest { start: Start::Offset(from), until, skip_trimmed: false, resume: false };
-        let mut feed = self.by.read_stream((self.id, StreamStart::Offset(from)), &request).await?.feed;
-        if feed.may_have_gaps() {
+        let start = ReadPosition::At(StreamStart::Offset(from));
+        let mut feed = self.by.read(&ReadSource::Stream(self.id), start, &request).await?.feed;
+        if let OwnFeed::Stream(feed) = feed.own()
+            && feed.may_have_gaps()
+        {
             self.may_have_gaps.store(true, Ordering::Relaxed);
             feed.skip_gaps();
         }
-        Ok(feed)
+        Ok(if until.is_none() { feed.with_wait(self.by.node.wait()) } else { feed })
     }
 
     /// The offset of the first message that is not trimmed.
@@ -308,7 +312,7 @@ impl Reader {
             return Ok(0);
         }
         let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: false, resume: false };
-        Ok(self.by.read_stream((self.id, StreamStart::Beginning), &request).await?.from)
+        Ok(self.by.read(&ReadSource::Stream(self.id), ReadPosition::At(StreamStart::Beginning), &request).await?.from)
     }
 
     /// Answers a non-live read with the messages from `from` to the stream's current end. If
@@ -414,17 +418,15 @@ impl Reader {
                 Ok(FeedItem::Trimmed { .. } | FeedItem::End(_)) if messages.next > from => break,
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
-                Ok(FeedItem::Progress { .. }) if messages.next == from => {
-                    self.by.node.check_up_to_date().await?;
-                    self.touch().await;
-                }
+                Ok(FeedItem::Progress { .. }) if messages.next == from => self.touch().await,
                 Ok(FeedItem::Progress { .. } | FeedItem::Done | FeedItem::CaughtUp { .. }) => {}
                 Err(_) => break,
             }
         }
 
         let next = messages.next;
-        let (end, is_closed) = feed.end().map_or((next, has_closed), |(end, is_closed)| (end.0, is_closed));
+        let end = feed.stream().and_then(StreamFeed::end);
+        let (end, is_closed) = end.map_or((next, has_closed), |(end, is_closed)| (end.0, is_closed));
         let mut response = if next == from {
             empty(StatusCode::NO_CONTENT)
         } else {
@@ -443,7 +445,7 @@ impl Reader {
 
 /// Reads the remaining messages of a response piece by piece, up to offset `until`.
 struct Rest {
-    feed: StreamFeed,
+    feed: ClientFeed,
     messages: Messages,
     until: u64,
 }
@@ -476,7 +478,9 @@ impl Rest {
                 FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
                 FeedItem::End(failure) => return Err(failure),
                 // Compaction has removed the last messages during the read.
-                FeedItem::Done if self.feed.may_have_gaps() => self.messages.next = self.until,
+                FeedItem::Done if self.feed.stream().is_some_and(StreamFeed::may_have_gaps) => {
+                    self.messages.next = self.until
+                }
                 FeedItem::Done => {
                     return Err(Failure::refused(ErrorCode::Unavailable, "the read of the stream ended early"));
                 }

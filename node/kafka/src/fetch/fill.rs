@@ -8,7 +8,7 @@
 //! Filling never waits for the bucket. It starts a request for each partition that needs the
 //! bucket, and skips that partition until a later call.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use graven_node::handle::{BudgetCharge, Following, StreamReads, lost_in_stream};
@@ -83,6 +83,19 @@ impl FetchResponse {
                 *slot = Err(Code::OffsetOutOfRange);
             }
         }
+    }
+
+    /// Raises the high watermarks to `ends`, which has the committed end of streams by their id.
+    pub(crate) fn raise_ends(&mut self, ends: &BTreeMap<u64, StreamOffset>) {
+        for reader in self.readers.iter_mut().flatten() {
+            reader.committed_end = ends.get(&reader.stream.info.id).copied().unwrap_or(StreamOffset::ZERO);
+        }
+    }
+
+    /// Fails every partition with the error that makes a consumer look for another node.
+    pub(crate) fn redirect(&mut self) {
+        self.readers.fill_with(|| Err(Code::NotLeaderOrFollower));
+        self.bytes = 0;
     }
 
     /// A lower bound of the log offsets that [`FetchResponse::fill`] will read; `None` if there is
@@ -265,6 +278,8 @@ pub(crate) struct PartitionReader {
     is_broken: bool,
     /// Whether the last read has stopped at records that are being requested from the bucket.
     pub(crate) awaits_bucket: bool,
+    /// The partition's end, if committed records are still waiting for this node's disk.
+    committed_end: StreamOffset,
     /// Whether `offset` is the consumer's position in a deleted topic that had the same name. If
     /// that offset is after the new partition's first offset, the next fetch fails once as out of
     /// range.
@@ -302,6 +317,7 @@ impl PartitionReader {
             is_full: false,
             is_deferred: false,
             is_broken: false,
+            committed_end: StreamOffset::ZERO,
             awaits_bucket: false,
             is_of_deleted_topic: false,
             used: Instant::now(),
@@ -364,7 +380,9 @@ impl PartitionReader {
 
     /// The partition's first offset and its end offset.
     pub(crate) fn bounds(&self) -> (i64, i64) {
-        (self.stream.first_offset().max(self.partition_first).0 as i64, self.stream.next_offset().0 as i64)
+        let first = self.stream.first_offset().max(self.partition_first);
+        let end = self.stream.next_offset().max(self.committed_end);
+        (first.0 as i64, end.0 as i64)
     }
 
     /// Opens the cursor. The cursor stays closed for now if the archived data at its start must

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_net::tls::Access;
-use graven_node::handle::{BudgetCharge, Partition, Reading, StreamReads};
+use graven_node::handle::{BudgetCharge, Partition, Reading, StreamReads, Wait};
 use graven_replica::StreamOffset;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use self::fill::{FetchResponse, Outcome, PartitionKey, PartitionReader};
 use super::errors::{Code, Error};
@@ -58,7 +58,8 @@ pub(crate) struct Readers {
     /// readers of the last fetch are in `ahead` instead.
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
     ahead: Option<Reading<FetchResponse>>,
-    reads: Option<StreamReads>,
+    /// Kept between fetches, so that the consumer counts as a live reader meanwhile.
+    wait: Option<Wait>,
     /// The memory reserved for large responses, while the consumer is catching up.
     large_answers: Option<BudgetCharge>,
     /// When the last fetch began, if it started a read-ahead.
@@ -175,16 +176,23 @@ impl Readers {
 
         let now = Instant::now();
         let deadline = now + Duration::from_millis(wait_ms.clamp(0, WAIT_MS_MAX) as u64);
-        let reads = self.reads.take().unwrap_or_else(|| session.service.node.stream_reads());
+        let reads = session.port.node.stream_reads();
         if let Some(mut ahead) = self.ahead.take() {
             self.keep(ahead.result().await.unwrap_or_default());
         }
 
+        // This comes before the readers reload their streams, so that each acknowledged record is
+        // in at least one of the two.
+        let unsynced_ends = session.port.node.unsynced_ends().await;
         let mut lookup = session.lookup();
         self.find_names(session, &mut lookup, &mut topics).await;
         let readers = self.readers(session, &mut lookup, &reads, &topics, max_bytes).await;
         let max_bytes = self.reserve_answer(session, &readers, max_bytes);
         let mut answer = FetchResponse::new(readers, max_bytes);
+        match unsynced_ends {
+            Ok(ends) => answer.raise_ends(&ends),
+            Err(_) => answer.redirect(),
+        }
 
         // The node in the consumer's zone to which the consumer is redirected, if any. A response
         // that redirects carries no records.
@@ -193,7 +201,8 @@ impl Readers {
         // out-of-range offset. If the follower reported it, the consumer would return to the leader
         // and be redirected again.
         let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
-        answer = gather(&reads, answer, min_bytes, deadline).await;
+        let wait = self.wait.get_or_insert_with(|| session.port.node.wait());
+        answer = gather(&reads, wait, answer, min_bytes, deadline).await;
 
         self.write_response(to, &topics, &mut answer, is_read_committed, read_replica, now);
 
@@ -202,7 +211,6 @@ impl Readers {
             self.read_ahead_or_keep(&reads, answer);
         }
         self.read_ahead_at = self.ahead.is_some().then_some(now);
-        self.reads = Some(reads);
         Ok(())
     }
 
@@ -485,7 +493,13 @@ async fn find(
 /// Reads records for a fetch response. Stops when `min_bytes` are read, the response is full, a
 /// partition fails, or the wait time expires. A partition whose records the bucket has not
 /// delivered by then stays empty.
-async fn gather(reads: &StreamReads, mut answer: FetchResponse, min_bytes: usize, deadline: Instant) -> FetchResponse {
+async fn gather(
+    reads: &StreamReads,
+    wait: &Wait,
+    mut answer: FetchResponse,
+    min_bytes: usize,
+    deadline: Instant,
+) -> FetchResponse {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // If a read-ahead has prepared the response, add no records to it. The next read-ahead starts
     // only when this response is finished, so more reading here would delay it.
@@ -495,6 +509,7 @@ async fn gather(reads: &StreamReads, mut answer: FetchResponse, min_bytes: usize
         return answer;
     }
 
+    let began = Instant::now();
     loop {
         let bucket_answered = reads.bucket_answered();
         let outcome = match answer.reads_from() {
@@ -512,13 +527,19 @@ async fn gather(reads: &StreamReads, mut answer: FetchResponse, min_bytes: usize
 
         let awaits_bucket = answer.readers.iter().flatten().any(|reader| reader.awaits_bucket);
         let changes = answer.readers.iter_mut().flatten().map(|reader| Box::pin(reader.changed()));
-        let has_news = tokio::select! {
-            _ = select_all(changes) => true,
-            () = bucket_answered, if awaits_bucket => true,
-            () = sleep_until(deadline) => false,
+        let news = async {
+            tokio::select! {
+                _ = select_all(changes) => {}
+                () = bucket_answered, if awaits_bucket => {}
+            }
         };
-        if !has_news {
-            return answer;
+        match wait.until(deadline, news).await {
+            Ok(Some(())) => drop(wait.until(deadline, wait.turn(began)).await),
+            Ok(None) => return answer,
+            Err(_) => {
+                answer.redirect();
+                return answer;
+            }
         }
         answer.refresh();
     }

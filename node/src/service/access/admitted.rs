@@ -14,8 +14,7 @@ use graven_net::server::{
 use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::positions::ReadSource;
-use graven_protocol::stream_sets::StreamSet;
-use graven_protocol::streams::{Producer, StreamInfo, StreamStart};
+use graven_protocol::streams::{Producer, StreamInfo};
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
@@ -26,8 +25,6 @@ use crate::requests::ask::{check_level, inspect, read_index, retry_until_leader}
 use crate::service::leader::{LEADER_WAIT, Leader, RetryPolicy, at_leader};
 use crate::service::read::client_feed::ClientFeed;
 use crate::service::read::positions::{self, ReadPosition};
-use crate::service::streams::feed::StreamFeed;
-use crate::service::streams::set_feed::SetFeed;
 use crate::service::{keys, operations, requests, streams, work};
 
 /// An authenticated caller's access to the node. The caller has the rights and the limits of a
@@ -192,7 +189,7 @@ impl Admitted {
     /// node lags.
     pub fn keys<'a>(&'a self, range: &'a KeyRange) -> BoxFuture<'a, Result<KeyPage, Failure>> {
         Box::pin(async move {
-            let page = || keys::page(&self.node.context, &self.caller, range.clone());
+            let page = || keys::page(&self.node.context, &self.node.turns, &self.caller, range.clone());
             if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
         })
     }
@@ -238,38 +235,6 @@ impl Admitted {
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<ClientFeed>, Failure>> {
         positions::open(&self.node.context, &self.caller, source, position, request)
-    }
-
-    /// Opens a subscription to one stream. `from.0` is the stream's id, and `from.1` is the start
-    /// position.
-    pub fn read_stream<'a>(
-        &'a self,
-        from: (u64, StreamStart),
-        request: &'a SubscribeRequest,
-    ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
-        let (id, start) = from;
-        Box::pin(async move {
-            match self.read(&ReadSource::Stream(id), ReadPosition::At(start), request).await? {
-                Opened { from, feed: ClientFeed::Stream(feed) } => Ok(Opened { from, feed: *feed }),
-                _ => unreachable!("a stream has the feed of a stream"),
-            }
-        })
-    }
-
-    /// Opens a subscription to a set of streams (a topic or a name prefix), starting at a position
-    /// in the log.
-    pub fn read_set<'a>(
-        &'a self,
-        from: (StreamSet, StreamStart),
-        request: &'a SubscribeRequest,
-    ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
-        let (set, start) = from;
-        Box::pin(async move {
-            match self.read(&ReadSource::Set(set), ReadPosition::At(start), request).await? {
-                Opened { from, feed: ClientFeed::Set(feed) } => Ok(Opened { from, feed: *feed }),
-                _ => unreachable!("a set has the feed of a set"),
-            }
-        })
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.

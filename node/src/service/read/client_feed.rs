@@ -1,14 +1,39 @@
 //! One type for all kinds of subscription, from which the node's servers read records for clients.
 
-use graven_net::server::{Feed, FeedItem};
+use std::sync::Arc;
 
+use graven_net::server::{Failure, Feed, FeedItem};
+
+use super::feeds::Source;
 use super::subscriptions::NodeFeed;
+use super::wait::Wait;
+use crate::context::NodeContext;
+use crate::context::tails::{Batch, Bookmark, Encode, SourceKey, Tail, Tails};
+use crate::render::sets::Selection;
 use crate::service::streams::feed::StreamFeed;
 use crate::service::streams::set_feed::SetFeed;
 
-/// The source of a client's subscription.
+/// A client's subscription. It reads with its own cursor until it has caught up, and then shares
+/// the tail of its source with the other readers there.
 #[derive(Debug)]
-pub enum ClientFeed {
+pub struct ClientFeed {
+    reader: Reader,
+    wait: Wait,
+}
+
+#[derive(Debug)]
+struct Reader {
+    own: OwnFeed,
+    tails: Arc<Tails>,
+    tail: Option<Tail>,
+    /// The source has no record between this offset and the reader's position. The two differ in a
+    /// set of streams, whose readers pass the log's other records at different times.
+    quiet_since: u64,
+}
+
+/// A reader's own cursor.
+#[derive(Debug)]
+pub enum OwnFeed {
     /// Reads the whole log.
     Log(Box<NodeFeed>),
     /// Reads one stream.
@@ -17,24 +42,133 @@ pub enum ClientFeed {
     Set(Box<SetFeed>),
 }
 
+/// Evaluates `$body` for whichever feed an [`OwnFeed`] holds.
+macro_rules! with_feed {
+    ($own:expr, $feed:ident => $body:expr) => {
+        match $own {
+            OwnFeed::Log($feed) => $body,
+            OwnFeed::Stream($feed) => $body,
+            OwnFeed::Set($feed) => $body,
+        }
+    };
+}
+
+/// A [`Source`] whose cursor can pass records that another reader has read.
+pub(crate) trait Shareable: Source {
+    fn key(&self) -> SourceKey;
+
+    /// Whether only new records can come next: the read has no end, nothing is pending, and no
+    /// trim is known to have overtaken the reader.
+    fn is_following(&self) -> bool;
+
+    /// The state of a cursor that is following; `None` if that state may keep a file open.
+    fn bookmark(&self) -> Option<Bookmark>;
+
+    fn pass(&mut self, batch: &Batch);
+}
+
+impl ClientFeed {
+    pub(crate) fn new(context: &NodeContext, own: OwnFeed) -> ClientFeed {
+        let reader = Reader { own, tails: Arc::clone(&context.tails), tail: None, quiet_since: 0 };
+        ClientFeed { reader, wait: Wait::plain() }
+    }
+
+    /// Makes this a live read, which takes turns and ends if the node lags.
+    #[must_use]
+    pub fn with_wait(self, wait: Wait) -> ClientFeed {
+        ClientFeed { wait, ..self }
+    }
+
+    /// The reader's own cursor.
+    pub fn own(&mut self) -> &mut OwnFeed {
+        &mut self.reader.own
+    }
+
+    /// The reader's own cursor, if it reads one stream.
+    pub fn stream(&self) -> Option<&StreamFeed> {
+        if let OwnFeed::Stream(feed) = &self.reader.own { Some(feed) } else { None }
+    }
+
+    /// The last item's records from the offset `next` on, as text that all readers share. `encode`
+    /// must depend on `selection` alone. `None` if the caller must encode the records itself.
+    pub fn shared_text(&self, next: u64, selection: &Selection, encode: &Encode<'_>) -> Option<Vec<u8>> {
+        self.reader.tail.as_ref()?.text(next, selection, encode)
+    }
+}
+
 impl Feed for ClientFeed {
     async fn next(&mut self, max_bytes: usize) -> FeedItem {
-        match self {
-            ClientFeed::Log(feed) => feed.next(max_bytes).await,
-            ClientFeed::Stream(feed) => feed.next(max_bytes).await,
-            ClientFeed::Set(feed) => Box::pin(feed.next(max_bytes)).await,
-        }
+        self.wait.next(&mut self.reader, max_bytes).await
     }
 
     fn is_gap(&self, from: u64) -> bool {
-        match self {
-            ClientFeed::Log(feed) => feed.is_gap(from),
-            ClientFeed::Stream(feed) => feed.is_gap(from),
-            ClientFeed::Set(_) => false,
+        match &self.reader.own {
+            OwnFeed::Log(feed) => feed.is_gap(from),
+            OwnFeed::Stream(feed) => feed.is_at_gap,
+            OwnFeed::Set(_) => false,
         }
     }
 
     fn trimmed_stream(&self) -> Option<&str> {
-        if let ClientFeed::Set(feed) = self { feed.trimmed_stream() } else { None }
+        if let OwnFeed::Set(feed) = &self.reader.own { feed.trimmed.as_deref() } else { None }
     }
+}
+
+impl Source for Reader {
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
+        let tail = self.tail.as_mut();
+        let item = with_feed!(&mut self.own, feed => read(&mut **feed, tail, self.quiet_since, max_bytes).await?);
+
+        match &item {
+            Some(FeedItem::Frames(frames)) => {
+                self.quiet_since = frames.last().map_or(self.quiet_since, graven_frame::Frame::next_offset);
+            }
+            // A batch must not span a loss, which its other readers would not be told of.
+            Some(FeedItem::Trimmed { .. }) => self.tail = None,
+            None if self.tail.is_none() && with_feed!(&self.own, feed => feed.is_following()) => {
+                self.tail = Some(self.tails.join(with_feed!(&self.own, feed => feed.key())));
+                self.quiet_since = self.next_offset();
+            }
+            _ => {}
+        }
+        Ok(item)
+    }
+
+    async fn changed(&mut self) -> Result<(), Failure> {
+        with_feed!(&mut self.own, feed => feed.changed().await)
+    }
+
+    fn next_offset(&self) -> u64 {
+        with_feed!(&self.own, feed => feed.next_offset())
+    }
+
+    fn is_shared(&self) -> bool {
+        self.tail.as_ref().is_none_or(Tail::is_shared)
+    }
+}
+
+/// Takes the next records from `tail`, or else reads them from `feed` and offers them to `tail`.
+async fn read(
+    feed: &mut impl Shareable,
+    mut tail: Option<&mut Tail>,
+    quiet_since: u64,
+    max_bytes: usize,
+) -> Result<Option<FeedItem>, Failure> {
+    if let Some(tail) = &mut tail {
+        tail.release();
+    }
+    let mut tail = tail.filter(|tail| tail.is_shared() && feed.is_following());
+    if let Some((frames, last)) = tail.as_mut().and_then(|tail| tail.take(feed.next_offset(), max_bytes)) {
+        feed.pass(last);
+        return Ok(Some(FeedItem::Frames(frames)));
+    }
+
+    let item = feed.read(max_bytes).await?;
+    if let (Some(tail), Some(FeedItem::Frames(frames))) = (tail, &item)
+        && feed.is_following()
+        && let Some(bookmark) = feed.bookmark()
+    {
+        tail.offer(quiet_since, feed.next_offset(), frames, bookmark);
+    }
+    Ok(item)
 }

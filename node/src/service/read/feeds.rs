@@ -2,18 +2,33 @@
 //! streams.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure, FeedItem};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_replica::{LogOffset, View};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
-use crate::disk::calls::{ended, stopping, with_permit};
+use crate::disk::calls::{ended, with_permit};
 
-/// Interval between progress messages to an idle subscriber.
-pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// A reader's own cursor in the log, in a stream or in a set of streams. It has no timers: see
+/// [`Wait`](super::wait::Wait). Both futures must be cancel safe.
+pub(crate) trait Source {
+    /// Reads the next item, which may wait for the disk. `None` if there is nothing new.
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure>;
+
+    /// Waits until there may be something new since the last read.
+    async fn changed(&mut self) -> Result<(), Failure>;
+
+    /// The offset before which the reader has all records: a stream offset if the source is one
+    /// stream, and otherwise a log offset.
+    fn next_offset(&self) -> u64;
+
+    /// Whether the source has other live readers.
+    fn is_shared(&self) -> bool {
+        false
+    }
+}
 
 /// A read on the blocking pool. Dropping this handle cancels the read, unless the read has already
 /// started.
@@ -42,18 +57,6 @@ impl<T: 'static> Reading<T> {
 impl<T> Drop for Reading<T> {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// Waits until `source` changes, and then returns `None`. Returns `FeedItem::Progress` if a
-/// progress message is due first, and `FeedItem::End` if the node stops. Cancel safe.
-///
-/// `next_offset` is a log offset or a stream offset, depending on the subscription.
-pub(crate) async fn wait_for_change<T>(source: &mut watch::Receiver<T>, next_offset: u64) -> Option<FeedItem> {
-    match tokio::time::timeout(PROGRESS_EVERY, source.changed()).await {
-        Ok(Ok(())) => None,
-        Ok(Err(_)) => Some(FeedItem::End(stopping())),
-        Err(_) => Some(FeedItem::Progress { next_offset }),
     }
 }
 

@@ -5,3 +5,4 @@ pub(crate) mod feeds;
 pub(crate) mod lag;
 pub(crate) mod positions;
 pub(crate) mod subscriptions;
+pub(crate) mod wait;

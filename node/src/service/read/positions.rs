@@ -18,7 +18,7 @@ use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_replica::workers::streams::set::Loss;
 use graven_replica::{LogOffset, StreamOffset};
 
-use super::client_feed::ClientFeed;
+use super::client_feed::{ClientFeed, OwnFeed};
 use super::subscriptions;
 use crate::context::NodeContext;
 use crate::render::RecordId;
@@ -148,19 +148,19 @@ pub(crate) fn open<'a>(
 /// stopped.
 async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<ClientFeed>) -> Result<Verdict, Failure> {
     if let ReadPosition::After(id) = position
-        && !read.has_had(id, &opened.feed).await?
+        && !read.has_had(id, opened.feed.own()).await?
     {
         return Ok(Verdict::Foreign(id));
     }
 
     let from = opened.from;
-    let lost = match &mut opened.feed {
-        ClientFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => {
+    let lost = match opened.feed.own() {
+        OwnFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => {
             lost_in_log(read.context, LogOffset(from))
         }
-        ClientFeed::Log(_) => None,
-        ClientFeed::Stream(feed) => lost_in_stream(StreamOffset(from), feed.begins),
-        ClientFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
+        OwnFeed::Log(_) => None,
+        OwnFeed::Stream(feed) => lost_in_stream(StreamOffset(from), feed.begins),
+        OwnFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
             let message =
                 format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
             trimmed(message, to.0).with("stream", stream.as_str())
@@ -204,22 +204,22 @@ impl Read<'_> {
             ReadSource::Log => {
                 caller.check_unrestricted("read the whole log")?;
                 let Opened { from, feed } = subscriptions::open(context, start, request).await?;
-                Ok(Opened { from, feed: ClientFeed::Log(Box::new(feed)) })
+                Ok(Opened { from, feed: ClientFeed::new(context, OwnFeed::Log(Box::new(feed))) })
             }
             ReadSource::Stream(id) => {
                 let Opened { from, feed } = feed::open(context, caller, *id, start, request).await?;
-                Ok(Opened { from, feed: ClientFeed::Stream(Box::new(feed)) })
+                Ok(Opened { from, feed: ClientFeed::new(context, OwnFeed::Stream(Box::new(feed))) })
             }
             ReadSource::Set(set) => {
                 let Opened { from, feed } = set_feed::open(context, caller, set.clone(), start, request).await?;
-                Ok(Opened { from, feed: ClientFeed::Set(Box::new(feed)) })
+                Ok(Opened { from, feed: ClientFeed::new(context, OwnFeed::Set(Box::new(feed))) })
             }
         }
     }
 
     /// Whether the record `id` belongs, or may once have belonged, to `self.source`. `feed` is an
     /// open feed of that source.
-    async fn has_had(&self, id: RecordId, feed: &ClientFeed) -> Result<bool, Failure> {
+    async fn has_had(&self, id: RecordId, feed: &OwnFeed) -> Result<bool, Failure> {
         let has_offset = |entry: &Header| (entry.base_offset..entry.next_offset()).contains(&id.offset);
         if let Some(entry) = self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await? {
             return Ok(entry.timestamp_ms == id.timestamp());
@@ -234,9 +234,9 @@ impl Read<'_> {
         }
 
         match feed {
-            ClientFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp()).await,
-            ClientFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp())),
-            ClientFeed::Log(_) => Ok(true),
+            OwnFeed::Set(feed) => feed.may_have_had(LogOffset(id.offset), id.timestamp()).await,
+            OwnFeed::Stream(feed) => Ok(feed.may_have_had(StreamOffset(id.offset), id.timestamp())),
+            OwnFeed::Log(_) => Ok(true),
         }
     }
 

@@ -6,6 +6,7 @@
 //! read from an older segment.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
@@ -17,14 +18,22 @@ use graven_replica::workers::log_reader::{ReadCursor, Step};
 use graven_replica::{LogOffset, View};
 use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
-use super::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, check_within_log, wait_for_change};
+use super::client_feed::Shareable;
+use super::feeds::{Reading, Source, check_not_diverged, check_within_log};
+use super::wait::Wait;
+use crate::context::readers::Counted;
 use crate::context::space_state::SpaceState;
+use crate::context::tails::{Batch, Bookmark, SourceKey};
 use crate::context::{NodeContext, ReplicatedLog, Storage};
-use crate::disk::calls::{DiskReads, Waiter, with_permit};
+use crate::disk::calls::{DiskReads, Waiter, stopping, with_permit};
 use crate::disk::damage::{DamageReports, intact};
 use crate::requests::ask::read_index;
 use crate::requests::refused::unreadable;
+
+/// How long a reader waits for the trim that explains a missing record, before its read fails.
+const TRIM_WAIT: Duration = Duration::from_secs(1);
 
 /// Reads committed frames for a subscription.
 #[derive(Debug)]
@@ -40,6 +49,8 @@ pub struct NodeFeed {
     broken: Option<Broken>,
     /// A read of an older log segment that is running on the blocking pool.
     old: Option<OldRead>,
+    /// The end of the current [`TRIM_WAIT`].
+    trim_due: Option<Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -48,6 +59,7 @@ struct Log {
     reader: RecordReader,
     damage_reports: DamageReports,
     disk_reads: DiskReads,
+    _waiting: Counted,
 }
 
 #[derive(Debug)]
@@ -204,12 +216,22 @@ impl NodeFeed {
             space: Arc::clone(&storage.space),
             damage_reports: damage_reports.clone(),
             disk_reads: disk_reads.clone(),
+            _waiting: log.readers.waiting.enter(),
         };
         NodeFeed::of_log(source, log.view.clone(), from, until)
     }
 
     fn of_log(log: Log, view: watch::Receiver<View>, from: LogOffset, until: Option<LogOffset>) -> NodeFeed {
-        NodeFeed { log, view, cursor: ReadCursor::new(from), until, includes_trimmed: false, broken: None, old: None }
+        NodeFeed {
+            log,
+            view,
+            cursor: ReadCursor::new(from),
+            until,
+            includes_trimmed: false,
+            broken: None,
+            old: None,
+            trim_due: None,
+        }
     }
 
     /// Creates a feed of log records for an embedded state machine, starting at offset `from`. The
@@ -230,7 +252,7 @@ impl NodeFeed {
     ///
     /// # Cancel safety
     /// Cancel-safe: the next call continues with the same read.
-    async fn read(&mut self, view: &View, max_bytes: usize) -> Result<Vec<Frame>, Failure> {
+    async fn read_frames(&mut self, view: &View, max_bytes: usize) -> Result<Vec<Frame>, Failure> {
         let found = match self.age() {
             Age::Current => read(&self.log.reader, self.cursor.clone(), view, max_bytes),
             age => match self.read_in_memory(view, max_bytes) {
@@ -300,64 +322,94 @@ impl NodeFeed {
         let from = cursor.next_offset();
         OldRead { from, reading: Reading::start(permits, move || read(&reader, cursor, &view, max_bytes)) }
     }
+
+    /// Whether `failure` comes from a trim during the read, or from one that this node is about to
+    /// learn of. Cancel safe.
+    async fn is_explained_by_trim(&mut self, failure: &Failure) -> bool {
+        let is_missing = failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some();
+        if self.includes_trimmed || !is_missing {
+            return false;
+        }
+
+        let next = self.cursor.next_offset();
+        let due = *self.trim_due.get_or_insert_with(|| Instant::now() + TRIM_WAIT);
+        let trimmed = self.view.wait_for(|view| next < LogOffset(view.first_offset));
+        timeout_at(due, trimmed).await.is_ok_and(|seen| seen.is_ok())
+    }
 }
 
-impl Feed for NodeFeed {
-    async fn next(&mut self, max_bytes: usize) -> FeedItem {
-        loop {
+impl Source for NodeFeed {
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
+        let item = loop {
             if self.until.is_some_and(|until| self.cursor.next_offset() >= until) {
-                return FeedItem::Done;
+                return Ok(Some(FeedItem::Done));
             }
             if let Some(Broken { failure, .. }) = &self.broken {
-                return FeedItem::End(failure.clone());
+                return Err(failure.clone());
             }
 
             let mut view = self.log.space.unexpired(*self.view.borrow_and_update());
-            if let Err(failure) = check_not_diverged(&view) {
-                return FeedItem::End(failure);
-            }
+            check_not_diverged(&view)?;
             if self.includes_trimmed {
                 view.first_offset = 0;
             }
 
             match self.cursor.step(&view) {
-                Step::Read => match tokio::time::timeout(PROGRESS_EVERY, self.read(&view, max_bytes)).await {
-                    Ok(Ok(frames)) if frames.is_empty() && self.cursor.is_at_gap() => continue,
-                    Ok(Ok(frames)) if frames.is_empty() => {}
-                    // The log was trimmed during the read, or this node is about to learn of a
-                    // trim. In that case, repeat the loop so that the subscriber gets a `Trimmed`
-                    // item.
-                    Ok(Err(failure))
-                        if !self.includes_trimmed
-                            && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
-                    {
-                        let next = self.cursor.next_offset();
-                        let trimmed = self.view.wait_for(|view| next < LogOffset(view.first_offset));
-                        if tokio::time::timeout(PROGRESS_EVERY, trimmed).await.is_ok_and(|seen| seen.is_ok()) {
-                            continue;
-                        }
-                        return FeedItem::End(failure);
-                    }
-                    Ok(Ok(frames)) => return FeedItem::Frames(frames),
-                    Ok(Err(failure)) => return FeedItem::End(failure),
-                    // The disk is slow, or other reads are queued. Without a progress message the
-                    // client would switch to another node.
-                    Err(_) => return FeedItem::Progress { next_offset: self.cursor.next_offset().0 },
+                Step::Read => match self.read_frames(&view, max_bytes).await {
+                    Ok(frames) if !frames.is_empty() => break FeedItem::Frames(frames),
+                    Ok(_) if self.cursor.is_at_gap() => {}
+                    Ok(_) => return Ok(None),
+                    Err(failure) if self.is_explained_by_trim(&failure).await => {}
+                    Err(failure) => break FeedItem::End(failure),
                 },
                 Step::Trimmed { from, to } => {
                     // Drop an unfinished read, because its frames would keep deleted log segments
                     // from freeing their disk space.
                     self.old = None;
-                    return FeedItem::Trimmed { from: from.0, to: to.0 };
+                    break FeedItem::Trimmed { from: from.0, to: to.0 };
                 }
-                Step::CaughtUp { next_offset } => return FeedItem::CaughtUp { next_offset: next_offset.0 },
-                Step::Wait => {}
+                Step::CaughtUp { next_offset } => break FeedItem::CaughtUp { next_offset: next_offset.0 },
+                Step::Wait => return Ok(None),
             }
+        };
 
-            if let Some(item) = wait_for_change(&mut self.view, self.cursor.next_offset().0).await {
-                return item;
-            }
-        }
+        self.trim_due = None;
+        Ok(Some(item))
+    }
+
+    async fn changed(&mut self) -> Result<(), Failure> {
+        self.view.changed().await.map_err(|_| stopping())
+    }
+
+    fn next_offset(&self) -> u64 {
+        self.cursor.next_offset().0
+    }
+}
+
+impl Shareable for NodeFeed {
+    fn key(&self) -> SourceKey {
+        SourceKey::Log
+    }
+
+    fn is_following(&self) -> bool {
+        let view = self.log.space.unexpired(*self.view.borrow());
+        let is_readable = !view.diverged && self.next_offset() >= view.first_offset;
+        is_readable && self.until.is_none() && self.broken.is_none() && self.old.is_none()
+    }
+
+    fn bookmark(&self) -> Option<Bookmark> {
+        self.cursor.entry().map(|_| Bookmark::Log(self.cursor.clone()))
+    }
+
+    fn pass(&mut self, batch: &Batch) {
+        let Bookmark::Log(cursor) = &batch.after else { unreachable!("the log's tail has the log's cursors") };
+        self.cursor.clone_from(cursor);
+    }
+}
+
+impl Feed for NodeFeed {
+    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+        Wait::plain().next(self, max_bytes).await
     }
 
     fn is_gap(&self, from: u64) -> bool {
@@ -374,6 +426,7 @@ mod tests {
     use graven_wal::{Identity, Options, Wal};
 
     use super::*;
+    use crate::context::readers::Headcount;
     use crate::disk::calls::READS_MAX;
 
     const RECORDS: u64 = 400;
@@ -422,6 +475,7 @@ mod tests {
             reader: RecordReader::without_archive(wal.reader()),
             damage_reports: DamageReports::new().0,
             disk_reads: DiskReads::default(),
+            _waiting: Headcount::default().enter(),
         };
         (disk, wal, log, watch::channel(view).0)
     }

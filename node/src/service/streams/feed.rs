@@ -4,23 +4,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::server::{Caller, ErrorCode, Failure, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::streams::StreamStart;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::archive::reader::RecordReadError;
 use graven_replica::workers::streams::directory::Entries;
 use graven_replica::workers::streams::reader::{StreamCursor, StreamStep};
-use graven_replica::{LogOffset, StreamOffset, View};
-use tokio::sync::watch;
+use graven_replica::{LogOffset, StreamOffset};
 
 use super::compacted::ArchiveWatch;
 use crate::context::stream_followers::Following;
+use crate::context::tails::{Batch, Bookmark, SourceKey};
 use crate::context::{NodeContext, Storage};
-use crate::disk::calls::{DiskReads, Waiter, with_permit};
+use crate::disk::calls::{DiskReads, Waiter, stopping, with_permit};
 use crate::requests::ask::{inspect, read_index};
 use crate::service::access::rights::check_stream_id;
-use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
+use crate::service::read::client_feed::Shareable;
+use crate::service::read::feeds::{Reading, Source, check_not_diverged};
 use crate::service::read::subscriptions::read_failure;
 
 /// Delivers the committed records of one stream to a subscriber.
@@ -28,11 +29,10 @@ use crate::service::read::subscriptions::read_failure;
 pub struct StreamFeed {
     reading: Option<Reading<FinishedRead>>,
     context: Arc<NodeContext>,
-    /// The replica's published state. Holding this receiver also marks this node as having readers,
-    /// and the leader then sends new commits to this node without delay.
-    view: watch::Receiver<View>,
     followed: Following,
     cursor: StreamCursor,
+    /// The end of the log when the reader last had all records. No unread record is older.
+    unread_from: LogOffset,
     /// The first untrimmed offset at or after the requested start, as of when the feed was opened.
     pub(crate) begins: StreamOffset,
     until: Option<StreamOffset>,
@@ -43,7 +43,7 @@ pub struct StreamFeed {
     unsent: VecDeque<FeedItem>,
     /// Whether the last item sent to the subscriber was a notice of an offset gap left by
     /// compaction.
-    is_at_gap: bool,
+    pub(crate) is_at_gap: bool,
     reports_gaps: bool,
     archive: ArchiveWatch,
 }
@@ -91,7 +91,7 @@ pub(crate) async fn open(
     let feed = StreamFeed {
         archive: ArchiveWatch::new(context),
         context: Arc::clone(context),
-        view: context.log.view.clone(),
+        unread_from: LogOffset::ZERO,
         followed,
         cursor,
         begins,
@@ -212,6 +212,13 @@ impl StreamFeed {
         }
     }
 
+    /// Whether all unread records are in memory, however old the stream's previous record is.
+    fn is_near_end(&self) -> bool {
+        let storage = &self.context.storage;
+        self.cursor.is_near_end(&storage.records)
+            || self.caught_up_at.is_some() && storage.is_in_memory(self.unread_from)
+    }
+
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading<FinishedRead> {
         self.reading.get_or_insert_with(|| {
@@ -219,7 +226,7 @@ impl StreamFeed {
             let mut cursor = self.cursor.clone();
             let DiskReads { recent, old } = &self.context.storage.disk_reads;
             let permits = if cursor.is_near_end(&reader) { recent } else { old };
-            let first_offset = LogOffset(self.view.borrow().first_offset);
+            let first_offset = LogOffset(self.context.log.view.borrow().first_offset);
             Reading::start(permits, move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
                 FinishedRead { cursor, step }
@@ -229,9 +236,9 @@ impl StreamFeed {
 
     /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
     /// blocking pool.
-    async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
-        let first_offset = LogOffset(self.view.borrow().first_offset);
-        if self.reading.is_none() && self.cursor.is_near_end(&self.context.storage.records) {
+    async fn read_step(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
+        let first_offset = LogOffset(self.context.log.view.borrow().first_offset);
+        if self.reading.is_none() && self.is_near_end() {
             let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context.storage, &error));
         }
@@ -244,61 +251,80 @@ impl StreamFeed {
     }
 }
 
-impl Feed for StreamFeed {
-    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+impl Source for StreamFeed {
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
         loop {
             let unsent = self.unsent.pop_front();
             self.is_at_gap = matches!(unsent, Some(FeedItem::Trimmed { .. }));
-            if let Some(item) = unsent {
-                return item;
+            if unsent.is_some() {
+                return Ok(unsent);
             }
 
             let next = self.cursor.next_offset();
             if self.until.is_some_and(|until| next >= until) {
-                return FeedItem::Done;
+                return Ok(Some(FeedItem::Done));
             }
+            // Streams are published before the view, so `stream` has every append in `view`.
+            let view = *self.context.log.view.borrow();
             let seen = self.followed.stream.borrow_and_update().clone();
-            let Some(stream) = seen.filter(|stream| !stream.info.is_dropped) else { return FeedItem::End(gone()) };
-            if let Err(failure) = check_not_diverged(&self.view.borrow()) {
-                return FeedItem::End(failure);
-            }
+            let stream = seen.filter(|stream| !stream.info.is_dropped).ok_or_else(gone)?;
+            check_not_diverged(&view)?;
 
             let end = stream.next_offset();
             if next < end {
-                let read = tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await;
-                if let Err(failure) = self.check_tombstones(next) {
-                    return FeedItem::End(failure);
+                let step = self.read_step(stream, max_bytes).await;
+                self.check_tombstones(next)?;
+                match step? {
+                    StreamStep::Frames(frames) => return Ok(Some(FeedItem::Frames(frames))),
+                    StreamStep::Trimmed { from, to } => return Ok(Some(FeedItem::Trimmed { from: from.0, to: to.0 })),
+                    StreamStep::Compacted { frames, to } => self.queue(frames, next, to),
                 }
-
-                return match read {
-                    Ok(Ok(StreamStep::Frames(frames))) => FeedItem::Frames(frames),
-                    Ok(Ok(StreamStep::Compacted { frames, to })) => {
-                        self.queue(frames, next, to);
-                        continue;
-                    }
-                    Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from: from.0, to: to.0 },
-                    Ok(Err(failure)) => FeedItem::End(failure),
-                    // The read is slow, so the client gets a progress message meanwhile. The next
-                    // call resumes waiting for the same read.
-                    Err(_) => FeedItem::Progress { next_offset: next.0 },
-                };
+                continue;
             }
 
             if stream.info.is_closed && next == end {
                 let message = format!("the stream is closed, and offset {end} is its end");
-                return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end.0));
+                return Err(Failure::refused(ErrorCode::Closed, message).with("next_offset", end.0));
             }
+            self.unread_from = LogOffset(view.next_offset);
             if next == end && self.caught_up_at != Some(next) {
                 self.caught_up_at = Some(next);
-                return FeedItem::CaughtUp { next_offset: next.0 };
+                return Ok(Some(FeedItem::CaughtUp { next_offset: next.0 }));
             }
-            if let Some(item) = wait_for_change(&mut self.followed.stream, next.0).await {
-                return item;
-            }
+            return Ok(None);
         }
     }
 
-    fn is_gap(&self, _: u64) -> bool {
-        self.is_at_gap
+    async fn changed(&mut self) -> Result<(), Failure> {
+        self.followed.stream.changed().await.map_err(|_| stopping())
+    }
+
+    fn next_offset(&self) -> u64 {
+        self.cursor.next_offset().0
+    }
+}
+
+impl Shareable for StreamFeed {
+    fn key(&self) -> SourceKey {
+        SourceKey::Stream { id: self.followed.id, reports_gaps: self.reports_gaps }
+    }
+
+    fn is_following(&self) -> bool {
+        let view = *self.context.log.view.borrow();
+        let is_in_log =
+            !view.diverged && self.unread_from.max(self.cursor.reads_from()) >= LogOffset(view.first_offset);
+        let is_kept =
+            |stream: &Arc<Stream>| !stream.info.is_dropped && self.cursor.next_offset() >= stream.first_offset();
+        let is_idle = self.until.is_none() && self.reading.is_none() && self.unsent.is_empty();
+        is_in_log && is_idle && self.followed.stream.borrow().as_ref().is_some_and(is_kept)
+    }
+
+    fn bookmark(&self) -> Option<Bookmark> {
+        self.is_near_end().then(|| Bookmark::Stream(Box::new(self.cursor.clone())))
+    }
+
+    fn pass(&mut self, batch: &Batch) {
+        let Bookmark::Stream(cursor) = &batch.after else { unreachable!("a stream's tail has that stream's cursors") };
+        self.cursor.clone_from(cursor);
     }
 }

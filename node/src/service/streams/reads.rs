@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use graven_net::server::Failure;
+use graven_replica::LogOffset;
 use graven_replica::workers::archive::reader::RecordReadError;
 use graven_replica::workers::streams::directory::Entries;
-use graven_replica::{LogOffset, View};
 use graven_wal::Age;
-use tokio::sync::watch;
 
 use super::feed::unread;
 use crate::context::NodeContext;
@@ -20,14 +19,11 @@ use crate::service::read::feeds::check_not_diverged;
 #[derive(Debug, Clone)]
 pub struct StreamReads {
     context: Arc<NodeContext>,
-    /// Holding this receiver marks the node as having readers, so that the leader sends commits
-    /// without delay.
-    pub(super) view: watch::Receiver<View>,
 }
 
 impl StreamReads {
     pub(crate) fn new(context: &Arc<NodeContext>) -> StreamReads {
-        StreamReads { context: Arc::clone(context), view: context.log.view.clone() }
+        StreamReads { context: Arc::clone(context) }
     }
 
     /// The first offset of the whole log that is not trimmed.
@@ -35,21 +31,20 @@ impl StreamReads {
     /// # Errors
     /// This node's log has diverged, so nothing may be read from it.
     pub fn first_offset(&self) -> Result<LogOffset, Failure> {
-        let view = self.view.borrow();
+        let view = self.context.log.view.borrow();
         check_not_diverged(&view)?;
         Ok(LogOffset(view.first_offset))
     }
 
     /// Whether the log from `log_offset` on can be read without waiting for the disk.
     pub fn is_in_memory(&self, log_offset: LogOffset) -> bool {
-        log_offset >= self.context.storage.records.front()
-            && self.context.storage.reader.age_at(log_offset.0) == Age::Current
+        self.context.storage.is_in_memory(log_offset)
     }
 
     /// Returns a reader of log entries that runs on the calling thread; see
     /// [`StreamReads::is_in_memory`].
     pub fn entries(&self) -> Entries<'_> {
-        Entries::new(&self.context.storage.records, LogOffset(self.view.borrow().first_offset))
+        Entries::new(&self.context.storage.records, LogOffset(self.context.log.view.borrow().first_offset))
     }
 
     /// Runs the closure `read` on the blocking pool. `log_offset` is the lowest log offset that the

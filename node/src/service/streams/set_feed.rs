@@ -3,29 +3,30 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
-use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::server::{Caller, ErrorCode, Failure, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
 use graven_replica::features::streams::table::Stream;
 use graven_replica::workers::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
-use graven_replica::{LogOffset, Replica, StreamOffset};
-use tokio::time::{Instant, timeout_at};
+use graven_replica::{LogOffset, Replica, StreamOffset, View};
+use tokio::sync::watch;
 
 use super::compacted::ArchiveWatch;
 use super::reads::StreamReads;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
+use crate::context::tails::{Batch, Bookmark, SourceKey};
 use crate::disk::calls::{Waiter, stopping};
 use crate::handle::budget::BudgetCharge;
 use crate::requests::ask::{inspect, read_index};
 use crate::service::access::rights::streams_of;
-use crate::service::read::feeds::{PROGRESS_EVERY, Reading, check_not_diverged};
+use crate::service::read::client_feed::Shareable;
+use crate::service::read::feeds::{Reading, Source, check_not_diverged};
 use crate::service::read::subscriptions::{Expired, check_not_beyond, start_offset};
 
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
@@ -47,7 +48,10 @@ pub struct SetFeed {
     /// lost.
     misses: Misses,
     reads: StreamReads,
+    view: watch::Receiver<View>,
     changes: ChangeReader,
+    /// The number of partitions, if the set is a topic.
+    partitions: u32,
     /// `cursor` knows about every append to the subscribed streams before this offset.
     horizon: LogOffset,
     /// The read position in all subscribed streams. This field is empty while the background read
@@ -60,12 +64,10 @@ pub struct SetFeed {
     /// The log offset before which the subscriber has all records.
     delivered: LogOffset,
     until: LogOffset,
-    /// The longest time without an item for the subscriber, after which a progress item is sent.
-    progress_every: Duration,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
-    trimmed: Option<String>,
+    pub(crate) trimmed: Option<String>,
     charge: Option<BudgetCharge>,
     archive: ArchiveWatch,
 }
@@ -99,14 +101,14 @@ impl Members {
     }
 
     /// Decides from which offset the subscription reads `stream`. Returns `None` if the stream does
-    /// not belong to the subscribed topic or prefix. Fails if the topic was dropped, or if the
-    /// caller may not read this partition.
-    fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
+    /// not belong to the prefix, or to the topic's `partitions`. Fails if the caller may not read
+    /// this partition.
+    fn join(&self, partitions: u32, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
         let min_offset = match &self.set {
             StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
             StreamSet::Topic { id, offsets, .. } => {
                 let number = if stream.info.id == *id { 0 } else { split_partition(&stream.info.name).1 };
-                if number >= self.topic(replica)?.partitions() {
+                if number >= partitions {
                     return Ok(None);
                 }
                 self.caller.check_stream(&stream.info.name, Access::Read)?;
@@ -136,7 +138,7 @@ impl Members {
                 (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number)).collect()
             }
         };
-        let joined = streams.iter().filter_map(|stream| self.join(replica, stream, misses).transpose());
+        let joined = streams.iter().filter_map(|stream| self.join(u32::MAX, stream, misses).transpose());
         Ok((joined.collect::<Result<_, _>>()?, streams.len() == PAGE_STREAMS))
     }
 
@@ -152,6 +154,11 @@ impl Members {
             }
         }
     }
+}
+
+/// The number of partitions of a topic, given the list of its streams.
+fn partitions_of(streams: &[Joined]) -> u32 {
+    streams.first().map_or(0, |topic| topic.stream.partitions())
 }
 
 fn topic_gone() -> Failure {
@@ -205,14 +212,15 @@ pub(crate) fn open<'a>(
             members,
             misses,
             reads,
+            view: context.log.view.clone(),
             changes,
+            partitions: partitions_of(&streams),
             horizon,
             cursor: SetCursor::new(from),
             reading: None,
             frames: Vec::new(),
             delivered: from,
             until: request.until.map_or(LogOffset::MAX, LogOffset),
-            progress_every: PROGRESS_EVERY,
             has_sent_caught_up: false,
             trimmed: None,
             charge: None,
@@ -238,12 +246,6 @@ pub(crate) async fn find_last(reads: &StreamReads, mut search: LastRecords) -> R
 }
 
 impl SetFeed {
-    /// Sets the interval of [`FeedItem::Progress`], which is a second by default. That item is the
-    /// only cost of an idle feed.
-    pub fn set_progress_interval(&mut self, interval: Duration) {
-        self.progress_every = interval;
-    }
-
     /// Checks whether records that the subscriber asked for are already trimmed, and returns the
     /// first stream affected. The feed still reports this loss later, as one of its items.
     pub async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
@@ -294,7 +296,7 @@ impl SetFeed {
         let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
         match changes {
             Some(changes) if changes.is_empty() => {}
-            Some(changes) => self.apply(changes).await?,
+            Some(changes) => self.apply(changes)?,
             None => self.list_again().await?,
         }
         self.horizon = horizon;
@@ -302,14 +304,19 @@ impl SetFeed {
     }
 
     async fn list_again(&mut self) -> Result<(), Failure> {
+        // If this future is dropped, the next refresh must list the streams again.
+        let next_change = self.changes.next.take();
         let streams = self.members.list(&self.context, Misses::FromPosition).await?;
+        self.changes.next = next_change;
+        self.partitions = partitions_of(&streams);
+
         let listed: HashSet<u64> = streams.iter().map(|joined| joined.stream.info.id).collect();
         self.cursor.remove(|id| !listed.contains(&id));
         self.cursor.update(streams, self.horizon);
         Ok(())
     }
 
-    async fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
+    fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
         let mut changed = HashMap::new();
         let mut dropped = HashSet::new();
         for Change { id, state } in changes {
@@ -320,36 +327,21 @@ impl SetFeed {
             }
         }
 
-        if matches!(&self.members.set, StreamSet::Topic { id, .. } if dropped.contains(id)) {
-            return Err(topic_gone());
+        if let StreamSet::Topic { id, .. } = &self.members.set {
+            if dropped.contains(id) {
+                return Err(topic_gone());
+            }
+            self.partitions = changed.get(id).map_or(0, |topic| topic.partitions()).max(self.partitions);
         }
         self.cursor.remove(|id| dropped.contains(&id));
-        if changed.is_empty() {
-            return Ok(());
-        }
 
-        let members = Arc::clone(&self.members);
-        let ids = changed.keys().copied().collect::<Vec<_>>();
-        let find = move |replica: &Replica| -> Result<Vec<Joined>, Failure> {
-            let is_prefix = matches!(members.set, StreamSet::Prefix(_));
-            if !is_prefix {
-                members.topic(replica)?;
-            }
-            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|stream| !stream.info.is_dropped);
-            rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
-        };
-        let streams = inspect(&self.context.log, find).await??;
-
-        if matches!(self.members.set, StreamSet::Prefix(_)) {
-            // A changed stream that the lookup above did not find has been dropped. Reduce
-            // `changed` to these dropped streams, and remove them from the cursor.
-            for joined in &streams {
-                changed.remove(&joined.stream.info.id);
-            }
-            self.cursor.remove(|id| changed.contains_key(&id));
-            let next = self.cursor.next_offset();
-            for state in changed.into_values().filter(|state| state.newest.offset() >= Some(next)) {
-                self.cursor.add_loss(Loss { stream: state.name.to_string(), to: state.next_offset });
+        let mut streams = Vec::new();
+        for (id, stream) in changed {
+            let Some(joined) = self.members.join(self.partitions, &stream, Misses::FromPosition)? else { continue };
+            if !dropped.contains(&id) {
+                streams.push(joined);
+            } else if stream.newest().offset() >= Some(self.cursor.next_offset()) {
+                self.cursor.add_loss(Loss { stream: stream.info.name.clone(), to: stream.next_offset() });
             }
         }
         self.cursor.update(streams, self.horizon);
@@ -422,71 +414,90 @@ impl SetFeed {
     /// Fails if, since the last call, compaction has removed a tombstone that the subscriber has
     /// not received yet.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
-        let change = self.archive.take_change(&self.context);
-        let Some(as_of) =
-            change.filter(|_| self.delivered < self.context.storage.records.list().front().min(self.until))
-        else {
-            return Ok(());
-        };
-
-        for Joined { stream, min_offset, .. } in self.members.list(&self.context, Misses::Nothing).await? {
-            let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of) else {
-                continue;
-            };
-            if removals.in_log.tombstones_end > self.delivered.0 && removals.in_stream.tombstones_end > min_offset.0 {
-                return Err(removals.in_log.missed_tombstone());
-            }
-        }
-        Ok(())
-    }
-
-    async fn next_item(&mut self, max_bytes: usize) -> Result<FeedItem, Failure> {
-        let deadline = Instant::now() + self.progress_every;
-        loop {
-            let Ok(read) = timeout_at(deadline, self.end_read()).await else {
-                return Ok(FeedItem::Progress { next_offset: self.delivered.0 });
-            };
-            read?;
-            self.check_tombstones().await?;
-
-            if let Some(item) = self.ready() {
-                return Ok(item);
-            }
-            if Instant::now() >= deadline {
-                return Ok(FeedItem::Progress { next_offset: self.delivered.0 });
-            }
-
-            self.reads.view.mark_unchanged();
-            let from = self.delivered;
-            check_not_diverged(&self.reads.view.borrow())?;
-
-            self.refresh().await?;
-            if from < self.horizon {
-                if let Some(read) = self.begin_read(Some(max_bytes)) {
-                    self.accept(read)?;
+        // The change counts as seen only after the check, in case this future is dropped.
+        let mut archive = self.archive.clone();
+        if let Some(as_of) = archive.take_change(&self.context)
+            && self.delivered < self.context.storage.records.list().front().min(self.until)
+        {
+            for Joined { stream, min_offset, .. } in self.members.list(&self.context, Misses::Nothing).await? {
+                if let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of)
+                    && removals.in_log.tombstones_end > self.delivered.0
+                    && removals.in_stream.tombstones_end > min_offset.0
+                {
+                    return Err(removals.in_log.missed_tombstone());
                 }
-            } else if self.cursor.has_losses() {
-                continue;
-            } else if !self.has_sent_caught_up {
-                self.has_sent_caught_up = true;
-                return Ok(FeedItem::CaughtUp { next_offset: from.0 });
-            } else if self.until == LogOffset::MAX {
-                // Wake only for changes of the subscribed streams. Appends to other streams can
-                // wait: the next progress item moves the subscriber's offset past them.
-                let _ = timeout_at(deadline, self.changes.changed()).await;
-            } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
-                changed.map_err(|_| stopping())?;
             }
         }
+
+        self.archive = archive;
+        Ok(())
     }
 }
 
-impl Feed for SetFeed {
-    async fn next(&mut self, max_bytes: usize) -> FeedItem {
-        self.next_item(max_bytes).await.unwrap_or_else(FeedItem::End)
+impl Source for SetFeed {
+    async fn read(&mut self, max_bytes: usize) -> Result<Option<FeedItem>, Failure> {
+        loop {
+            self.end_read().await?;
+            self.check_tombstones().await?;
+            if let Some(item) = self.ready() {
+                return Ok(Some(item));
+            }
+
+            check_not_diverged(&self.view.borrow_and_update())?;
+            self.refresh().await?;
+            if self.delivered < self.horizon {
+                if let Some(read) = self.begin_read(Some(max_bytes)) {
+                    self.accept(read)?;
+                }
+            } else if !self.cursor.has_losses() {
+                let is_new = !std::mem::replace(&mut self.has_sent_caught_up, true);
+                return Ok(is_new.then_some(FeedItem::CaughtUp { next_offset: self.delivered.0 }));
+            }
+        }
     }
 
-    fn trimmed_stream(&self) -> Option<&str> {
-        self.trimmed.as_deref()
+    async fn changed(&mut self) -> Result<(), Failure> {
+        if self.until < LogOffset::MAX {
+            return self.view.changed().await.map_err(|_| stopping());
+        }
+
+        // Wake only for changes of the subscribed streams. Appends to other streams can wait: a
+        // later heartbeat moves the subscriber's offset past them.
+        self.changes.changed().await;
+        Ok(())
+    }
+
+    fn next_offset(&self) -> u64 {
+        self.delivered.0
+    }
+}
+
+impl Shareable for SetFeed {
+    fn key(&self) -> SourceKey {
+        SourceKey::Set { set: self.members.set.clone(), scope: self.members.caller.scope.clone() }
+    }
+
+    fn is_following(&self) -> bool {
+        let view = *self.view.borrow();
+        let is_in_log = !view.diverged && self.delivered >= LogOffset(view.first_offset);
+        let is_idle = self.delivered == self.horizon && self.cursor.pending() == 0 && !self.cursor.has_losses();
+        is_in_log && is_idle && self.until == LogOffset::MAX
+    }
+
+    fn bookmark(&self) -> Option<Bookmark> {
+        Some(Bookmark::Set { next_change: self.changes.next, partitions: self.partitions })
+    }
+
+    fn pass(&mut self, batch: &Batch) {
+        let Bookmark::Set { next_change, partitions } = batch.after else {
+            unreachable!("a set's tail has that set's bookmarks")
+        };
+        self.changes.next = next_change;
+        self.partitions = partitions;
+
+        self.horizon = LogOffset(batch.to);
+        self.delivered = self.horizon;
+        self.cursor = SetCursor::new(self.horizon);
+        self.has_sent_caught_up = false;
     }
 }

@@ -1,6 +1,7 @@
 //! Publishes the replica's state for the node's other threads.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use graven_net::server::LeaderView;
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 
 use super::Protocol;
 use crate::addresses::peers_file::roster_of;
+use crate::context::readers::Readers;
 use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
@@ -28,6 +30,7 @@ pub(super) struct Publisher {
     history: watch::Sender<u64>,
     stream_followers: Arc<StreamFollowers>,
     stream_changes: Arc<StreamChanges>,
+    readers: Arc<Readers>,
 
     /// The version of the membership that was last published, kept to detect changes.
     members_version: u64,
@@ -48,6 +51,7 @@ pub(crate) struct Published {
     pub(crate) history: watch::Receiver<u64>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,
+    pub(crate) readers: Arc<Readers>,
 }
 
 /// The values on which a [`LeaderView`] depends.
@@ -70,6 +74,7 @@ impl Publisher {
             history: watch::Sender::new(replica.histories().current()),
             stream_followers: Arc::default(),
             stream_changes: Arc::default(),
+            readers: Arc::default(),
             members_version: 0,
             names_version: 0,
             leadership: None,
@@ -87,6 +92,7 @@ impl Publisher {
             history: self.history.subscribe(),
             stream_followers: Arc::clone(&self.stream_followers),
             stream_changes: Arc::clone(&self.stream_changes),
+            readers: Arc::clone(&self.readers),
         }
     }
 
@@ -98,8 +104,10 @@ impl Publisher {
 
         let changed = replica.take_changed_streams();
         let streams = replica.streams();
-        self.stream_changes.publish(changed.as_ref(), streams, LogOffset(replica.view().next_offset));
+        let view = replica.view();
+        self.stream_changes.publish(changed.as_ref(), streams, LogOffset(view.next_offset));
         self.stream_followers.publish(changed, |id| streams.get(id).cloned());
+        self.readers.has_unsynced_commits.store(view.commit_index > view.readable_index, Ordering::Release);
     }
 
     fn publish_names(&mut self, replica: &Replica) {
@@ -130,12 +138,6 @@ impl Publisher {
         leader_changes.add(u64::from(is_new));
         self.leadership = Some(leadership);
         self.leader.send_replace(leader_view(replica));
-    }
-
-    /// Whether this node has active readers. Each reader holds a receiver of `view`, and the
-    /// node's `ReplicatedLog` holds one more.
-    fn has_readers(&self) -> bool {
-        self.view.receiver_count() > 1
     }
 }
 
@@ -190,7 +192,7 @@ impl Protocol {
         self.looked = Some(Instant::now());
         let now = self.now();
 
-        if self.channels.publisher.has_readers() {
+        if self.channels.publisher.readers.waiting.count() > 0 {
             self.replica.report_readers(now);
         }
 

@@ -12,7 +12,7 @@ use crate::work::dead_letter_source;
 /// A prefix that ends with `/` covers all names that begin with it, and a final `*` is a wildcard
 /// for the rest of a name. Any other prefix is a single name. A scope only takes rights away: the
 /// caller's role still applies.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Scope {
     /// Name prefixes of the streams, keys and locks that the caller may read and change.
     pub only: Vec<String>,

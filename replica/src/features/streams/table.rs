@@ -451,6 +451,13 @@ impl Streams {
         self.summary.replays.range_from(&(after_ms.saturating_add(1), 0)).next().map(|(end, _)| *end)
     }
 
+    /// The id and the new end of a stream for each change up to the entry `last` that readers
+    /// cannot see yet, oldest first.
+    pub fn pending_ends(&self, last: Index) -> impl Iterator<Item = (u64, StreamOffset)> {
+        let changes = self.pending.iter().filter(move |change| change.index <= last);
+        changes.filter_map(|change| Some((change.id, change.row.as_ref()?.next_offset())))
+    }
+
     /// The streams with ids above `id` whose creation is not committed yet. A stream may appear
     /// more than once.
     pub(crate) fn uncommitted_after(&self, id: u64) -> impl Iterator<Item = &Arc<Stream>> {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
 use graven_protocol::archive::{DescribeCompacted, DescribeLocalCompacted};
@@ -29,8 +30,7 @@ pub(super) struct Source<'a> {
     /// Whether `offsets` begins at the first record that is not trimmed. If false, the range may
     /// include trimmed records.
     pub(super) knows_first: bool,
-    /// The only node to read from, if any. Set if `--node` is given, or if the cluster has no
-    /// leader.
+    /// The node to ask, if `--node` is given or if the cluster has no leader.
     node: Option<String>,
     has_leader: bool,
 }
@@ -41,12 +41,8 @@ impl<'a> Source<'a> {
         if args.linearizable || args.strict {
             return confirmed.await;
         }
-        tokio::select! {
-            found = confirmed => match found {
-                Err(Failure::Error(error)) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
-                found => return found,
-            },
-            () = no_leader_answers(client, args.node.as_deref(), global) => {}
+        if let Some(found) = unless_leaderless(confirmed, client, global).await {
+            return found;
         }
 
         let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
@@ -160,6 +156,10 @@ impl<'a> Source<'a> {
         global: &Global,
     ) -> CliResult<Subscription> {
         options.node.clone_from(&self.node);
+        // A read that waits for new records outlasts the outage, so it only begins at that node.
+        if self.args.node.is_none() && self.args.follow && !self.args.ends_at_present() {
+            options.unpin_once_open();
+        }
         options.stream_id = self.stream.as_ref().map(|(_, id)| *id);
         Ok(match (&self.stream, &self.args.prefix) {
             (Some((topic, _)), _) if self.args.is_set() => {
@@ -256,17 +256,42 @@ pub(super) async fn partition(client: &Client, topic: &str, number: u32, global:
     }
 }
 
-/// Resolves when it is time to stop waiting for a leader, and to read one node's local records.
-/// Sends one probe, and resolves after [`LEADER_PATIENCE`] if no leader answers it. If a leader
-/// answers, waits for `--timeout` more: the caller's own lookup takes several round trips, which
-/// add up on a high-latency link.
-async fn no_leader_answers(client: &Client, node: Option<&str>, global: &Global) {
-    let deadline = tokio::time::Instant::now() + LEADER_PATIENCE.min(global.timeout);
-    if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, client.bounds(Consistency::Linearizable, node)).await {
-        return tokio::time::sleep(global.timeout).await;
-    }
+/// Runs the lookup `confirmed`; `None` if it is unavailable because no leader answers. While a
+/// leader answers, the failure has another cause, such as a node that lags, and is reported.
+async fn unless_leaderless<T>(
+    confirmed: impl Future<Output = CliResult<T>>,
+    client: &Client,
+    global: &Global,
+) -> Option<CliResult<T>> {
+    let leaderless = async {
+        while leader_answers(client, global).await {
+            tokio::time::sleep(LEADER_PATIENCE).await;
+        }
+    };
+    let found = tokio::select! {
+        found = confirmed => found,
+        () = leaderless => return None,
+    };
 
-    tokio::time::sleep_until(deadline).await;
+    let is_unavailable = matches!(&found, Err(Failure::Error(error)) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout));
+    (!is_unavailable || leader_answers(client, global).await).then_some(found)
+}
+
+/// Whether a leader confirms a read at any node within [`LEADER_PATIENCE`]. All nodes are asked,
+/// because the leader's own disk may hang.
+async fn leader_answers(client: &Client, global: &Global) -> bool {
+    let patience = LEADER_PATIENCE.min(global.timeout);
+    let ask = async |node: Option<String>| {
+        if node.is_some() {
+            tokio::time::sleep(patience / 3).await;
+        }
+        while client.bounds(Consistency::Linearizable, node.as_deref()).await.is_err() {
+            tokio::time::sleep(patience / 10).await;
+        }
+    };
+
+    let nodes = client.nodes().into_iter().map(Some).chain([None]);
+    tokio::time::timeout(patience, select_all(nodes.map(|node| Box::pin(ask(node))))).await.is_ok()
 }
 
 /// How long to wait for a leader before reading one node's local records instead. An election takes
