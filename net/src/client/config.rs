@@ -23,7 +23,8 @@ pub struct ClientConfig {
     pub certificate: PathBuf,
     pub key: PathBuf,
     /// How long a call may go without progress before it fails. Default: 10 s. An append gets
-    /// this time once more for each full 4 MiB.
+    /// this time once more for each full 4 MiB. A call that waits in one of the client's queues
+    /// makes progress whenever the calls ahead of it do. `Duration::MAX` means no limit.
     pub timeout: Duration,
     /// The client's own limit on the size of a record. The lower of this limit and the cluster's
     /// limit applies. By default the cluster's limit is the one in effect.

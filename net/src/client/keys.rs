@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -11,13 +11,17 @@ pub use graven_protocol::keys::Change;
 use graven_protocol::keys::{
     ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX,
 };
-use graven_protocol::{ErrorCode, Failure, StreamKind};
+use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::calls::Budget;
+use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
 use super::connection::pool::ConnectionPool;
+use super::connection::rotation::{LIMIT_PATIENCE, Rotation};
+use super::connection::seats::Seat;
 use super::requests::send_once::{Reply, send_once};
 use super::subscription::reader::SILENCE_TIMEOUT;
 use super::{Client, Inner, RequestError};
@@ -172,11 +176,15 @@ impl Client {
     /// `revision` is the oldest revision that can be watched. List the keys again then, and watch
     /// from the list's revision.
     pub async fn watch(&self, prefix: &str, revision: u64) -> Result<KeyWatch, RequestError> {
-        let mut position = Position { prefix: prefix.to_owned(), after: revision, avoid: None };
-        let stream = position.connect(&self.inner).await?;
-        let (changes, received) = mpsc::channel(CHANGES);
-        let task = task::spawn(position.run(self.inner.clone(), stream, changes)).abort_handle();
-        Ok(KeyWatch { changes: received, task, _inner: self.inner.clone() })
+        let mut position = Position { prefix: prefix.to_owned(), after: revision, nodes: Rotation::default() };
+        let inner = self.inner.clone();
+        let open = async move {
+            let stream = position.connect(&inner).await?;
+            let (changes, received) = mpsc::channel(CHANGES);
+            let task = task::spawn(position.run(inner.clone(), stream, changes)).abort_handle();
+            Ok(KeyWatch { changes: received, has_failed: false, task, _inner: inner })
+        };
+        Ok(self.inner.pool.call(Box::pin(open)).await?)
     }
 }
 
@@ -192,28 +200,24 @@ impl Inner {
             }
 
             let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-            let deadline = Instant::now() + self.pool.timeout;
-            send_once(
-                &self.pool,
-                TransportChoice::Quic,
-                deadline,
-                |link| change(link, head.clone(), value.clone()),
-                unknown,
-            )
-            .await
+            let pool = self.pool.clone();
+            let attempt = move |link| change(link, head.clone(), value.clone());
+            let send = async move { send_once(&pool, TransportChoice::Quic, Budget::Short, attempt, unknown).await };
+            self.pool.request(Budget::Short, Box::pin(send)).await
         })
     }
 
     /// Reads one key or a list of keys from any node, with retries at other nodes until the
     /// timeout.
     fn read_keys(&self, range: KeyRange) -> BoxFuture<'_, Result<KeyList, Failure>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + self.pool.timeout;
+        let pool = self.pool.clone();
+        let send = async move {
+            let deadline = pool.deadline();
             let mut avoid = None;
             loop {
                 let read = async {
-                    let link = self.pool.any_link(avoid.as_deref()).await?;
-                    let list = read_all(&self.pool, &link, range.clone()).await;
+                    let link = pool.any_link(avoid.as_deref()).await?;
+                    let list = read_all(&pool, &link, range.clone()).await;
                     avoid = Some(link.name.clone());
                     list
                 };
@@ -224,9 +228,10 @@ impl Inner {
                     Ok(Err(failure)) => Some(failure.message),
                     Err(_) => None,
                 };
-                self.pool.before_retry(deadline, || self.pool.no_node("sent its keys", failure)).await?;
+                pool.before_retry(deadline, || pool.no_node("sent its keys", failure)).await?;
             }
-        })
+        };
+        self.pool.request(Budget::Short, Box::pin(send))
     }
 }
 
@@ -323,6 +328,7 @@ async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvSt
 #[derive(Debug)]
 pub struct KeyWatch {
     changes: mpsc::Receiver<Result<KeyChange, RequestError>>,
+    has_failed: bool,
     task: AbortHandle,
     /// Keeps the client's connections open.
     _inner: Arc<Inner>,
@@ -334,7 +340,7 @@ impl KeyWatch {
     /// # Cancel safety
     /// Dropping the future loses nothing.
     pub async fn next(&mut self) -> Option<Result<KeyChange, RequestError>> {
-        self.changes.recv().await
+        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 }
 
@@ -342,7 +348,12 @@ impl Stream for KeyWatch {
     type Item = Result<KeyChange, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.changes.poll_recv(cx)
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
+        let change = ready!(self.changes.poll_recv(cx)).unwrap_or_else(|| Err(vanished(Outcome::Refused).into()));
+        self.has_failed = change.is_err();
+        Poll::Ready(Some(change))
     }
 }
 
@@ -357,13 +368,12 @@ impl Drop for KeyWatch {
 struct Position {
     prefix: String,
     after: u64,
-    /// The node that was tried last. A reconnect prefers any other node.
-    avoid: Option<String>,
+    nodes: Rotation,
 }
 
 /// The stream of a key watch, and the connection that carries the stream.
 struct WatchStream {
-    link: Arc<Link>,
+    seat: Seat,
     recv: quinn::RecvStream,
 }
 
@@ -372,12 +382,12 @@ impl Position {
         let deadline = Instant::now() + inner.pool.timeout;
         loop {
             let range = KeyRange::Changes { prefix: self.prefix.clone(), after: self.after };
-            let avoid = self.avoid.clone();
             let attempt = async {
-                let link = inner.pool.any_link(avoid.as_deref()).await?;
-                self.avoid = Some(link.name.clone());
-                let recv = begin_read(&link, range).await?;
-                Ok::<_, Failure>(WatchStream { link, recv })
+                let link = inner.pool.any_link_for(TransportChoice::Quic, |name| self.nodes.avoids(name)).await?;
+                self.nodes.on_attempt(&link.name);
+                let seat = inner.pool.seat(&link, Budget::Waiting).await?;
+                let recv = begin_read(&seat.link, range).await?;
+                Ok::<_, Failure>(WatchStream { seat, recv })
             };
 
             let cause = match timeout_at(deadline, attempt).await {
@@ -395,8 +405,10 @@ impl Position {
         mut stream: WatchStream,
         changes: mpsc::Sender<Result<KeyChange, RequestError>>,
     ) {
+        let mut limit_patience = LIMIT_PATIENCE;
+        let mut is_accepted = false;
         loop {
-            let failure = match next_reply(&inner.pool, &stream.link, &mut stream.recv).await {
+            let failure = match next_reply(&inner.pool, &stream.seat.link, &mut stream.recv).await {
                 Ok(Received::Item(change)) => {
                     self.after = change.revision;
                     if changes.send(Ok(change)).await.is_err() {
@@ -406,14 +418,29 @@ impl Position {
                 }
                 Ok(Received::Other(KeyReply::UpTo { revision, .. })) => {
                     self.after = self.after.max(revision);
+                    is_accepted = true;
                     continue;
                 }
                 Ok(Received::Other(other)) => unavailable(format!("unexpected {other:?} in a watch")),
                 Err(failure) => failure,
             };
 
+            if std::mem::take(&mut is_accepted) {
+                limit_patience = inner.pool.timeout;
+                self.nodes = Rotation::default();
+                self.nodes.on_attempt(&stream.seat.link.name);
+            } else {
+                self.nodes.on_failure(&failure.message);
+                inner.pool.pause().await;
+            }
+            drop(stream);
+
             let is_temporary = matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout);
-            let connected = if is_temporary { self.connect(&inner).await } else { Err(failure) };
+            let connected = match self.nodes.check_limit(limit_patience) {
+                Ok(()) if is_temporary => self.connect(&inner).await,
+                Ok(()) => Err(failure),
+                Err(limit) => Err(limit),
+            };
             match connected {
                 Ok(connected) => stream = connected,
                 Err(failure) => return drop(changes.send(Err(failure.into())).await),

@@ -29,7 +29,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use futures_core::future::BoxFuture;
 pub use graven_frame::RecordError;
 pub use graven_protocol::append::Ack;
 pub use graven_protocol::feed::Start;
@@ -50,14 +49,15 @@ pub use graven_protocol::{
     Spread, Stage, StageTimes,
 };
 use graven_protocol::{Request, Response};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 pub use self::append::AppendOptions;
-use self::append::SharedSession;
 pub use self::append::appender::{AckStream, AppendSender, Appender};
 pub use self::append::batch::{Batch, IntoBatch};
+use self::append::conditional::Conditionals;
+use self::append::lane::Lane;
 use self::append::stream::Sessions;
 pub use self::append::topic_writer::TopicWriter;
 pub use self::backup::{BackupHead, BackupStream};
@@ -83,7 +83,6 @@ pub use self::subscription::{Item, Subscription};
 pub use self::transactions::Transaction;
 use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
-use crate::framing::error::ExchangeError;
 use crate::in_process::InProcess;
 use crate::task;
 pub use crate::tls::Scope;
@@ -91,6 +90,7 @@ pub use crate::transport::Mtu;
 
 mod append;
 mod backup;
+mod calls;
 mod config;
 mod connection;
 mod cursors;
@@ -109,6 +109,10 @@ mod work;
 
 /// A connection to a cluster. Clones share the connection, which is closed when the last clone is
 /// dropped.
+///
+/// One client can serve all tasks of a program. A call that waits, fails, is cancelled or is no
+/// longer polled neither blocks another call nor changes its answer. The client's own tasks run on
+/// the tokio runtime on which it was made, and every call fails once that runtime has ended.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -134,19 +138,14 @@ pub(crate) struct Inner {
     /// first time.
     feature_level: AtomicU32,
     /// The append session shared by all unconditional appends to the log.
-    plain: AsyncMutex<SharedSession>,
+    plain: Arc<Lane>,
     /// The append session shared by all unconditional appends to named streams.
-    of_streams: AsyncMutex<SharedSession>,
-    /// The append session for appends with an expected offset or a fencing token. Such appends are
-    /// sent one at a time.
-    conditional: AsyncMutex<SharedSession>,
+    of_streams: Arc<Lane>,
+    conditional: Conditionals,
     transactions: TransactionSessions,
     /// Jobs for the task that renews leases. The channel needs no bound, because each session or
     /// lock causes at most two jobs.
     lease_jobs: mpsc::UnboundedSender<LeaseJob>,
-    /// Limits concurrent long polls for locks and elections, so that they cannot use up the
-    /// connection's QUIC streams.
-    blocking_requests: Semaphore,
     tasks: [AbortHandle; 2],
 }
 
@@ -224,12 +223,11 @@ impl Client {
             max_record_bytes: config.max_record_bytes.min(graven_frame::MAX_RECORD_BYTES),
             window_bytes: config.window_bytes,
             feature_level: AtomicU32::new(0),
-            plain: AsyncMutex::default(),
-            of_streams: AsyncMutex::default(),
-            conditional: AsyncMutex::default(),
+            plain: Arc::default(),
+            of_streams: Arc::default(),
+            conditional: Conditionals::default(),
             transactions: TransactionSessions::default(),
             lease_jobs,
-            blocking_requests: Semaphore::new(BLOCKING_REQUESTS_MAX),
             tasks,
         };
         Client { inner: Arc::new(inner) }
@@ -434,72 +432,6 @@ impl Client {
     }
 }
 
-impl Inner {
-    /// Sends a request to `node` or to any node, with retries until it is answered or the timeout
-    /// has passed. Only for idempotent requests.
-    fn ask<'a>(&'a self, node: Option<&'a str>, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
-        Box::pin(async move {
-            let pool = &self.pool;
-            let deadline = Instant::now() + pool.timeout;
-            let mut asked = false;
-            let mut avoid = None;
-            let mut last_failure = None;
-            let mut answer_timeout = ANSWER_TIMEOUT;
-
-            loop {
-                let attempt = async {
-                    let link = match node {
-                        Some(node) => pool.link_to(node).await?,
-                        None => pool.any_link(avoid.as_deref()).await?,
-                    };
-                    asked = true;
-
-                    // A dead node's connection still looks open, so only a timeout shows that the
-                    // node is dead. The timeout is short if another node can be asked instead.
-                    let timeout = if node.is_some() { pool.timeout } else { answer_timeout + 2 * link.slack() };
-                    let answer = tokio::select! {
-                        answer = pool.unless_node_is_stale(&link, node, link.unary(request)) => {
-                            answer.unwrap_or_else(|cause| Err(link.error(cause).into()))
-                        }
-                        () = tokio::time::sleep(timeout) => {
-                            // The next attempt waits longer: even a nearby node may answer slowly,
-                            // because it has to wait for distant peers.
-                            answer_timeout *= 2;
-                            Err(link.error(ExchangeError::NoAnswer).into())
-                        }
-                    };
-                    answer.map_err(|lost| {
-                        avoid = Some(link.name.clone());
-                        Failure::refused(ErrorCode::Unavailable, lost.to_string())
-                    })
-                };
-
-                let failure = match tokio::time::timeout_at(deadline, attempt).await {
-                    Ok(Ok(Response::Failed(failure)) | Err(failure)) => Some(failure),
-                    Ok(Ok(Response::NotLeader(view))) => {
-                        pool.merge_view(&view);
-                        None
-                    }
-                    Ok(Ok(response)) => return Ok(response),
-                    Err(_) => None,
-                };
-                match failure {
-                    Some(failure) if failure.code == ErrorCode::Unavailable => last_failure = Some(failure),
-                    // The request is retried, because another node may accept the client's
-                    // certificate.
-                    Some(failure) if failure.code == ErrorCode::Unauthenticated && node.is_none() => {
-                        last_failure = Some(failure)
-                    }
-                    Some(failure) => return Err(failure),
-                    None => {}
-                }
-
-                pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(asked))).await?;
-            }
-        })
-    }
-}
-
 impl Drop for Inner {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
@@ -510,10 +442,3 @@ impl Drop for Inner {
 fn unexpected(response: &Response) -> Failure {
     Failure::unexpected(response)
 }
-
-/// Maximum number of concurrent long polls for locks and elections: half of the streams that a node
-/// allows on a connection.
-const BLOCKING_REQUESTS_MAX: usize = 128;
-/// How long a read waits for one node's answer before it tries another node. The wait doubles with
-/// each node that has not answered.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

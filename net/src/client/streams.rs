@@ -1,9 +1,10 @@
 //! Named streams: subsequences of the log, with offsets of their own.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
@@ -17,10 +18,13 @@ use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamI
 use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
-use tokio::sync::OnceCell;
 
 use super::append::batch::{Batch, IntoBatch};
+use super::append::conditional::Turn;
 use super::append::session::Conditions;
+use super::append::{Answer, Append};
+use super::calls::note_answer;
+use super::calls::queue::{Place, Queue};
 use super::requests::call::if_supported;
 use super::subscription::options::SubscribedStream;
 use super::{
@@ -43,7 +47,9 @@ pub struct NamedStream {
 struct Shared {
     name: String,
     /// The stream's id, cached by the first append or by [`NamedStream::create`].
-    id: OnceCell<u64>,
+    id: OnceLock<u64>,
+    /// The calls that began before `id` was known, and the appends behind them.
+    opening: Arc<Queue>,
     /// The id of the stream that this handle has last created for an append; 0 if there is none.
     created: AtomicU64,
 }
@@ -98,7 +104,8 @@ impl Client {
     /// ```
     #[must_use]
     pub fn stream(&self, name: &str) -> NamedStream {
-        let shared = Shared { name: name.to_owned(), id: OnceCell::new(), created: AtomicU64::new(0) };
+        let shared =
+            Shared { name: name.to_owned(), id: OnceLock::new(), opening: Queue::new(1), created: AtomicU64::new(0) };
         NamedStream { inner: self.inner.clone(), shared: Arc::new(shared) }
     }
 
@@ -388,18 +395,43 @@ impl NamedStream {
     /// Returns the stream's id and name, with which an append is tagged. The first call creates the
     /// stream if necessary, unless appending `batch` would be refused.
     pub(super) async fn mark(&self, batch: &Batch, options: AppendOptions) -> Result<StreamMark, Failure> {
-        let id = *self.shared.id.get_or_try_init(|| Box::pin(self.open_for_batch(batch, options))).await?;
+        let id = match self.shared.id.get() {
+            Some(id) => *id,
+            None => self.open_in_turn(Some(self.check_first(batch, options).await?)).await?,
+        };
         Ok(StreamMark { id, name: self.name().into() })
     }
 
+    /// Returns the handle's stream id. If it has none after the earlier calls, creates the stream
+    /// for `append`, or else unconditionally.
+    async fn open_in_turn(&self, append: Option<FirstAppend>) -> Result<u64, Failure> {
+        let stream = self.clone();
+        let opening = self.shared.opening.line_up(1);
+        let open = async move {
+            let _place = opening.await;
+            let id = match (stream.shared.id.get(), append) {
+                (Some(id), _) => *id,
+                (None, Some(append)) => stream.open_for(append).await?,
+                (None, None) => stream.open(StreamAttributes::default()).await?.0,
+            };
+            Ok(*stream.shared.id.get_or_init(|| id))
+        };
+        self.inner.pool.call(Box::pin(open)).await
+    }
+
     pub(super) async fn open_for_batch(&self, batch: &Batch, options: AppendOptions) -> Result<u64, Failure> {
+        self.open_for(self.check_first(batch, options).await?).await
+    }
+
+    /// Validates an append that may create the stream, and describes it for the leader.
+    async fn check_first(&self, batch: &Batch, options: AppendOptions) -> Result<FirstAppend, Failure> {
         let unopened = StreamMark { id: 0, name: self.name().into() };
         unopened.check(batch, options)?;
         self.inner.check_meta(batch, Conditions::of(options, Some(&unopened))).await?;
 
         let lock = if let Fence::Lock(token) = Fence::decode(options.fence) { Some(token) } else { None };
         let bytes = batch.len_bytes() as u32;
-        self.open_for(FirstAppend { bytes, expected_offset: options.expect, lock, ..FirstAppend::default() }).await
+        Ok(FirstAppend { bytes, expected_offset: options.expect, lock, ..FirstAppend::default() })
     }
 
     /// Appends `records` as one batch, like [`Client::append`]. The acknowledged offsets are those
@@ -415,7 +447,8 @@ impl NamedStream {
     }
 
     /// [`NamedStream::append`] with conditions. The expected offset counts within the stream. The
-    /// only allowed fencing token is that of a lock: see [`AppendOptions::held`].
+    /// only allowed fencing token is that of a lock: see [`AppendOptions::held`]. A client's
+    /// conditional appends to one stream keep their order, and up to 64 streams are served at once.
     ///
     /// # Errors
     /// As [`NamedStream::append`].
@@ -424,37 +457,77 @@ impl NamedStream {
     /// As [`Client::append`].
     pub async fn append_with(&self, records: impl IntoBatch, options: AppendOptions) -> Result<Ack, AppendError> {
         let batch = records.into_batch().check(self.inner.max_record_bytes())?;
-        let Some(&id) = self.shared.id.get() else { return Ok(Box::pin(self.append_first(batch, options)).await?) };
-        Ok(self.append_to(id, batch, options).await?)
+        if options == AppendOptions::default() && self.shared.id.get().is_some() && self.shared.opening.has_room() {
+            return Ok(self.inner.acknowledged(self.submit(batch)?).await?);
+        }
+        Ok(self.inner.pool.call(self.line_up(batch, options)).await?)
     }
 
-    async fn append_to(&self, id: u64, batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
+    /// Lines up an unconditional append on a handle that has its stream's id.
+    pub(super) fn submit(&self, batch: Batch) -> Result<Answer, Failure> {
+        let id = *self.shared.id.get().expect("the caller has opened the stream");
+        self.inner.of_streams.submit(&self.inner, self.addressed(id, batch, AppendOptions::default())?)
+    }
+
+    fn addressed(&self, id: u64, batch: Batch, options: AppendOptions) -> Result<Append, Failure> {
         let mark = StreamMark { id, name: self.name().into() };
         mark.check(&batch, options)?;
-        self.inner.append_to_stream(batch, options, &mark).await
+        Ok(Append { batch, options, stream: Some(mark) })
     }
 
-    /// Opens the stream and appends. If that creates the stream, the handle's other calls wait for
-    /// the answer, because a refusal undoes the creation.
-    async fn append_first(&self, mut batch: Batch, options: AppendOptions) -> Result<Ack, Failure> {
-        let mut first_ack = None;
-        let opening = async {
-            let id = self.open_for_batch(&batch, options).await?;
-            if self.shared.created.load(Ordering::Relaxed) == id {
-                let answer = self.append_to(id, std::mem::take(&mut batch), options).await;
-                if answer.as_ref().is_err_and(|failure| failure.outcome == Outcome::Refused) {
-                    self.undo_creation().await;
-                }
-                first_ack = Some(answer?);
-            }
-            Ok::<u64, Failure>(id)
-        };
-        let id = *self.shared.id.get_or_try_init(|| opening).await?;
-
-        match first_ack {
-            Some(ack) => Ok(ack),
-            None => self.append_to(id, batch, options).await,
+    /// Lines up an append that must wait for other calls. Returns the work for a task of the client.
+    fn line_up(&self, batch: Batch, options: AppendOptions) -> BoxFuture<'static, Result<Ack, Failure>> {
+        let stream = self.clone();
+        if options == AppendOptions::default() {
+            let opening = self.shared.opening.line_up(1);
+            return Box::pin(async move { stream.append_in_turn(opening.await, None, batch, options).await });
         }
+
+        let turn = self.inner.conditional.line_up(Some(self.name()));
+        Box::pin(async move {
+            let turn = turn.await;
+            stream.append_in_turn(stream.shared.opening.line_up(1).await, Some(turn), batch, options).await
+        })
+    }
+
+    /// Opens the stream if necessary, and appends. If that creates the stream, the handle's other
+    /// calls wait for the answer, because a refusal undoes the creation.
+    async fn append_in_turn(
+        &self,
+        opening: Place,
+        turn: Option<Turn>,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<Ack, Failure> {
+        let known = self.shared.id.get().copied();
+        let id = if let Some(id) = known { id } else { self.open_for_batch(&batch, options).await? };
+        let is_new = known.is_none() && self.shared.created.load(Ordering::Relaxed) == id;
+        if !is_new {
+            let _ = self.shared.id.set(id);
+        }
+
+        let mut opening = Some(opening);
+        let appended = async {
+            let append = self.addressed(id, batch, options)?;
+            let answer = match turn {
+                Some(turn) => turn.submit(&self.inner, append).await?,
+                None => self.inner.of_streams.submit(&self.inner, append)?,
+            };
+            if !is_new {
+                opening = None;
+            }
+            self.inner.acknowledged(answer).await
+        };
+        let answer = appended.await;
+        note_answer(&answer);
+
+        match &answer {
+            Ok(_) => drop(self.shared.id.set(id)),
+            Err(failure) if is_new && failure.outcome == Outcome::Refused => self.undo_creation().await,
+            Err(_) => {}
+        }
+        drop(opening);
+        answer
     }
 
     /// Opens an [`Appender`], which pipelines batches to this stream in order. Creates the stream
@@ -463,8 +536,7 @@ impl NamedStream {
     /// # Errors
     /// As [`Client::appender`].
     pub async fn appender(&self) -> Result<Appender, AppendError> {
-        let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
-        let mark = StreamMark { id: *self.shared.id.get_or_try_init(open).await?, name: self.name().into() };
+        let mark = StreamMark { id: self.open_in_turn(None).await?, name: self.name().into() };
         let session = self.inner.open_session().await?;
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use futures_core::future::BoxFuture;
 use graven_frame::GroupHeaderSpec;
@@ -18,8 +18,8 @@ use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
-use tokio::sync::Semaphore;
 
+use super::calls::queue::Queue;
 use super::{Batch, Client, Held, Inner, IntoBatch, RequestError, unexpected};
 use crate::lock::lock;
 
@@ -188,7 +188,7 @@ impl Client {
 #[derive(Debug)]
 pub(super) struct TransactionSessions {
     idle: Mutex<Vec<IdleSession>>,
-    permits: Semaphore,
+    queue: Arc<Queue>,
 }
 
 /// A session that has no transaction in flight.
@@ -200,13 +200,13 @@ struct IdleSession {
 
 impl Default for TransactionSessions {
     fn default() -> TransactionSessions {
-        TransactionSessions { idle: Mutex::default(), permits: Semaphore::new(IN_FLIGHT_MAX) }
+        TransactionSessions { idle: Mutex::default(), queue: Queue::new(IN_FLIGHT_MAX) }
     }
 }
 
 impl Inner {
     pub(super) fn transact(
-        &self,
+        self: &Arc<Self>,
         Transaction { lines, topic_lines, invalid }: Transaction,
     ) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
@@ -217,27 +217,34 @@ impl Inner {
                 return Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines"));
             }
 
-            // Fails only if the semaphore is closed, which never happens.
-            let _permit = self.transactions.permits.acquire().await;
-            let lines = self.place(lines, &topic_lines).await?;
-
-            let mut request = Transact { retry: Retry::Never, lines };
-            let idle = lock(&self.transactions.idle).pop();
-            if let Some(session) = idle {
-                match self.transact_in(session.id, session.next_sequence, &mut request).await {
-                    Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. }) => {}
-                    answered => return answered,
-                }
-            }
-
-            match self.pool.ask_leader(&Request::OpenSession).await {
-                Ok(Response::SessionOpened { session }) => self.transact_in(session, 1, &mut request).await,
-                // The transaction is reported as refused: it was not sent, even though the session
-                // may have been opened.
-                Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
-                Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
-            }
+            let inner = self.clone();
+            let turn = self.transactions.queue.line_up(1);
+            let commit = async move {
+                let _place = turn.await;
+                inner.commit(inner.place(lines, &topic_lines).await?).await
+            };
+            self.pool.call(Box::pin(commit)).await
         })
+    }
+
+    /// Sends a transaction in an idle session, or else in a new one.
+    async fn commit(&self, lines: Vec<(u32, Line)>) -> Result<Committed, Failure> {
+        let mut request = Transact { retry: Retry::Never, lines };
+        let idle = lock(&self.transactions.idle).pop();
+        if let Some(session) = idle {
+            match self.transact_in(session.id, session.next_sequence, &mut request).await {
+                Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. }) => {}
+                answered => return answered,
+            }
+        }
+
+        match self.pool.ask_leader(&Request::OpenSession).await {
+            Ok(Response::SessionOpened { session }) => self.transact_in(session, 1, &mut request).await,
+            // The transaction is reported as refused: it was not sent, even though the session
+            // may have been opened.
+            Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
+            Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+        }
     }
 
     /// Splits each append to a topic into one append for each partition that gets records.

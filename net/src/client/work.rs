@@ -12,9 +12,9 @@ use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::calls::Budget;
 use super::{RequestError, Start, StreamCursor, Transaction};
-use crate::task;
-use crate::task::{JoinHandle, boxed};
+use crate::task::JoinHandle;
 
 /// Settings of a work-queue worker ([`Work`]).
 #[derive(Debug, Clone)]
@@ -158,7 +158,7 @@ impl Work {
         let hold = Hold { cursor, number: taken.hold, offsets };
 
         let (alive, lost) = watch::channel(());
-        let extender = task::spawn(hold.clone().extend(asked, lease, alive));
+        let extender = self.cursor.inner.pool.runtime.spawn(hold.clone().extend(asked, lease, alive));
         let is_reported = AtomicBool::new(false);
         Ok((Some(Task { records: taken.records, partition, hold, is_reported, extender, lost }), false))
     }
@@ -167,11 +167,14 @@ impl Work {
         Box::pin(async move {
             let StreamCursor { inner, name } = &self.cursor;
             let request = TakeWork { cursor: name.clone(), terms: self.terms.clone(), waits };
+            let budget = if waits { Budget::Waiting } else { Budget::Short };
             match self.source {
-                Source::Stream if self.is_ordered => inner.run(&TakeOrdered::Stream(request)).await,
-                Source::Topic if self.is_ordered => inner.run(&TakeOrdered::Topic(request)).await,
-                Source::Stream => Ok(TakenFromTopic { taken: inner.run(&request).await?, ..TakenFromTopic::default() }),
-                Source::Topic => inner.run(&TakeFromTopic(request)).await,
+                Source::Stream if self.is_ordered => inner.run_on(budget, &TakeOrdered::Stream(request)).await,
+                Source::Topic if self.is_ordered => inner.run_on(budget, &TakeOrdered::Topic(request)).await,
+                Source::Stream => {
+                    Ok(TakenFromTopic { taken: inner.run_on(budget, &request).await?, ..TakenFromTopic::default() })
+                }
+                Source::Topic => inner.run_on(budget, &TakeFromTopic(request)).await,
             }
         })
     }
@@ -193,7 +196,8 @@ impl Hold {
         Box::pin(async move {
             let cursor = self.cursor.name.clone();
             let offsets = self.offsets.clone();
-            self.cursor.inner.run(&FinishWork { cursor, hold: self.number, offsets, report }).await
+            let budget = if matches!(report, Report::Extend(_)) { Budget::Urgent } else { Budget::Short };
+            self.cursor.inner.run_on(budget, &FinishWork { cursor, hold: self.number, offsets, report }).await
         })
     }
 
@@ -225,7 +229,8 @@ impl Hold {
 }
 
 /// Records that a worker has taken from a work queue. Their lease is extended in the background.
-/// Dropping the `Task` returns the records to the queue. Dereferences to the first record.
+/// Dropping the `Task` returns the records to the queue; during a panic, that counts as a failed
+/// attempt. Dereferences to the first record.
 #[derive(Debug)]
 pub struct Task {
     records: Vec<WorkRecord>,
@@ -318,13 +323,14 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.extender.abort();
-        // Returning the records to the queue is best effort. If there is no tokio runtime, or the
-        // request fails, the records are redelivered when their lease expires.
-        if !*self.is_reported.get_mut()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let hold = self.hold.clone();
-            runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));
+        if *self.is_reported.get_mut() {
+            return;
         }
+
+        // The report is best effort. Without it, the records are redelivered when their lease ends.
+        let report =
+            if std::thread::panicking() { Report::Fail("the worker panicked".to_owned()) } else { Report::Release(0) };
+        let hold = self.hold.clone();
+        self.hold.cursor.inner.pool.runtime.spawn(async move { hold.report(report).await });
     }
 }

@@ -14,11 +14,18 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures_core::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinError};
 
 /// Like `tokio::spawn`. Within [`Supervisor::scope`], the task is supervised.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     JoinHandle(spawn_erased(Box::pin(Erasing(Box::pin(future) as BoxFuture<'static, T>))), PhantomData)
+}
+
+/// Like [`spawn`], on `runtime`.
+pub(crate) fn spawn_on<T: Send + 'static>(runtime: &Handle, future: BoxFuture<'static, T>) -> JoinHandle<T> {
+    let erased: BoxFuture<'static, Erased> = Box::pin(Erasing(future));
+    JoinHandle(runtime.spawn(supervised(erased)), PhantomData)
 }
 
 /// Like `tokio::task::spawn_blocking`.

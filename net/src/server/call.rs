@@ -10,6 +10,7 @@ use graven_protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use super::append::AppendContext;
 use super::context::{ServerContext, check_role};
 use super::keys::read_value;
+use super::permit::with_permit;
 use super::violation::Violation;
 use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
 use crate::framing::chunk_writer::finish;
@@ -42,8 +43,10 @@ pub(super) async fn serve<S: Service>(
         if kind == StreamKind::Operation {
             // The caller's role is not checked here, because only the service knows which role each
             // operation needs.
-            permit = streams::acquire_permit(context, &caller).await;
-            return context.service.operate(caller, request).await;
+            let acquired = streams::acquire_permit(context, &caller).await;
+            let answer;
+            (answer, permit) = with_permit(acquired, context.service.operate(caller, request)).await;
+            return answer;
         }
 
         check_role(&caller, Action::Append)?;

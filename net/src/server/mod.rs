@@ -37,6 +37,8 @@ pub use graven_protocol::{
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
 pub use local::AppendsDone;
 pub use origin::{Credential, Origin};
+#[doc(hidden)]
+pub use permit::without_permit;
 pub use tcp_executor::TcpExecutor;
 use tokio::sync::watch;
 
@@ -61,6 +63,7 @@ mod large_meta;
 mod listener;
 mod local;
 mod origin;
+mod permit;
 mod snapshots;
 mod streams;
 mod subscribe;

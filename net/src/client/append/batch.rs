@@ -45,10 +45,6 @@ impl Batch {
             || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
     }
 
-    pub(crate) fn copy(&self) -> Batch {
-        Batch { builder: self.builder.clone(), overflow: None, ..*self }
-    }
-
     /// Adds a copy of a record: a payload, which may be empty, or a [`NewRecord`].
     ///
     /// # Errors

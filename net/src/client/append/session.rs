@@ -11,7 +11,9 @@
 //!   safe only while no group is `maybe_stored`;
 //! - a permanent refusal is kept in `rejected` until all earlier groups are answered. A node with a
 //!   full disk refuses new groups at once, while earlier ones are still being written, and their
-//!   acknowledgements must not be lost.
+//!   acknowledgements must not be lost;
+//! - a refusal ends the session of an appender. Groups with a [`Waiter`] belong to separate calls,
+//!   so those behind a refused one move to a new session instead.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -25,6 +27,7 @@ use tokio::time::Instant;
 
 use super::batch::Batch;
 use crate::client::AppendOptions;
+use crate::client::calls;
 use crate::client::streams::StreamMark;
 use crate::framing::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
@@ -129,7 +132,7 @@ impl<'a> Conditions<'a> {
 /// Whether `code` means that a condition of the append failed, such as its expected offset. Such an
 /// append is certainly not stored. Had an earlier attempt stored it, the node would have
 /// acknowledged it as a duplicate before checking the conditions.
-pub(crate) fn is_log_condition(code: ErrorCode) -> bool {
+fn is_log_condition(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
 }
 
@@ -139,6 +142,8 @@ pub(crate) type Waiter = oneshot::Sender<Result<Ack, Failure>>;
 struct InFlight {
     group: Group,
     sent: bool,
+    /// Whether any stream has carried this group. Until then, its sequence number may change.
+    was_written: bool,
     maybe_stored: bool,
     ack: Option<Ack>,
     waiter: Option<Waiter>,
@@ -148,6 +153,10 @@ impl InFlight {
     /// Whether a node may have received this append, in the current attempt or in an earlier one.
     fn may_have_arrived(&self) -> bool {
         self.sent || self.maybe_stored
+    }
+
+    fn is_withdrawn(&self) -> bool {
+        !self.was_written && self.waiter.as_ref().is_some_and(Waiter::is_closed)
     }
 }
 
@@ -160,7 +169,8 @@ pub(crate) enum Verdict {
     NotLeader(LeaderView),
     /// Abandon the stream, and resend all unanswered appends in order on a new one.
     Resend,
-    /// Open a new session, because the cluster has expired this idle one.
+    /// Open a new session, because the cluster has expired this idle one, or has refused one
+    /// call's append ahead of those of other calls.
     Renew,
 }
 
@@ -203,21 +213,9 @@ impl Session {
     /// flight are renumbered from 1, and marked for resending.
     pub(crate) fn renew(&self, id: u64) {
         let mut state = lock(&self.state);
-        let state = &mut *state;
-        for (sequence, flight) in (1..).zip(&mut state.in_flight) {
-            let header = *flight.group.header();
-            let spec = GroupHeaderSpec {
-                session: Some(id),
-                sequence: Some(sequence),
-                expected_offset: header.expected_offset,
-                fence: header.fence,
-            };
-            flight.group = Batch::of_group(&flight.group).seal(spec);
-        }
-
         state.id = id;
-        state.bytes = state.in_flight.iter().map(|flight| flight.group.body().len()).sum();
-        state.next_sequence = state.in_flight.len() as u64 + 1;
+        state.next_sequence = 1;
+        state.renumber_from(0);
         state.next_unsent = 0;
         state.queued = true;
         state.renewing = false;
@@ -236,42 +234,53 @@ impl Session {
         waiter: &mut Option<Waiter>,
     ) -> Result<bool, Failure> {
         loop {
-            {
-                let mut state = lock(&self.state);
-                if let Some(failure) = state.closed_by() {
-                    return Err(refused_after(failure));
-                }
-
-                if state.has_room(batch.len_bytes(), self.window_bytes) {
-                    let spec = GroupHeaderSpec {
-                        session: Some(state.id),
-                        sequence: Some(state.next_sequence),
-                        expected_offset: conditions.expect,
-                        fence: conditions.fence.filter(|_| conditions.stream.is_none()),
-                    };
-                    let group = conditions.mark(batch.seal(spec));
-
-                    // Computes and caches the checksum in the caller's task, to keep that work off
-                    // the sending task, which all sessions share.
-                    let _ = group.crc();
-                    return Ok(state.enqueue(InFlight {
-                        group,
-                        sent: false,
-                        maybe_stored: false,
-                        ack: None,
-                        waiter: waiter.take(),
-                    }));
-                }
+            if let Some(must_announce) = self.try_push(batch, conditions, waiter)? {
+                return Ok(must_announce);
             }
-
             self.room.notified().await;
         }
+    }
+
+    /// Like [`Session::push`], but returns `None` instead of waiting.
+    pub(crate) fn try_push(
+        &self,
+        batch: &mut Batch,
+        conditions: Conditions<'_>,
+        waiter: &mut Option<Waiter>,
+    ) -> Result<Option<bool>, Failure> {
+        let mut state = lock(&self.state);
+        let closed_by = if waiter.is_some() { state.failure.as_ref() } else { state.closed_by() };
+        if let Some(failure) = closed_by {
+            return Err(refused_after(failure));
+        }
+        if !state.has_room(batch.len_bytes(), self.window_bytes) {
+            return Ok(None);
+        }
+
+        let spec = GroupHeaderSpec {
+            session: Some(state.id),
+            sequence: Some(state.next_sequence),
+            expected_offset: conditions.expect,
+            fence: conditions.fence.filter(|_| conditions.stream.is_none()),
+        };
+        let group = conditions.mark(batch.seal(spec));
+
+        // Computes and caches the checksum here, to keep that work off the sending task, which all
+        // sessions share.
+        let _ = group.crc();
+        let flight =
+            InFlight { group, sent: false, was_written: false, maybe_stored: false, ack: None, waiter: waiter.take() };
+        Ok(Some(state.enqueue(flight)))
     }
 
     /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent
     /// appends remain.
     pub(crate) fn take_unsent(&self, budget: &mut usize, out: &mut ChunkBuffer) -> bool {
         let mut state = lock(&self.state);
+        if state.withdraw_cancelled() {
+            self.wake();
+        }
+
         let end = state.sendable();
         while *budget > 0
             && let at = state.next_unsent
@@ -279,6 +288,7 @@ impl Session {
             && let Some(flight) = state.in_flight.get_mut(at)
         {
             flight.sent = true;
+            flight.was_written = true;
             *budget = budget.saturating_sub(flight.group.body().len());
             out.push_copy(&encode_prefix(flight.group.body().len(), flight.group.crc()));
             flight.group.body().chunks().iter().for_each(|chunk| out.push(chunk));
@@ -307,10 +317,10 @@ impl Session {
                 state.renewals = 0;
                 state.progress = Instant::now();
                 state.deliver();
-                state.maybe_fail();
+                let verdict = state.maybe_fail();
                 drop(state);
                 self.wake();
-                return Verdict::Continue;
+                return verdict;
             }
             Err(rejection) => rejection,
         };
@@ -338,10 +348,10 @@ impl Session {
                 }
 
                 state.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
-                state.reject(sequence, failure);
+                let verdict = state.reject(sequence, failure);
                 drop(state);
                 self.wake();
-                Verdict::Continue
+                verdict
             }
             // The append may or may not be stored: the node answered `Unsure`, or another rejection
             // that leaves the outcome unknown.
@@ -413,20 +423,6 @@ impl Session {
         self.wake();
     }
 
-    /// Makes the session usable again after the append with the number `sequence` was refused. The
-    /// next append reuses that sequence number, which works only if no later append was added.
-    /// Returns whether the session is usable.
-    pub(crate) fn reopen(&self, sequence: u64) -> bool {
-        let mut state = lock(&self.state);
-        let was_refused = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
-        if was_refused && state.in_flight.is_empty() && state.next_sequence == sequence + 1 {
-            state.failure = None;
-            state.rejected = None;
-            state.next_sequence = sequence;
-        }
-        state.failure.is_none()
-    }
-
     /// Waits for the next acknowledgement, in order. A failure is returned only once. Returns
     /// `None` when nothing is in flight. If the appender was split, `None` is returned only after
     /// the sending half has finished.
@@ -476,12 +472,9 @@ impl Session {
         lock(&self.state).in_flight.iter().any(|flight| flight.sent && flight.ack.is_none())
     }
 
-    pub(crate) fn next_sequence(&self) -> u64 {
-        lock(&self.state).next_sequence
-    }
-
-    pub(crate) fn is_open(&self) -> bool {
-        lock(&self.state).closed_by().is_none()
+    /// The time from which the timeout of the appends in flight counts.
+    pub(crate) fn progress(&self) -> Instant {
+        lock(&self.state).progress
     }
 
     pub(crate) fn set_unread(&self, unread: Unread) {
@@ -520,12 +513,43 @@ impl State {
     /// Adds an append. Returns whether the session must be added to the sending task's queue.
     fn enqueue(&mut self, flight: InFlight) -> bool {
         if self.in_flight.is_empty() {
-            self.progress = Instant::now();
+            self.progress = self.progress.max(calls::progress());
         }
         self.next_sequence += 1;
         self.bytes += flight.group.body().len();
         self.in_flight.push_back(flight);
         !std::mem::replace(&mut self.queued, true)
+    }
+
+    /// Removes the appends of cancelled calls that were never sent. Returns whether there were any.
+    fn withdraw_cancelled(&mut self) -> bool {
+        let Some(at) = self.in_flight.range(self.next_unsent..).position(InFlight::is_withdrawn) else { return false };
+
+        // Appends are written in order, so no node has seen the sequence numbers from `first` on.
+        let first = self.next_unsent + at;
+        let mut unsent = self.in_flight.split_off(first);
+        self.next_sequence -= unsent.len() as u64;
+        unsent.retain(|flight| !flight.is_withdrawn());
+        self.in_flight.append(&mut unsent);
+        self.renumber_from(first);
+        true
+    }
+
+    /// Gives `in_flight[first..]` the session's id and its next sequence numbers.
+    fn renumber_from(&mut self, first: usize) {
+        for flight in self.in_flight.range_mut(first..) {
+            let header = *flight.group.header();
+            let spec = GroupHeaderSpec {
+                session: Some(self.id),
+                sequence: Some(self.next_sequence),
+                expected_offset: header.expected_offset,
+                fence: header.fence,
+            };
+            flight.group = Batch::of_group(&flight.group).seal(spec);
+            flight.was_written = false;
+            self.next_sequence += 1;
+        }
+        self.bytes = self.in_flight.iter().map(|flight| flight.group.body().len()).sum();
     }
 
     /// The failure that keeps the session from accepting more batches, if there is one.
@@ -552,20 +576,59 @@ impl State {
 
     /// Records that the append `sequence` was refused permanently. Only the earliest refusal is
     /// kept.
-    fn reject(&mut self, sequence: u64, failure: Failure) {
+    fn reject(&mut self, sequence: u64, failure: Failure) -> Verdict {
         if self.rejected.as_ref().is_none_or(|rejected| sequence < rejected.sequence) {
             self.rejected = Some(Rejected { sequence, failure });
         }
-        self.maybe_fail();
+        self.maybe_fail()
     }
 
-    /// Fails the session if an append was refused permanently and all earlier ones are answered.
-    fn maybe_fail(&mut self) {
-        if let Some(Rejected { sequence, failure }) = self.rejected.clone()
-            && self.position(sequence).is_none_or(|at| at == 0)
-        {
-            self.fail(0, failure);
+    /// Reports a permanent refusal, once all earlier appends are answered.
+    fn maybe_fail(&mut self) -> Verdict {
+        let is_due = |rejected: &Rejected| self.position(rejected.sequence).is_none_or(|at| at == 0);
+        let Some(Rejected { failure, .. }) = self.rejected.clone().filter(is_due) else { return Verdict::Continue };
+        self.progress = Instant::now();
+
+        // After any other failure, the later appends may be stored or would fail alike.
+        let concerns_one = failure.outcome == Outcome::Refused
+            && !matches!(failure.code, ErrorCode::DiskFull | ErrorCode::SessionExpired | ErrorCode::Unavailable);
+        if concerns_one && self.in_flight.front().is_some_and(|flight| flight.waiter.is_some()) {
+            return self.refuse_first(failure);
         }
+        self.fail(0, failure);
+        Verdict::Continue
+    }
+
+    /// Refuses the oldest append, and lets the appends of other calls continue. None of those was
+    /// stored, because a node stores a session's appends in order.
+    fn refuse_first(&mut self, failure: Failure) -> Verdict {
+        let first = &self.in_flight[0];
+        let stream = first.group.header().fence;
+        let concerns_stream = matches!(failure.code, ErrorCode::NotFound | ErrorCode::Closed | ErrorCode::Forbidden);
+        // A sequence number can be used again only if no other attempt with it may still arrive.
+        let keeps_session = self.in_flight.len() == 1 && !first.maybe_stored && is_log_condition(failure.code);
+
+        for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
+            if position > 0 && !(concerns_stream && flight.group.header().fence == stream) {
+                self.in_flight.push_back(InFlight { sent: false, maybe_stored: false, ..flight });
+            } else if let Some(waiter) = flight.waiter {
+                self.bytes -= flight.group.body().len();
+                let _ = waiter.send(Err(failure.clone()));
+            }
+        }
+        self.rejected = None;
+        self.next_unsent = 0;
+        self.renewals = 0;
+
+        if keeps_session {
+            self.next_sequence -= 1;
+        } else if self.in_flight.is_empty() {
+            self.failure = Some(failure);
+        } else {
+            self.renewing = true;
+            return Verdict::Renew;
+        }
+        Verdict::Continue
     }
 
     fn position(&self, sequence: u64) -> Option<usize> {
@@ -638,54 +701,4 @@ fn refused_after(failure: &Failure) -> Failure {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    async fn session_with(groups: usize) -> Session {
-        let session = Session::new(7, 1 << 20);
-        for number in 0..groups {
-            let mut batch = [number.to_string()].into_iter().collect::<Batch>();
-            session.push(&mut batch, Conditions::default(), &mut None).await.unwrap();
-        }
-        session.take_unsent(&mut (1 << 20), &mut ChunkBuffer::default());
-        session
-    }
-
-    fn ack(first: u64) -> Ack {
-        Ack { first, last: first, records: 1, term: 1, timestamp: 0 }
-    }
-
-    fn disk_full() -> Result<Ack, Rejection> {
-        Err(Rejection::Failed(Failure::refused(ErrorCode::DiskFull, "full")))
-    }
-
-    /// A node with a full disk refuses new appends at once, while it is still writing earlier
-    /// appends. The acknowledgements of the earlier appends must still reach the user.
-    #[tokio::test]
-    async fn refusal_that_overtakes_acknowledgements_waits_for_them() {
-        let session = session_with(4).await;
-        assert_eq!(session.on_answer(3, disk_full()), Verdict::Continue);
-        assert_eq!(session.on_answer(4, Err(Rejection::Gap { expected: 3 })), Verdict::Continue);
-        assert!(!session.is_open(), "no more groups are accepted");
-        assert_eq!(session.in_flight(), 4);
-        session.on_answer(1, Ok(ack(10)));
-        session.on_answer(2, Ok(ack(11)));
-        assert_eq!(session.next_ack().await, Some(Ok(ack(10))));
-        assert_eq!(session.next_ack().await, Some(Ok(ack(11))));
-        let failure = session.next_ack().await.unwrap().unwrap_err();
-        assert_eq!((failure.code, failure.outcome), (ErrorCode::DiskFull, Outcome::Refused));
-        assert_eq!(session.next_ack().await, None);
-    }
-
-    #[tokio::test]
-    async fn refusal_after_unanswered_groups_is_unknown() {
-        let session = session_with(2).await;
-        session.on_answer(2, disk_full());
-        assert!(session.rewind(), "the first is sent again");
-        let mut out = ChunkBuffer::default();
-        assert!(!session.take_unsent(&mut (1 << 20), &mut out), "the refused one is not");
-        session.expire(Instant::now() + Duration::from_secs(60), Duration::from_secs(10), String::new);
-        let failure = session.next_ack().await.unwrap().unwrap_err();
-        assert_eq!((failure.code, failure.outcome), (ErrorCode::DiskFull, Outcome::Unknown));
-    }
-}
+mod tests;

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::session::{Session, Verdict};
 use crate::backoff::Backoff;
+use crate::client::calls::runtime::vanished;
 use crate::client::connection::leader::SILENT_LEADER_TIMEOUT;
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::connection::pool::ConnectionPool;
@@ -42,7 +43,7 @@ pub(crate) struct Sessions {
     is_expected: AtomicBool,
     /// Wakes the task that checks timeouts, which sleeps while no append is in flight.
     in_flight: Notify,
-    /// Sessions that the cluster expired while they were idle. They wait here for a new session id.
+    /// Sessions that wait for a new id: see [`Verdict::Renew`].
     expired: Mutex<Vec<Arc<Session>>>,
     has_expired: Notify,
 }
@@ -119,17 +120,30 @@ impl Sessions {
 }
 
 /// The client's background task for appends: sends them, times them out, and replaces expired
-/// sessions. Runs until the client is dropped.
-pub(crate) async fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) {
-    tokio::join!(
-        send_to_leader(&pool, &sessions),
-        expire_unanswered(&pool, &sessions),
-        renew_expired(&pool, &sessions)
-    );
+/// sessions. Runs until the client is dropped or its runtime ends.
+pub(crate) fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) -> impl Future<Output = ()> {
+    // The guard exists before the first poll, which may never come.
+    let running = Running { pool, sessions };
+    async move {
+        let Running { pool, sessions } = &running;
+        tokio::join!(send_to_leader(pool, sessions), expire_unanswered(pool, sessions), renew_expired(pool, sessions));
+    }
 }
 
-/// Replaces each idle session that the cluster has expired, and moves its pending appends to the
-/// new session.
+/// Fails all appends when the background task ends, because nothing would answer them.
+struct Running {
+    pool: Arc<ConnectionPool>,
+    sessions: Arc<Sessions>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.pool.runtime.on_end();
+        self.sessions.abort(&vanished(Outcome::Refused));
+    }
+}
+
+/// Replaces each session that cannot continue, and moves its pending appends to the new session.
 async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     loop {
         let Some(session) = lock(&sessions.expired).pop() else {

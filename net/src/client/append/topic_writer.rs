@@ -1,6 +1,6 @@
 //! Appends to a topic: each record goes to the partition of its key.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use graven_frame::GroupHeaderSpec;
@@ -9,11 +9,11 @@ use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_part
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::topics::partition_name;
 use graven_protocol::{ErrorCode, Failure, Outcome};
-use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
+use crate::client::calls::queue::Queue;
 use crate::client::{AppendError, AppendOptions, Batch, Client, IntoBatch, NamedStream};
-use crate::task;
+use crate::lock::lock;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
 ///
@@ -26,7 +26,9 @@ pub struct TopicWriter {
     pub(crate) name: Arc<str>,
     /// The handle that creates a missing topic.
     creator: NamedStream,
-    cache: Arc<AsyncMutex<PartitionCache>>,
+    cache: Arc<Mutex<PartitionCache>>,
+    /// The calls that found the cache outdated, and the calls behind them.
+    lookups: Arc<Queue>,
 }
 
 /// The topic's partitions, cached from the last request to the cluster.
@@ -80,7 +82,8 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             creator: self.stream(name),
-            cache: Arc::new(AsyncMutex::new(cache)),
+            cache: Arc::new(Mutex::new(cache)),
+            lookups: Queue::new(1),
         }
     }
 }
@@ -101,17 +104,17 @@ impl TopicWriter {
     }
 
     async fn append_batch(&self, batch: Batch) -> Result<Vec<(u32, Ack)>, AppendError> {
-        let parts = self.split(batch).await?;
-        let mut appends = Vec::with_capacity(parts.len());
-        for (number, stream, batch) in parts {
-            let append = task::spawn(async move { stream.append(batch).await.map_err(AppendError::into_failure) });
-            appends.push((number, append));
-        }
+        let submit = |cache: &mut PartitionCache, batch| {
+            Vec::from_iter(cache.split(batch).into_iter().map(|(number, stream, part)| (number, stream.submit(part))))
+        };
+        let batch = batch.check(self.client.max_record_bytes())?;
+        let appends = self.with_partitions(batch, Some(AppendOptions::default()), submit).await?;
 
         let mut acks = Vec::new();
         let mut failures = Vec::new();
         for (number, append) in appends {
-            match append.await.unwrap_or_else(|cause| Err(Failure::unknown(ErrorCode::Internal, cause.to_string()))) {
+            let answer = async { self.client.inner.acknowledged(append?).await };
+            match answer.await {
                 Ok(ack) => acks.push((number, ack)),
                 Err(failure) => failures.push(failure.with("partition", u64::from(number))),
             }
@@ -146,24 +149,8 @@ impl TopicWriter {
         batch: Batch,
         options: AppendOptions,
     ) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
-        let mut batch = batch.check(self.client.max_record_bytes())?;
-        let mut cache = self.cache.lock().await;
-        self.refresh(&mut cache, Some((&batch, options))).await?;
-        if let [only] = &cache.partitions[..] {
-            return Ok(vec![(0, only.clone(), batch)]);
-        }
-
-        cache.turn = cache.turn.wrapping_add(1);
-        let count = cache.partitions.len() as u32;
-        let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
-        for record in batch.seal(GroupHeaderSpec::default()).records() {
-            let meta = record.meta();
-            let number = RecordFields::of(&meta).key.map_or(cache.turn % count, |key| partition_for_key(&key, count));
-            parts[number as usize].push_deferring_error(&meta, record.payload());
-        }
-
-        let parts = (0..).zip(&cache.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
-        Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
+        let batch = batch.check(self.client.max_record_bytes())?;
+        Ok(self.with_partitions(batch, Some(options), PartitionCache::split).await?)
     }
 
     /// The stream of one partition. A missing topic is created only if `number` is 0.
@@ -171,10 +158,12 @@ impl TopicWriter {
     /// # Errors
     /// `not_found`; otherwise as [`TopicWriter::split`].
     pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
-        let mut cache = self.cache.lock().await;
-        self.refresh(&mut cache, (number == 0).then_some((&Batch::new(), AppendOptions::default()))).await?;
-        let stream = cache.partitions.get(number as usize).cloned();
-        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
+        let find = move |cache: &mut PartitionCache, _| {
+            (cache.partitions.get(number as usize).cloned(), cache.partitions.len())
+        };
+        let (stream, count) =
+            self.with_partitions(Batch::new(), (number == 0).then(AppendOptions::default), find).await?;
+        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, count))?)
     }
 
     /// Like [`NamedStream::undo_creation`]. The writer must not be used afterwards.
@@ -183,23 +172,42 @@ impl TopicWriter {
         self.creator.undo_creation().await;
     }
 
-    /// Refreshes the cached list of partitions, unless it is still fresh. A missing topic is
-    /// created only if `first` is set, which holds the batch and options of the topic's first
-    /// append.
-    async fn refresh(&self, cache: &mut PartitionCache, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
-        if cache.lookup.is_some_and(|lookup| Instant::now() < lookup.expires) {
-            return Ok(());
+    /// Passes the current partitions and `batch` to `then`, in the order of the calls. A missing
+    /// topic is created only if `creates` holds the options with which `batch` will be appended.
+    async fn with_partitions<T: Send + 'static>(
+        &self,
+        batch: Batch,
+        creates: Option<AppendOptions>,
+        then: impl FnOnce(&mut PartitionCache, Batch) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if self.lookups.has_room() && lock(&self.cache).is_fresh() {
+            return Ok(then(&mut lock(&self.cache), batch));
         }
 
+        let writer = self.clone();
+        let turn = self.lookups.line_up(1);
+        let look_up = async move {
+            let _place = turn.await;
+            if !lock(&writer.cache).is_fresh() {
+                writer.refresh(creates.map(|options| (&batch, options))).await?;
+            }
+            Ok(then(&mut lock(&writer.cache), batch))
+        };
+        self.client.inner.pool.call(Box::pin(look_up)).await
+    }
+
+    /// Refreshes the cached list of partitions. A missing topic is created for the append `first`.
+    async fn refresh(&self, first: Option<(&Batch, AppendOptions)>) -> Result<(), Failure> {
         let asked = Instant::now();
-        let skip = cache.partitions.len() as u32;
+        let skip = lock(&self.cache).partitions.len() as u32;
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
-        if let Some((batch, options)) = first.filter(|_| found.is_none() && cache.lookup.is_none()) {
+        if let Some((batch, options)) = first.filter(|_| found.is_none() && skip == 0) {
             self.creator.open_for_batch(batch, options).await?;
             found = self.client.inner.run(&find).await?;
         }
 
+        let mut cache = lock(&self.cache);
         let is_same = |found: &FoundPartitions| cache.lookup.is_none_or(|lookup| lookup.topic_id == found.id);
         let Some(FoundPartitions { id, ids, .. }) = found.filter(is_same) else {
             return Err(match cache.lookup {
@@ -212,5 +220,29 @@ impl TopicWriter {
         cache.partitions.extend((skip..).zip(ids).map(stream));
         cache.lookup = Some(Lookup { topic_id: id, expires: asked + cache_time(asked.elapsed()) });
         Ok(())
+    }
+}
+
+impl PartitionCache {
+    fn is_fresh(&self) -> bool {
+        self.lookup.is_some_and(|lookup| Instant::now() < lookup.expires)
+    }
+
+    fn split(&mut self, mut batch: Batch) -> Vec<(u32, NamedStream, Batch)> {
+        if let [only] = &self.partitions[..] {
+            return vec![(0, only.clone(), batch)];
+        }
+
+        self.turn = self.turn.wrapping_add(1);
+        let count = self.partitions.len() as u32;
+        let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
+        for record in batch.seal(GroupHeaderSpec::default()).records() {
+            let meta = record.meta();
+            let number = RecordFields::of(&meta).key.map_or(self.turn % count, |key| partition_for_key(&key, count));
+            parts[number as usize].push_deferring_error(&meta, record.payload());
+        }
+
+        let parts = (0..).zip(&self.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
+        parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect()
     }
 }

@@ -1,8 +1,8 @@
 //! Connects to one node, exchanges the protocol's hello messages, and classifies failures.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use graven_protocol::{
@@ -10,11 +10,12 @@ use graven_protocol::{
     MAX_MESSAGE_BYTES, OLDEST_VERSION, StreamKind, VERSION, Welcome,
 };
 use quinn::ConnectionError;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::link::{Connection, Link, exchange};
 use super::probe;
+use super::seats::Seats;
 use super::tcp_dial::{TcpError, greet_over_tcp, greet_over_tcp_or_quic};
 use crate::framing::error::ExchangeError;
 use crate::in_process::InProcess;
@@ -136,7 +137,8 @@ pub(crate) async fn dial(
                     connection,
                     view,
                     asking_members: AtomicBool::new(false),
-                    can_forward: OnceCell::new(),
+                    can_forward: OnceLock::new(),
+                    seats: Seats::new(name, address),
                     is_forwarded: false,
                 });
             }

@@ -6,6 +6,7 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use graven_protocol::first_append::CreateForAppend;
@@ -13,8 +14,9 @@ use graven_protocol::operation::{self, Operation as _};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::{CLOSE_DONE, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, Request, Response, StreamKind};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 
+use super::seats::Seats;
 use super::tcp::TcpConnection;
 use crate::framing::error::ExchangeError;
 use crate::framing::tcp_frames::Kind;
@@ -35,14 +37,15 @@ pub(crate) struct Link {
     /// duplicate requests.
     pub(crate) asking_members: AtomicBool,
     /// Whether the node forwards streams to the leader. Unset until the client has asked the node.
-    pub(crate) can_forward: OnceCell<bool>,
+    pub(crate) can_forward: OnceLock<bool>,
     /// Whether this link reaches the leader `name` through a follower. `connection` then goes to
     /// that follower, which relays each stream.
     pub(crate) is_forwarded: bool,
     /// The last second in which the certificates of both sides are valid.
     pub(crate) not_after: UnixTime,
-    /// Whether a connection with renewed certificates has taken this one's place in the pool.
+    /// Whether a newer connection has taken this one's place in the pool.
     pub(crate) is_replaced: watch::Sender<bool>,
+    pub(crate) seats: Arc<Seats>,
 }
 
 hide_connections!(Link);
@@ -106,7 +109,7 @@ impl Link {
         }
     }
 
-    /// Resolves when a connection with renewed certificates has taken this one's place.
+    /// Resolves when a newer connection has taken this one's place.
     pub(crate) async fn replaced(&self) {
         // The wait fails only if the sender is dropped, which `self` prevents.
         let _ = self.is_replaced.subscribe().wait_for(|is_replaced| *is_replaced).await;
@@ -129,18 +132,22 @@ impl Link {
             max_record_bytes: self.max_record_bytes,
             feature_level: self.feature_level,
             asking_members: AtomicBool::new(false),
-            can_forward: OnceCell::new(),
+            can_forward: OnceLock::new(),
             is_forwarded: true,
             not_after: self.not_after,
             is_replaced: self.is_replaced.clone(),
+            seats: self.seats.clone(),
         })
     }
 
-    /// Whether the node forwards streams to the leader; nodes of earlier versions do not. Asks
-    /// once, and caches the answer.
+    /// Whether the node forwards streams to the leader; nodes of earlier versions do not. Caches
+    /// the answer.
     pub(crate) async fn can_forward(&self) -> bool {
-        let ask = async || matches!(self.unary(&Request::CanForward).await, Ok(Response::CanForward(true)));
-        *self.can_forward.get_or_init(ask).await
+        if let Some(known) = self.can_forward.get() {
+            return *known;
+        }
+        let answer = self.unary(&Request::CanForward).await;
+        *self.can_forward.get_or_init(|| matches!(answer, Ok(Response::CanForward(true))))
     }
 
     pub(crate) async fn open(&self, kind: StreamKind) -> Result<(quinn::SendStream, quinn::RecvStream), ExchangeError> {

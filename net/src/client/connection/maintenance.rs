@@ -25,7 +25,38 @@ impl ConnectionPool {
                 self.reload_certificate();
             }
         };
-        tokio::join!(renewals, self.keep_connected());
+        let pulses = async {
+            loop {
+                self.runtime.next_pulse().await;
+                self.maybe_reconnect_after_pause();
+            }
+        };
+        tokio::join!(renewals, pulses, self.keep_connected());
+    }
+
+    /// Replaces all connections if the client has not run for a while. They still look open, but a
+    /// request on one that its node has dropped would have an unknown outcome.
+    pub(crate) fn maybe_reconnect_after_pause(&self) {
+        self.runtime.after_pause(|| {
+            for link in self.retire_links("the client has paused", PAUSED_GRACE) {
+                link.is_replaced.send_replace(true);
+            }
+        });
+    }
+
+    /// Takes all connections out of the pool, and closes them after a `grace` period for the
+    /// requests in flight.
+    fn retire_links(&self, reason: &'static str, grace: Duration) -> Vec<Arc<Link>> {
+        let outdated = lock(&self.nodes).take_links();
+        let closing = outdated.clone();
+        let grace = self.timeout.min(grace);
+        self.runtime.spawn(async move {
+            tokio::time::sleep(grace).await;
+            closing.iter().for_each(|link| link.close(reason));
+        });
+
+        self.changed.notify_one();
+        outdated
     }
 
     /// Reloads the certificate files if they have changed. If the client's permissions or the
@@ -43,13 +74,7 @@ impl ConnectionPool {
             Err(cause) => return tracing::warn!("certificate files changed and cannot be used: {cause}"),
         }
 
-        let outdated = lock(&self.nodes).take_links();
-        let grace = self.timeout.min(RELOAD_INTERVAL);
-        task::spawn(async move {
-            tokio::time::sleep(grace).await;
-            outdated.iter().for_each(|link| link.close("new certificate"));
-        });
-        self.changed.notify_one();
+        self.retire_links("new certificate", RELOAD_INTERVAL);
     }
 
     async fn keep_connected(self: &Arc<Self>) {
@@ -201,4 +226,6 @@ async fn discover_members(pool: Weak<ConnectionPool>, link: Arc<Link>) {
 
 /// How often the client checks its certificate files for changes. Nodes use the same interval.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// How long connections from before a pause stay open at most, in case they still work.
+const PAUSED_GRACE: Duration = Duration::from_secs(60);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);

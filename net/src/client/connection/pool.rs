@@ -28,6 +28,8 @@ use super::renewal::keep_renewed;
 use super::standby::Standby;
 use crate::backoff::Backoff;
 use crate::client::ClientConfig;
+use crate::client::calls::Budgets;
+use crate::client::calls::runtime::ClientRuntime;
 use crate::endpoint::runtime::EndpointRuntime;
 use crate::in_process::InProcess;
 use crate::lock::lock;
@@ -40,6 +42,8 @@ pub(crate) struct ConnectionPool {
     pub(crate) tls: TlsIdentity,
     mtu: Mtu,
     pub(crate) timeout: Duration,
+    pub(crate) runtime: ClientRuntime,
+    pub(crate) budgets: Budgets,
     pub(crate) nodes: Mutex<KnownNodes>,
     /// The leader of the highest term that any node has announced.
     pub(crate) view: watch::Sender<LeaderView>,
@@ -68,6 +72,7 @@ impl ConnectionPool {
         let mut nodes = KnownNodes::default();
         config.endpoints.iter().for_each(|(name, address)| nodes.configure(name, address));
 
+        let timeout = config.timeout.min(TIMEOUT_MAX);
         let pool = ConnectionPool {
             route: match in_process {
                 Some(local) => Route::InProcess(local),
@@ -75,7 +80,9 @@ impl ConnectionPool {
             },
             tls,
             mtu: config.mtu,
-            timeout: config.timeout,
+            timeout,
+            runtime: ClientRuntime::current(timeout),
+            budgets: Budgets::default(),
             nodes: Mutex::new(nodes),
             view: watch::Sender::new(LeaderView::default()),
             changed: Notify::new(),
@@ -183,66 +190,77 @@ impl ConnectionPool {
     ) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             self.expect(need);
-            let unknown = |nodes: &KnownNodes| {
-                let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
-                Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
-            };
-
-            let dialling = {
-                let nodes = lock(&self.nodes);
-                let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
-                match node.live(need) {
-                    Some(link) => return Ok(link),
-                    None => node.dialling.clone(),
-                }
-            };
-
-            let _dial_guard = dialling.lock().await;
-            let (address, tries_tcp) = {
-                let mut nodes = lock(&self.nodes);
-                let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
-                match (node.live(need), self.failure_for(node, need)) {
-                    (Some(link), _) => return Ok(link),
-                    (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
-                    _ => (node.begin_dial(), self.prefers_tcp(need) && node.tcp_backoff.is_over()),
-                }
-            };
-
-            // Lets a long-running client use renewed certificates. If the new files are unusable,
-            // the old certificate stays in use.
-            self.reload_certificate();
-            let begun = Instant::now();
-            let transports = if tries_tcp { Transports::TcpOrQuic } else { Transports::Quic };
-            let dialled = self.dial(name, &address, transports).await;
-
-            let mut nodes = lock(&self.nodes);
-            // The mutex was released during the dial, so the node may have been evicted from the
-            // known nodes meanwhile.
-            let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
-            node.is_silent = false;
-
-            let link = dialled.inspect_err(|failure| record_failed_dial(node, failure, transports))?;
-            if tries_tcp && link.tcp().is_none() {
-                node.tcp_backoff.on_failure();
+            if let Some(link) = self.live(name, need) {
+                return Ok(link);
             }
-            node.failure = None;
-            node.has_tcp_failed_too = false;
-            node.failures = 0;
-            node.refused = None;
-            node.attempts = 0;
 
-            // The wait for the node's leader announcement is extended by the dial's duration,
-            // because a node that was slow to connect is also slow to announce the leader.
-            let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
-            node.announcement_due = Instant::now() + wait;
-            if !node.is_connected() {
-                self.standby.reset();
-            }
-            Ok(self.add(node, link))
+            let pool = self.clone();
+            let name = name.to_owned();
+            self.call(Box::pin(async move { pool.dial_in_turn(&name, need).await })).await
         })
     }
 
-    async fn dial(&self, name: &str, address: &str, transports: Transports) -> Result<Link, Failure> {
+    /// Dials the named node, unless another caller's dial ends first.
+    async fn dial_in_turn(self: &Arc<Self>, name: &str, need: TransportChoice) -> Result<Arc<Link>, Failure> {
+        let unknown = |nodes: &KnownNodes| {
+            let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
+            Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
+        };
+
+        let dialling = {
+            let nodes = lock(&self.nodes);
+            let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
+            match node.live(need) {
+                Some(link) => return Ok(link),
+                None => node.dialling.clone(),
+            }
+        };
+
+        let _dial_guard = dialling.lock().await;
+        let (address, tries_tcp) = {
+            let mut nodes = lock(&self.nodes);
+            let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
+            match (node.live(need), self.failure_for(node, need)) {
+                (Some(link), _) => return Ok(link),
+                (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
+                _ => (node.begin_dial(), self.prefers_tcp(need) && node.tcp_backoff.is_over()),
+            }
+        };
+
+        // Lets a long-running client use renewed certificates. If the new files are unusable,
+        // the old certificate stays in use.
+        self.reload_certificate();
+        let begun = Instant::now();
+        let transports = if tries_tcp { Transports::TcpOrQuic } else { Transports::Quic };
+        let dialled = self.dial(name, &address, transports).await;
+
+        let mut nodes = lock(&self.nodes);
+        // The mutex was released during the dial, so the node may have been evicted from the
+        // known nodes meanwhile.
+        let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
+        node.is_silent = false;
+
+        let link = dialled.inspect_err(|failure| record_failed_dial(node, failure, transports))?;
+        if tries_tcp && link.tcp().is_none() {
+            node.tcp_backoff.on_failure();
+        }
+        node.failure = None;
+        node.has_tcp_failed_too = false;
+        node.failures = 0;
+        node.refused = None;
+        node.attempts = 0;
+
+        // The wait for the node's leader announcement is extended by the dial's duration,
+        // because a node that was slow to connect is also slow to announce the leader.
+        let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
+        node.announcement_due = Instant::now() + wait;
+        if !node.is_connected() {
+            self.standby.reset();
+        }
+        Ok(self.add(node, link))
+    }
+
+    pub(super) async fn dial(&self, name: &str, address: &str, transports: Transports) -> Result<Link, Failure> {
         if *self.closed.borrow() {
             return Err(client_closed());
         }
@@ -446,6 +464,8 @@ const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The default size limit for a record, assumed until a node has announced the cluster's actual
 /// limit.
 const DEFAULT_RECORD_LIMIT: u32 = 1 << 20;
+/// A longer timeout means the same, but could overflow a deadline.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);

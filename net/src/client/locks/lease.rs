@@ -9,13 +9,15 @@
 //! lease. The lock is then freed when the lease expires.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use graven_protocol::locks::RENEWED_MAX;
 use graven_protocol::{Request, Response};
-use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::client::calls::queue::Queue;
 use crate::client::connection::pool::ConnectionPool;
 use crate::lock::lock;
 use crate::task;
@@ -50,9 +52,10 @@ pub(crate) struct Lease {
     /// The locks that the client is releasing and whose release the cluster has not confirmed yet.
     /// Maps the sequence number of each lock claim to the time when its release was requested.
     releasing: Mutex<BTreeMap<u64, Duration>>,
-    /// Sequence number of the last lock request (claim) made under this lease. The mutex is held
-    /// until that claim is committed, because nodes expect claims in order.
-    pub(crate) last_claim: AsyncMutex<u64>,
+    /// Sequence number of the last lock request (claim) made under this lease.
+    pub(crate) last_claim: AtomicU64,
+    /// A claim keeps its place here until it is committed, because nodes expect claims in order.
+    pub(crate) claims: Arc<Queue>,
 }
 
 impl Lease {
@@ -61,7 +64,7 @@ impl Lease {
     pub(crate) fn new(id: u64, ttl: Duration, sent: Duration) -> Lease {
         let ttl = ttl - ttl / 100;
         let end = watch::Sender::new(sent + ttl);
-        Lease { id, ttl, end, releasing: Mutex::default(), last_claim: AsyncMutex::default() }
+        Lease { id, ttl, end, releasing: Mutex::default(), last_claim: AtomicU64::new(0), claims: Queue::new(1) }
     }
 
     pub(crate) fn end(&self) -> watch::Receiver<Duration> {

@@ -4,6 +4,7 @@ pub(crate) mod lease;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,11 +15,13 @@ use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use graven_protocol::{ErrorCode, Failure, Request, Response};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use self::lease::{Lease, LeaseJob, since_boot};
+use super::calls::queue::Place;
+use super::calls::{Budget, note_progress};
 use super::keys::If;
 use super::{AppendOptions, Client, Inner, RequestError, unexpected};
-use crate::task;
 
 /// A session, under which a client holds locks, leaderships and ephemeral keys. Clones share it.
 ///
@@ -123,7 +126,7 @@ impl Client {
         let lock = LockName { kind: LockKind::Election, name: election.to_owned() };
         let first = self.inner.holder(&lock, None).await?;
         let (changes, received) = mpsc::channel(1);
-        let task = task::spawn(follow(self.inner.clone(), lock, first, changes)).abort_handle();
+        let task = self.inner.pool.runtime.spawn(follow(self.inner.clone(), lock, first, changes)).abort_handle();
         Ok(Leaders { changes: received, task })
     }
 
@@ -260,26 +263,32 @@ impl Session {
     }
 
     async fn claim(&self, kind: LockKind, name: &str, value: &str) -> Result<Held, RequestError> {
-        let lease = &self.handle.lease;
-        let mut last = lease.last_claim.lock().await;
-        *last += 1;
+        let session = self.clone();
         let lock = LockName { kind, name: name.to_owned() };
-        let claim = LockClaim { lease: lease.id, number: *last, lock, value: value.to_owned() };
+        let value = value.to_owned();
+        let turn = self.handle.lease.claims.line_up(1);
+        let claim = async move { session.claim_in_turn(turn.await, lock, value).await };
+        Ok(self.handle.inner.pool.call(Box::pin(claim)).await?)
+    }
+
+    async fn claim_in_turn(&self, place: Place, lock: LockName, value: String) -> Result<Held, Failure> {
+        let lease = &self.handle.lease;
+        let number = lease.last_claim.fetch_add(1, Ordering::Relaxed) + 1;
+        let claim = LockClaim { lease: lease.id, number, lock, value };
 
         // `held` is created before the lock is requested. If this future is cancelled, dropping
         // `held` withdraws the request.
-        let mut held = Held { session: self.clone(), number: *last, fence: 0, is_released: false };
+        let mut held = Held { session: self.clone(), number, fence: 0, is_released: false };
         let request = Request::ClaimLock(claim);
-        let mut fence = self.ask_claim(&request).await?;
-        drop(last);
+        let mut fence = self.ask_claim(Budget::Short, &request).await?;
+        drop(place);
 
         while fence.is_none() {
-            let _permit = self.handle.inner.blocking_requests.acquire().await;
-            fence = self.ask_claim(&request).await?;
+            fence = self.ask_claim(Budget::Waiting, &request).await?;
         }
 
         if !lease.is_live() {
-            return Err(session_expired().into());
+            return Err(session_expired());
         }
         held.fence = fence.unwrap_or_default();
         Ok(held)
@@ -287,10 +296,12 @@ impl Session {
 
     /// Sends a lock claim, with retries until it is answered or the session ends. Returns the
     /// fencing token if the lock is granted, and `None` if the claim is still queued.
-    async fn ask_claim(&self, request: &Request) -> Result<Option<u64>, Failure> {
+    async fn ask_claim(&self, budget: Budget, request: &Request) -> Result<Option<u64>, Failure> {
         let answered = async {
             loop {
-                match self.handle.inner.pool.ask_leader(request).await {
+                // A claim waits for as long as its session lives, so each request has a full timeout.
+                note_progress(Instant::now());
+                match self.handle.inner.pool.ask_leader_on(budget, request.clone()).await {
                     Ok(Response::LockClaimed { fence }) => return Ok(fence),
                     Ok(other) => return Err(unexpected(&other)),
                     // Retrying is safe: nodes recognise a repeated claim by its sequence number.
@@ -335,7 +346,7 @@ impl Held {
         let number = self.number;
         self.is_released = true;
         // Fails only when the runtime shuts down.
-        let _ = task::spawn(async move { lease::release(&pool, &lease, number).await }).await;
+        let _ = inner.pool.runtime.spawn(async move { lease::release(&pool, &lease, number).await }).await;
     }
 }
 
@@ -396,7 +407,6 @@ async fn follow(
         }
 
         let known = fence(&last);
-        let _permit = inner.blocking_requests.acquire().await;
         match inner.holder(&lock, Some(known)).await {
             // Ignores an answer whose lock holder has a lower fencing token than the holder seen
             // before. Such an answer comes from a lagging node.
@@ -433,6 +443,7 @@ pub struct Leaders {
 
 impl Leaders {
     /// Waits for the next change of leader. `Some(None)` means that the election has no leader now.
+    /// `None` is an error, never a normal end: the client's runtime has ended.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.

@@ -13,6 +13,7 @@ use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
 use tokio::time::Instant;
 
 use super::send_once::{Reply, send_once};
+use crate::client::calls::Budget;
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::{Ack, Client, Inner, RequestError};
 use crate::framing::error::ExchangeError;
@@ -92,9 +93,10 @@ impl Client {
         let unknown = |cause: &str| {
             Failure::unknown(ErrorCode::Unavailable, format!("the call may or may not have taken effect: {cause}"))
         };
-        let deadline = Instant::now() + self.inner.pool.timeout;
-        let attempt = |link| exchange(link, StreamKind::Call, request.clone());
-        Ok(send_once(&self.inner.pool, TransportChoice::Quic, deadline, attempt, unknown).await?)
+        let pool = self.inner.pool.clone();
+        let attempt = move |link| exchange(link, StreamKind::Call, request.clone());
+        let send = async move { send_once(&pool, TransportChoice::Quic, Budget::Program, attempt, unknown).await };
+        Ok(self.inner.pool.request(Budget::Program, Box::pin(send)).await?)
     }
 }
 
@@ -112,12 +114,23 @@ impl Client {
 impl Inner {
     /// Sends an operation to the leader, and retries if the operation's [`Semantics`] allow that.
     pub(crate) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
-        operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+        self.run_on(Budget::Short, request).await
     }
 
-    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + self.pool.timeout;
+    /// Like [`Inner::run`], on the given `budget`.
+    pub(crate) async fn run_on<O: Operation>(&self, budget: Budget, request: &O) -> Result<O::Reply, Failure> {
+        operation::decode_reply::<O>(&self.run_sealed(budget, operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    fn run_sealed(
+        &self,
+        budget: Budget,
+        envelope: Bytes,
+        semantics: Semantics,
+    ) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        let pool = self.pool.clone();
+        let send = async move {
+            let deadline = pool.deadline();
             let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
             let unknown = |cause: &str| {
                 Failure::unknown(
@@ -129,11 +142,9 @@ impl Inner {
             let mut outcome = Outcome::Refused;
             loop {
                 let failure =
-                    match send_once(&self.pool, TransportChoice::of_operation(&envelope), deadline, attempt, unknown)
-                        .await
-                    {
+                    match send_once(&pool, TransportChoice::of_operation(&envelope), budget, attempt, unknown).await {
                         Ok(reply) => {
-                            self.pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
+                            pool.repeated.fetch_add((outcome == Outcome::Unknown).into(), Ordering::Relaxed);
                             return Ok(reply);
                         }
                         Err(failure) => failure,
@@ -146,9 +157,10 @@ impl Inner {
                 if !is_lost || semantics == Semantics::AtMostOnce || Instant::now() >= deadline {
                     return Err(Failure { outcome, ..failure });
                 }
-                self.pool.pause().await;
+                pool.pause().await;
             }
-        })
+        };
+        self.pool.request(budget, Box::pin(send))
     }
 }
 

@@ -8,6 +8,7 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::time::Instant;
 
+use crate::client::calls::Budget;
 use crate::client::connection::link::{Link, TransportChoice};
 use crate::client::connection::pool::{ConnectionPool, client_closed};
 use crate::lock::lock;
@@ -19,59 +20,71 @@ impl ConnectionPool {
         self: &'a Arc<Self>,
         request: &'a Request,
     ) -> BoxFuture<'a, Result<Response, Failure>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + self.timeout;
-            // Whether a node received the request without answering, which makes the outcome
-            // unknown.
-            let mut asked = false;
-            let with_outcome = |failure: Failure, asked| Failure {
-                outcome: if asked { Outcome::Unknown } else { failure.outcome },
-                ..failure
-            };
-            let mut last_failure = None;
+        let is_urgent =
+            matches!(request, Request::RenewLeases { .. } | Request::ReleaseLock { .. } | Request::OpenSession);
+        self.ask_leader_on(if is_urgent { Budget::Urgent } else { Budget::Short }, request.clone())
+    }
 
-            loop {
-                if let Some(failure) = self.fatal_leader_failure() {
-                    return Err(with_outcome(failure, asked));
-                }
+    /// Like [`ConnectionPool::ask_leader`], on the given `budget`.
+    pub(crate) fn ask_leader_on(
+        self: &Arc<Self>,
+        budget: Budget,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response, Failure>> {
+        let pool = self.clone();
+        self.request(budget, Box::pin(async move { pool.retry_at_leader(budget, &request).await }))
+    }
 
-                let asked_before = asked;
-                let attempt = async {
-                    let link = self.leader_link_for(TransportChoice::of_request(request)).await.ok()?;
-                    asked = true;
-                    tokio::select! {
-                        response = link.unary(request) => response.ok(),
-                        () = self.superseded_while_silent(&link) => None,
-                    }
-                };
-                let answer = tokio::time::timeout_at(deadline, attempt).await;
-                if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
-                    asked = asked_before;
-                }
+    async fn retry_at_leader(self: &Arc<Self>, budget: Budget, request: &Request) -> Result<Response, Failure> {
+        let deadline = self.deadline();
+        // Whether a node received the request without answering, which makes the outcome
+        // unknown.
+        let mut asked = false;
+        let with_outcome = |failure: Failure, asked| Failure {
+            outcome: if asked { Outcome::Unknown } else { failure.outcome },
+            ..failure
+        };
+        let mut last_failure = None;
 
-                match answer {
-                    Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
-                    // `unavailable` is temporary, so the request is retried.
-                    Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
-                        asked |= failure.outcome == Outcome::Unknown;
-                        last_failure = Some(failure)
-                    }
-                    Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
-                    Ok(Some(response)) => {
-                        self.repeated.fetch_add(asked_before.into(), Ordering::Relaxed);
-                        return Ok(response);
-                    }
-                    Ok(None) | Err(_) => {}
-                }
-
-                if Instant::now() >= deadline {
-                    return Err(
-                        last_failure.map_or_else(|| self.timed_out(asked), |failure| with_outcome(failure, asked))
-                    );
-                }
-                self.pause().await;
+        loop {
+            if let Some(failure) = self.fatal_leader_failure() {
+                return Err(with_outcome(failure, asked));
             }
-        })
+
+            let asked_before = asked;
+            let attempt = async {
+                let seat = self.leader_seat(TransportChoice::of_request(request), budget).await.ok()?;
+                asked = true;
+                tokio::select! {
+                    response = seat.link.unary(request) => response.ok(),
+                    () = self.superseded_while_silent(&seat.link) => None,
+                }
+            };
+            let answer = tokio::time::timeout_at(deadline, attempt).await;
+            if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
+                asked = asked_before;
+            }
+
+            match answer {
+                Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
+                // `unavailable` is temporary, so the request is retried.
+                Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
+                    asked |= failure.outcome == Outcome::Unknown;
+                    last_failure = Some(failure)
+                }
+                Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
+                Ok(Some(response)) => {
+                    self.repeated.fetch_add(asked_before.into(), Ordering::Relaxed);
+                    return Ok(response);
+                }
+                Ok(None) | Err(_) => {}
+            }
+
+            if Instant::now() >= deadline {
+                return Err(last_failure.map_or_else(|| self.timed_out(asked), |failure| with_outcome(failure, asked)));
+            }
+            self.pause().await;
+        }
     }
 
     /// The delay between retries: 20 to 50 ms, cut short if the leader changes.
@@ -102,12 +115,16 @@ impl ConnectionPool {
         Ok(())
     }
 
-    /// Returns a failure if retrying is useless. That is the case if the client was closed, or if
-    /// all nodes failed to connect and at least one failure was a certificate error.
+    /// Returns a failure if retrying is useless. That is the case if the client was closed, if its
+    /// runtime has ended, or if all nodes failed to connect and one failure was a certificate error.
     pub(crate) fn fatal_failure(&self) -> Option<Failure> {
         if *self.closed.borrow() {
             return Some(client_closed());
         }
+        if let Err(failure) = self.runtime.check() {
+            return Some(failure);
+        }
+
         let nodes = lock(&self.nodes);
         if nodes.values().any(|node| node.is_connected() || node.failure.is_none()) {
             return None;

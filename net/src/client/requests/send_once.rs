@@ -8,6 +8,7 @@ use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
 use tokio::time::{Instant, timeout_at};
 
+use crate::client::calls::Budget;
 use crate::client::connection::link::{Link, TransportChoice, exchange};
 use crate::client::connection::pool::ConnectionPool;
 use crate::framing::error::ExchangeError;
@@ -40,9 +41,11 @@ impl ConnectionPool {
         self: &'a Arc<Self>,
         request: &'a Request,
     ) -> BoxFuture<'a, Result<Response, Failure>> {
-        Box::pin(async move {
+        let pool = self.clone();
+        let request = request.clone();
+        let send = async move {
             let unencoded = |cause: wire::WireError| Failure::refused(ErrorCode::Usage, cause.to_string());
-            let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(unencoded)?;
+            let request = wire::encode::<MAX_MESSAGE_BYTES>(&request).map_err(unencoded)?;
 
             let ask = async |link: Arc<Link>| {
                 let (send, recv) = match link.open(StreamKind::Unary).await {
@@ -61,13 +64,15 @@ impl ConnectionPool {
                     format!("the request may or may not have been executed, check before you retry it: {cause}");
                 Failure::unknown(ErrorCode::Unavailable, message)
             };
-            send_once(self, TransportChoice::Quic, Instant::now() + self.timeout, ask, unknown).await
-        })
+            send_once(&pool, TransportChoice::Quic, Budget::Short, ask, unknown).await
+        };
+        self.request(Budget::Short, Box::pin(send))
     }
 }
 
 /// Runs `exchange` on a connection to the leader, and retries only if the request certainly had no
-/// effect. `exchange` returns `Err` if the connection is lost.
+/// effect. `exchange` returns `Err` if the connection is lost. Call this within a
+/// [request](ConnectionPool::request) on the same `budget`.
 ///
 /// # Errors
 /// The leader's failure; no leader was reached in time; or, if the connection was lost, the failure
@@ -75,24 +80,26 @@ impl ConnectionPool {
 pub(crate) async fn send_once<T, F>(
     pool: &Arc<ConnectionPool>,
     need: TransportChoice,
-    deadline: Instant,
+    budget: Budget,
     exchange: impl Fn(Arc<Link>) -> F,
     unknown: impl Fn(&str) -> Failure,
 ) -> Result<T, Failure>
 where
     F: Future<Output = Result<Reply<T>, ExchangeError>>,
 {
+    let deadline = pool.deadline();
     let mut refused = None;
     loop {
         if let Some(failure) = pool.fatal_leader_failure() {
             return Err(failure);
         }
 
-        if let Ok(Ok(link)) = timeout_at(deadline, pool.leader_link_for(need)).await {
+        if let Ok(Ok(seat)) = timeout_at(deadline, pool.leader_seat(need, budget)).await {
+            let link = &seat.link;
             let answer = async {
                 tokio::select! {
                     answer = exchange(link.clone()) => answer,
-                    () = pool.superseded_while_silent(&link) => Err(ExchangeError::Superseded),
+                    () = pool.superseded_while_silent(link) => Err(ExchangeError::Superseded),
                 }
             };
             match timeout_at(deadline, answer).await {

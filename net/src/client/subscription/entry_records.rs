@@ -180,6 +180,8 @@ pub struct Record {
     pub timestamp: u64,
     /// Metadata that the appending client stored with the record, usually empty.
     pub meta: Bytes,
+    /// The appended bytes. Like `meta`, they share the buffer in which they arrived, and keep all
+    /// of it in memory. Use `Bytes::copy_from_slice` for a small value that is kept for long.
     pub payload: Bytes,
 }
 

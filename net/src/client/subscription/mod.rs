@@ -22,6 +22,7 @@ pub(crate) mod stream_sets;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -30,8 +31,9 @@ use futures_core::future::BoxFuture;
 use graven_frame::{Body, Frame};
 use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
 use graven_protocol::stream_sets::{STREAM_SETS_LEVEL, StreamSet};
-use graven_protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -40,7 +42,10 @@ use self::entry_records::Records;
 use self::position::Position;
 use self::reader::{End, Reader, SILENCE_TIMEOUT};
 use self::replay::{AtEnd, Replay};
+use super::calls::Budget;
+use super::calls::runtime::vanished;
 use super::connection::link::{Link, TransportChoice};
+use super::connection::rotation::{LIMIT_PATIENCE, Rotation};
 use super::snapshots::{Download, SnapshotItem};
 use super::streams::{start_in, stream_start};
 use super::{Client, Inner, RequestError, StreamError, SubscribeOptions};
@@ -85,6 +90,8 @@ pub struct Subscription {
     stream_id: Option<u64>,
     tombstones_end: Option<u64>,
     task: AbortHandle,
+    /// Set by the task when it has delivered its last item.
+    has_ended: Arc<AtomicBool>,
     /// Keeps the client's connections open.
     _inner: Arc<Inner>,
 }
@@ -103,7 +110,17 @@ impl Subscription {
 
     /// The next item, if it has arrived already.
     pub fn try_next(&mut self) -> Option<Result<Item, StreamError>> {
-        self.items.try_recv().ok().map(|(item, _)| item)
+        match self.items.try_recv() {
+            Ok((item, _)) => Some(item),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => self.early_end(),
+        }
+    }
+
+    /// Returns an error, once, if the task has vanished before the subscription's end.
+    fn early_end(&self) -> Option<Delivery> {
+        let has_ended = self.has_ended.swap(true, Ordering::AcqRel);
+        (!has_ended).then(|| Err(vanished(Outcome::Refused).into()))
     }
 
     /// The offset at which the subscription began. If the start was given as a time or as the end
@@ -151,7 +168,7 @@ impl Stream for Subscription {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // The tuple's second field reserves buffer space for the item. Dropping it frees that
         // space, so that the background task can read more.
-        Poll::Ready(ready!(self.items.poll_recv(cx)).map(|(item, _)| item))
+        Poll::Ready(ready!(self.items.poll_recv(cx)).map(|(item, _)| item).or_else(|| self.early_end()))
     }
 }
 
@@ -162,10 +179,11 @@ impl Drop for Subscription {
 }
 
 /// Opens a subscription. Returns when a node has accepted it.
-pub(super) fn open(
-    inner: Arc<Inner>,
-    mut options: SubscribeOptions,
-) -> BoxFuture<'static, Result<Subscription, Failure>> {
+pub(super) async fn open(inner: Arc<Inner>, options: SubscribeOptions) -> Result<Subscription, Failure> {
+    inner.pool.call(begin(inner.clone(), options)).await
+}
+
+fn begin(inner: Arc<Inner>, mut options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
     Box::pin(async move {
         let stream_id = match &options.set {
             Some(StreamSet::Topic { id, .. }) => Some(*id),
@@ -198,7 +216,13 @@ pub(super) fn open(
 
         // The task holds a reference to the client, which keeps its connections open. Dropping the
         // subscription aborts the task.
-        let task = task::spawn(task_state.run(snapshot, reader, out)).abort_handle();
+        let has_ended = Arc::new(AtomicBool::new(false));
+        let ends = has_ended.clone();
+        let run = async move {
+            task_state.run(snapshot, reader, &out).await;
+            ends.store(true, Ordering::Release);
+        };
+        let task = task::spawn(run).abort_handle();
         Ok(Subscription {
             items: received,
             notices: Some(noticed),
@@ -206,6 +230,7 @@ pub(super) fn open(
             stream_id,
             tombstones_end,
             task,
+            has_ended,
             _inner: inner,
         })
     })
@@ -236,8 +261,7 @@ struct SubscriptionTask {
     inner: Arc<Inner>,
     options: SubscribeOptions,
     position: Position,
-    /// The last node that failed. A reconnect prefers any other node.
-    avoid: Option<String>,
+    nodes: Rotation,
     /// The time from which the reconnect timeout is measured: when the last item arrived, or when a
     /// QUIC stream that had delivered items was lost.
     progress: Instant,
@@ -264,7 +288,7 @@ impl SubscriptionTask {
             inner,
             options,
             position,
-            avoid: None,
+            nodes: Rotation::default(),
             progress: Instant::now(),
             begun: false,
             damaged: BTreeSet::new(),
@@ -305,7 +329,7 @@ impl SubscriptionTask {
         Err(cause)
     }
 
-    async fn run(mut self, mut snapshot: Option<SnapshotItem>, mut reader: Reader, out: Out) {
+    async fn run(mut self, mut snapshot: Option<SnapshotItem>, mut reader: Reader, out: &Out) {
         loop {
             if let Some(snapshot) = snapshot.take()
                 && !out.deliver(Ok(Item::Snapshot(snapshot)), ITEM_COST_BYTES).await
@@ -315,8 +339,8 @@ impl SubscriptionTask {
 
             let link = reader.link.clone();
             let opened = Instant::now();
-            let lost = match self.read(reader, &out).await {
-                End::Done => match self.maybe_move_end(&link.name, &out).await {
+            let lost = match self.read(reader, out).await {
+                End::Done => match self.maybe_move_end(&link.name, out).await {
                     Ok(Some(further)) => {
                         reader = further;
                         continue;
@@ -350,7 +374,7 @@ impl SubscriptionTask {
                 // sent nothing.
                 self.inner.pool.pause().await;
             }
-            self.avoid = Some(link.name.clone());
+            self.nodes.on_attempt(&link.name);
             reader = match self.connect().await {
                 Ok(reader) => reader,
                 Err(failure) => return out.fail(failure).await,
@@ -406,13 +430,22 @@ impl SubscriptionTask {
             match tokio::time::timeout_at(deadline, self.try_connect()).await {
                 Ok(Ok(reader)) => return Ok(reader),
                 Ok(Err(End::Failed(failure))) => return Err(failure),
-                Ok(Err(End::Lost(sentence))) => last_error = Some(sentence),
+                Ok(Err(End::Lost(sentence))) => {
+                    self.nodes.on_failure(&sentence);
+                    last_error = Some(sentence);
+                }
                 Ok(Err(End::Damaged(failure))) => {
-                    let node = self.avoid.clone().unwrap_or_default();
+                    let node = self.nodes.last.clone();
                     last_error = Some(self.exclude_damaged(&node, failure)?);
                 }
                 Ok(Err(End::NeedsSnapshot(failure))) => return Err(failure),
                 Ok(Err(End::Done)) | Err(_) => {}
+            }
+
+            if Instant::now() >= deadline {
+                self.nodes.check_limit(Duration::ZERO)?;
+            } else if !self.begun && self.options.until.is_none() {
+                self.nodes.check_limit(LIMIT_PATIENCE)?;
             }
             pool.before_retry(deadline, || pool.no_node("sent the log", last_error.take())).await?;
         }
@@ -433,7 +466,11 @@ impl SubscriptionTask {
         let link = match &self.options.node {
             Some(node) => pool.link_to(node).await,
             None => {
-                let avoid = |name: &str| self.avoid.as_deref() == Some(name) || self.damaged.contains(name);
+                // Once all intact nodes were tried, they still come before the damaged ones.
+                let has_untried =
+                    pool.names().iter().any(|name| !self.nodes.avoids(name) && !self.damaged.contains(name));
+                let is_tried = |name: &str| if has_untried { self.nodes.avoids(name) } else { self.nodes.last == name };
+                let avoid = |name: &str| is_tried(name) || self.damaged.contains(name);
                 pool.any_link_for(TransportChoice::Quic, avoid).await
             }
         };
@@ -445,7 +482,7 @@ impl SubscriptionTask {
             _ => End::Failed(failure),
         })?;
 
-        self.avoid = Some(link.name.clone());
+        self.nodes.on_attempt(&link.name);
         if self.options.set.is_some() && link.feature_level < STREAM_SETS_LEVEL {
             return Err(End::Lost(format!("node {} cannot read topics and prefixes; upgrade it first", link.name)));
         }
@@ -459,7 +496,7 @@ impl SubscriptionTask {
 
         self.position.begin(from);
         self.begun = true;
-        self.avoid = None;
+        self.nodes = Rotation::default();
         Ok(reader)
     }
 
@@ -472,7 +509,8 @@ impl SubscriptionTask {
             replay.take_baseline(&link).await.map_err(End::of)?;
         }
 
-        let opened = Reader::open(link.clone(), &self.request()).await?;
+        let seat = self.inner.pool.seat(&link, Budget::Waiting).await.map_err(|failure| End::Lost(failure.message))?;
+        let opened = Reader::open(seat, &self.request()).await?;
         if let Some(replay) = &mut self.replay
             && let Some(next) = self.position.next
         {

@@ -10,6 +10,7 @@ use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
 
 use crate::client::connection::link::Link;
+use crate::client::connection::seats::Seat;
 use crate::framing::chunk_queue::ChunkQueue;
 use crate::wire;
 
@@ -44,13 +45,15 @@ pub(crate) struct Reader {
     pub(crate) link: Arc<Link>,
     recv: quinn::RecvStream,
     chunks: ChunkQueue,
+    seat: Option<Seat>,
 }
 
 hide_connections!(Reader);
 
 impl Reader {
-    pub(crate) async fn open(link: Arc<Link>, request: &SubscribeRequest) -> Result<(Reader, u64), End> {
-        let mut reader = Reader::begin(link, StreamKind::Subscribe, request).await?;
+    pub(crate) async fn open(seat: Seat, request: &SubscribeRequest) -> Result<(Reader, u64), End> {
+        let mut reader = Reader::begin(seat.link.clone(), StreamKind::Subscribe, request).await?;
+        reader.seat = Some(seat);
         match reader.head().await? {
             ItemHead::Begin { from } => Ok((reader, from)),
             ItemHead::Failed { len } => Err(reader.failure(len).await),
@@ -66,7 +69,7 @@ impl Reader {
         let mut chunks = [Bytes::copy_from_slice(&[kind as u8]), request.into()];
         send.write_all_chunks(&mut chunks).await.map_err(|cause| lost(&cause))?;
         send.finish().map_err(|cause| lost(&cause))?;
-        Ok(Reader { link, recv, chunks: ChunkQueue::default() })
+        Ok(Reader { link, recv, chunks: ChunkQueue::default(), seat: None })
     }
 
     /// Reads the header of the node's next message. Fails if the node sends nothing for

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use graven_net::server::{Caller, Failure};
+use graven_net::server::{Caller, Failure, without_permit};
 use graven_protocol::topic_work::{TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::work::{TakeWork, Taken, Terms};
 use graven_replica::StreamOffset;
@@ -78,13 +78,13 @@ fn serve<'a>(
             return Ok(reply);
         }
 
-        let Some(_turn) = worker.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
+        let Some(_turn) = without_permit(worker.wait(Instant::now() + TAKE_WAIT)).await? else { return Ok(reply) };
         let reply = worker.take().await?;
         if reply.taken.records.is_empty() {
             // Pause so that the worker does not retry in a busy loop. Records may look available
             // for a long time although none can be leased, for example while the replicated table
             // is full or this node's clock is ahead.
-            tokio::time::sleep(EMPTY_PAUSE).await;
+            without_permit(tokio::time::sleep(EMPTY_PAUSE)).await;
         }
         Ok(reply)
     })
