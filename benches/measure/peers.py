@@ -40,6 +40,7 @@ class Peers:
 
     home: Path
     nats: Path | None
+    nats_load: Path | None
     kafka_jars: Path | None
     kafka_python: Path | None
 
@@ -61,6 +62,10 @@ class Peers:
         """Not from the PATH: Debian's version has no `sync_interval`."""
         build: Command = ["env", f"GOBIN={self.home / 'nats'}", "go", "install", NATS_MODULE]
         return self.nats or self.install("nats", build) / "nats-server"
+
+    def nats_readers(self) -> Path:
+        build: Command = ["go", "build", "-C", HERE / "nats-readers", "-o", self.home / "nats-readers", "."]
+        return self.nats_load or self.install("nats-readers", build) / "nats-readers"
 
     def raft_libraries(self) -> Path:
         build: Command = ["go", "build", "-C", HERE / "raft-libraries", "-o", self.home / "raft-libraries/node", "."]

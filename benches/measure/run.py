@@ -32,6 +32,7 @@ import batching  # noqa: E402
 import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
+import consumers  # noqa: E402
 import curve_chart  # noqa: E402
 import disk  # noqa: E402
 import embedding  # noqa: E402
@@ -53,7 +54,7 @@ README, CURVE = "README.md", "docs/evaluate/zones.svg"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"
-    " --bin graven --bin beside-nats --bin embedded --bin pipeline --bin links"
+    " --bin graven --bin beside-nats --bin embedded --bin graven-readers --bin pipeline --bin links"
 )
 # The section `wal` needs only this package, which is outside the workspace.
 WAL_BUILD = "cargo build --release --locked --manifest-path benches/wal-peers/Cargo.toml"
@@ -70,6 +71,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "growth": (growth.measure, []),
     "readers": (idle_readers.measure, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
+    "consumers": (consumers.measure, [Peers.nats_server, Peers.nats_readers]),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "embedding": (embedding.measure, [Peers.raft_libraries]),
@@ -96,12 +98,22 @@ def parse_options() -> argparse.Namespace:
     add("--baseline", type=path, metavar="DIR", help="the programs of version 0.1.5, for the section `leader`")
     add("--work", type=path, metavar="DIR", default=TARGET / "measure", help="for peers and data; its disk is measured")
     add("--nats", type=path, metavar="PROGRAM", help="an installed nats-server")
+    add("--nats-readers", type=path, metavar="PROGRAM", help="a build of benches/measure/nats-readers")
     add("--kafka-jars", type=path, metavar="DIR", help="the jars of an installed Kafka")
     add("--kafka-python", type=path, metavar="PROGRAM", help="a Python that has confluent-kafka")
     add("--rounds", type=int, default=3, help="of the figures that are medians")
     add("--tiny", action="store_true", help="tries the sections at a tiny size; writes into the work directory only")
     add("--render", action="store_true", help="measures nothing, and writes the kept results")
+
+    add = parser.add_argument_group("a trial of the section `consumers`, which writes no results").add_argument
+    add("--load", type=consumers.parse_load, action="append", help="READERS,STREAMS,RATE[,SECONDS] or `replay`")
+    add("--system", choices=consumers.SYSTEMS, help="by default both")
+
     options = parser.parse_args()
+    if options.load and options.sections != ["consumers"]:
+        parser.error("--load needs the section `consumers`, and no other")
+    if options.system and not options.load:
+        parser.error("--system needs --load")
     if unknown := set(options.sections) - set(SECTIONS):
         parser.error(f"no such section: {', '.join(unknown)}")
     return options
@@ -174,6 +186,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "growth": growth.render(figures_of(results, "growth"), figures_of(results, "readers")),
         "leader": leader.render(figures_of(results, "leader")),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
+        "consumers": consumers.render(figures_of(results, "consumers")),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
         "embedding": embedding.render(figures_of(results, "embedding")),
@@ -188,7 +201,9 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
 
 def readme_blocks(results: dict[str, Any]) -> dict[str, str]:
     limits = figures_of(results, "limits")
-    return {"limits": table(["", "measured"], [row.cells(limits)[:2] for row in alone.HEADLINE_ROWS])}
+    rows = [row.cells(limits) for row in alone.HEADLINE_ROWS]
+    rows.append(consumers.HEADLINE_ROW.cells(figures_of(results, "consumers")))
+    return {"limits": table(["", "measured"], [cells[:2] for cells in rows])}
 
 
 def filled(path: str, parts: dict[str, str], results: dict[str, Any]) -> str:
@@ -225,9 +240,29 @@ def write(results: dict[str, Any], into: Path) -> None:
         (into / name).write_text(text)
 
 
+def run_trial(options: argparse.Namespace, peers: Peers) -> Figures:
+    """Measures the chosen loads of the section `consumers`."""
+    programs = program_of("consumers", options.programs).parent
+    systems = (options.system,) if options.system else consumers.SYSTEMS
+    options.work.mkdir(parents=True, exist_ok=True)
+    warn_if_busy()
+
+    figures = Figures()
+    with tempfile.TemporaryDirectory(dir=options.work) as scratch:
+        bench = Bench(programs, Path(scratch), options.rounds, options.tiny)
+        consumers.measure_loads(bench, peers, figures, options.load, systems)
+    return figures
+
+
 def main() -> None:
     options = parse_options()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    peers = Peers(options.work, options.nats, options.nats_readers, options.kafka_jars, options.kafka_python)
+    if options.load:
+        figures = run_trial(options, peers)
+        print(consumers.render_samples(figures))
+        sys.exit(bool(figures.missing))
+
     into = options.work / "tiny" if options.tiny else ROOT
     results = json.loads((into / RESULTS).read_text()) if (into / RESULTS).exists() else {}
     write(results, into)
@@ -238,7 +273,6 @@ def main() -> None:
         names.append("pauses")
     measured = {name: program_of(name, options.programs) for name in names}
     options.work.mkdir(parents=True, exist_ok=True)
-    peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)
     # Before all measurements. The section reports a failure.
     for install in {install for name in names for install in SECTIONS[name][1]}:
         with suppress(Skipped):

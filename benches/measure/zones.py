@@ -18,6 +18,7 @@ from pathlib import Path
 from bench import Bench, checked, output
 from figures import FAILED, Failed, Figures, Skipped, show, table
 from peers import HERE, Peers
+from reader_loads import Clients, Job
 from regions import Nats
 
 # isort: split
@@ -53,6 +54,11 @@ LIGHT_RATE = 500
 # The load while one disk pauses for 200 ms each second.
 PAUSED_RATE = 1_000
 PAUSED_SECONDS = 5
+# Further appends a second, to a stream that has a reader.
+READ_RATE = 100
+# The load while the leader's disk hangs. With at most 100 records, the p99 is the maximum.
+HUNG_RATE = 25
+HUNG_SECONDS = 2
 # A rate is sustained if this share of the appends is answered within the run.
 SUSTAINED = 0.95
 # A link does not wait for a processor, so its emulator runs before the nodes.
@@ -75,6 +81,8 @@ PAUSE_RATIOS = [
     Ratio("p99 while the leader's disk pauses, to a follower's", "graven leader pauses", "graven follower pauses"),
     Ratio("the same for NATS", "NATS leader pauses", "NATS follower pauses"),
     Ratio("p99 while the leader's disk pauses, to that of NATS", "graven leader pauses", "NATS leader pauses"),
+    Ratio("a reader's p99 while the leader's disk pauses, to a follower's", "reader leader", "reader follower"),
+    Ratio("a reader's longest delay when the leader's disk hangs, to an append's", "reader hung", "append hung"),
 ]
 UNITS = {"alone": "MB/s", "fast disk": "MB/s"}
 
@@ -165,31 +173,74 @@ def measure_nats_curve(bench: Bench, peers: Peers, figures: Figures) -> None:
         add_curve(bench, figures, "NATS", partial(nats_appends, nats, bench.size(2)))
 
 
+def delayer_of(server: "subprocess.Popen[str]") -> int:
+    """The process of `slow_syncs` that delays this server's syncs."""
+    return int(output(["pgrep", "--parent", str(server.pid)]))
+
+
 @contextmanager
 def pausing_disk(server: "subprocess.Popen[str]") -> Iterator[None]:
     """Makes the disk of a server under `slow_syncs` pause once a second."""
-    delayer = int(output(["pgrep", "--parent", str(server.pid)]))
+    delayer = delayer_of(server)
     os.kill(delayer, signal.SIGUSR1)
     yield
     os.kill(delayer, signal.SIGUSR1)
 
 
+@contextmanager
+def hung_disk(server: "subprocess.Popen[str]") -> Iterator[None]:
+    """Lets no sync of a server under `slow_syncs` complete."""
+    delayer = delayer_of(server)
+    os.kill(delayer, signal.SIGSTOP)
+    yield
+    os.kill(delayer, signal.SIGCONT)
+
+
+@contextmanager
+def followed_stream(clients: Clients, name: str, rate: int, seconds: int) -> Iterator[tuple[Job, Job]]:
+    """Yields the writer of a new stream, which has not begun, and its waiting reader."""
+    stream = f"{name} 1 {rate * seconds}"
+    with clients.job(f"write {stream} {rate}") as writer, clients.job(f"read {stream} 1") as reader:
+        reader.begin()
+        yield writer, reader
+
+
 def measure_pauses(bench: Bench, peers: Peers, figures: Figures) -> None:
     for _round in range(bench.size(ROUNDS)):
-        measure_pauses_once(bench, peers, figures)
+        measure_graven_pauses(bench, figures)
+        measure_nats_pauses(bench, peers, figures)
 
 
-def measure_pauses_once(bench: Bench, peers: Peers, figures: Figures) -> None:
+def measure_graven_pauses(bench: Bench, figures: Figures) -> None:
     seconds = bench.size(PAUSED_SECONDS)
-    with figures.attempt("graven leader pauses", "graven follower pauses"), graven_in_zones(bench, NEAR) as cluster:
+    of_follower = ["graven follower pauses", "reader follower"]
+    of_leader = ["graven leader pauses", "reader leader", "reader hung", "append hung"]
+
+    with figures.attempt(*of_follower, *of_leader), graven_in_zones(bench, NEAR) as cluster:
+        clients = Clients(bench.program("graven-readers"), cluster.client, cluster.home)
         # The nodes prepare their segments meanwhile.
         appends(cluster, ONE_CALLER, 1)
-        for role, name in (("follower", "n2"), ("leader", "n1")):
-            with pausing_disk(cluster.running[name]):
-                figures.add(f"graven {role} pauses", appends(cluster, f"{STEADY} {PAUSED_RATE}", seconds)["p99"])
-        if json.loads(cluster.run("status --json"))["leader"] != "n1":
-            figures.missing["graven leader pauses"] = FAILED
 
+        for role, name in (("follower", "n2"), ("leader", "n1")):
+            stream = followed_stream(clients, role, READ_RATE, seconds)
+            with stream as (writer, reader), pausing_disk(cluster.running[name]):
+                writer.begin()
+                figures.add(f"graven {role} pauses", appends(cluster, f"{STEADY} {PAUSED_RATE}", seconds)["p99"])
+                figures.add(f"reader {role}", reader.report().p99_ms)
+
+        if json.loads(cluster.run("status --json"))["leader"] != "n1":
+            figures.missing |= dict.fromkeys(of_leader, FAILED)
+            return
+
+        stream = followed_stream(clients, "hung", HUNG_RATE, HUNG_SECONDS)
+        with stream as (writer, reader), hung_disk(cluster.running["n1"]):
+            writer.begin()
+            figures.add("append hung", writer.report().p99_ms)
+            figures.add("reader hung", reader.report().p99_ms)
+
+
+def measure_nats_pauses(bench: Bench, peers: Peers, figures: Figures) -> None:
+    seconds = bench.size(PAUSED_SECONDS)
     with figures.attempt("NATS leader pauses", "NATS follower pauses"), nats_in_zones(bench, peers) as nats:
         roles = {"leader" if host is nats.leader else "follower": name for name, host in nats.hosts.items()}
         for role, name in sorted(roles.items()):

@@ -9,8 +9,8 @@
 //! `cargo run --profile bench -p graven-benches --bin instructions` counts the instructions per
 //! record on the hot paths, and compares them with `instructions.txt`.
 //!
-//! The programs `beside-nats` and `connecting` measure whole clusters. `measure/run.py` measures
-//! the figures of `docs/evaluate/performance.md`.
+//! The programs `beside-nats`, `connecting` and `graven-readers` measure whole clusters.
+//! `measure/run.py` measures the figures of `docs/evaluate/performance.md`.
 
 mod cluster;
 pub mod dev;
