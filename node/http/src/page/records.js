@@ -312,6 +312,7 @@ class Reader {
     const part = this.partition != null && `partition ${source.partition}`;
     setText(byId("traits"), [part, ...traits].filter(Boolean).join(", "));
     setText(byId("source-rate"), known(source.meter.rate, rateText) || "–");
+    setText(byId("source-records-label"), name == null ? "Log offsets" : "Records");
     setText(byId("source-records"), count(source.records));
     setText(byId("source-size"), name == null ? size(source.bytes) : kept(source.kept_bytes, size));
     setText(byId("source-first-label"), source.isTopic ? "Partitions" : "First offset");
