@@ -43,6 +43,8 @@ mod cli;
 #[cfg(feature = "all-tests")]
 mod compaction;
 #[cfg(feature = "all-tests")]
+mod consumers_page;
+#[cfg(feature = "all-tests")]
 mod corruption;
 #[cfg(feature = "all-tests")]
 mod cursor;
