@@ -2,12 +2,14 @@
 
 import itertools
 import json
+import select
+import socket
 import time
 from collections.abc import Callable
 from typing import Any
 
 from compaction import CUT_BYTES, LARGE
-from nodes import wait_for
+from nodes import HOST, PATIENCE_S, wait_for
 from scenarios import Case, raises, texts
 
 SCENARIOS: list[Callable[[Case], None]] = []
@@ -148,3 +150,32 @@ def a_wide_cursor_is_stored_together_and_in_full(case: Case) -> None:
     assert len(again) == count - len(taken) + 1, f"{len(again)} of {count} records come after {len(taken)}"
     assert json.loads(again[0]) == json.loads(taken[-1])
     assert max(overlaps) > 2, "the partitions are stored one after the other"
+
+
+@scenario
+def a_reader_leaves_a_node_that_ends_its_response(case: Case) -> None:
+    """A lagging node ends an endless response cleanly, and breaks off a bounded one."""
+    writer = case.client()
+    writer.stream(case.name).append("new")
+    revision = writer.put(case.name, "old").revision
+    writer.put(case.name, "new")
+
+    last_chunk = b"0\r\n\r\n"
+    reads: list[tuple[Callable[[Any], Any], bytes]] = [
+        (lambda client: client.stream(case.name).read(follow=True), last_chunk),
+        (lambda client: client.watch(case.name, revision), last_chunk),
+        (lambda client: client.stream(case.name).read(), b""),
+    ]
+    for read, ending in reads:
+        with socket.create_server((HOST, 0)) as lagging:
+            lagging.settimeout(PATIENCE_S)
+            # On a busy machine an attempt may time out. Its retry must not go to the first address.
+            items = read(case.client(f"http://{HOST}:{lagging.getsockname()[1]}", *case.cluster.urls * 5))
+            item = items.submit("$next")
+            with lagging.accept()[0] as connection:
+                connection.recv(1 << 16)
+                connection.sendall(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + ending)
+
+            assert item.result(PATIENCE_S).text == "new"
+            assert not select.select([lagging], [], [], 0)[0], "the reader has asked the same node again"
+            items.leave_loop()
