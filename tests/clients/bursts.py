@@ -5,7 +5,7 @@ import threading
 import time
 import zlib
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Any
 
 from nodes import PATIENCE_S, Proxy, wait_for
@@ -148,3 +148,20 @@ def a_burst_delays_no_renewal(case: Case) -> None:
     assert len(begun) < len(gets), "the renewal has overtaken no call"
     assert not any(results(gets))
     worker.leave_loop()
+
+
+def a_burst_at_a_silent_node_ends_by_its_deadline(case: Case) -> None:
+    proxy = Proxy(case.cluster.ports["n1"])
+    proxy.is_silent = True
+    client = case.client(proxy.url, timeout=SECOND)
+    stream = client.stream(case.name)
+
+    # If the time in the queue did not count, the puts would take twenty timeouts.
+    calls = [client.submit("put", case.name, "a") for _ in range(320)]
+    for _ in range(70):
+        calls += [client.submit("get", case.name), stream.submit("append", "a")]
+
+    assert not wait(calls, timeout=15).not_done
+    for call in calls:
+        with raises("timeout"):
+            call.result()

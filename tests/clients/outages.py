@@ -1,12 +1,16 @@
 """Scenarios in which nodes are killed, and one with credentials. All clients run each of them at the same time."""
 
+import contextlib
 import itertools
+import random
+import subprocess
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from nodes import Cluster, wait_for
+from nodes import PATIENCE_S, SEED, Cluster, wait_for
 from remote import ClientError
 from scenarios import PATIENCE, SECOND, Case, raises, texts
 
@@ -96,6 +100,34 @@ def pipelines_survive_the_death_of_each_node(cases: list[Case], cluster: Cluster
             pipeline.ending.set()
     for pipeline in pipelines:
         pipeline.check()
+
+
+def busy_services_survive_kills(commands: list[list[str]], env: dict[str, str], cluster: Cluster, rounds: int) -> None:
+    """Kills nodes under the programs service.py and service.mjs, which check themselves."""
+    dice = random.Random(SEED)
+    with contextlib.ExitStack() as stack:
+        services = []
+        for command in commands:
+            urls = dice.sample(cluster.urls, len(cluster.urls))
+            service = subprocess.Popen([*command, *urls], env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            stack.enter_context(service)
+            stack.callback(service.kill)
+            services.append(service)
+        for service in services:
+            assert service.stdout and service.stdout.readline(), f"{service.args!r} has not started"
+
+        for node in dice.sample(list(cluster.ports), len(cluster.ports)) * rounds:
+            time.sleep(dice.uniform(1, 2))
+            cluster.kill(node)
+            # The node stays down until the others have a leader.
+            cluster.run("read", "--linearizable", "--from=end")
+            cluster.restart(node)
+
+        for service in services:
+            assert service.stdin
+            service.stdin.close()
+        failed = [service.args for service in services if service.wait(3 * PATIENCE_S)]
+        assert not failed, f"GRAVEN_SEED={SEED}: {failed}"
 
 
 def a_write_that_reaches_no_node_is_refused(case: Case) -> None:

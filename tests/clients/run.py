@@ -107,6 +107,7 @@ class Suite:
             plain,
             bursts.a_burst_of_followers_and_idle_workers_blocks_no_call,
             bursts.a_burst_delays_no_renewal,
+            bursts.a_burst_at_a_silent_node_ends_by_its_deadline,
             bursts.a_call_overtakes_a_burst_of_followers,
         )
         for name, check in checks.items():
@@ -116,6 +117,13 @@ class Suite:
         """Bursts that mostly wait, and so can run together."""
         checks = self.for_each_client(secured, bursts.slow_handshakes_fail_no_follower)
         return checks | self.for_each_client(plain, positions.a_wide_cursor_is_stored_together_and_in_full)
+
+    def services(self, cluster: Cluster, rounds: int) -> None:
+        commands = [[sys.executable, str(HERE / "service.py"), kind] for kind in ("blocking", "asyncio")]
+        if not IS_LONG and not self.only:
+            del commands[SEED % 2]
+        commands.append(["node", str(HERE / "service.mjs"), str(self.js / "dist/index.js")])
+        outages.busy_services_survive_kills(commands, self.env, cluster, rounds)
 
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
@@ -159,6 +167,7 @@ class Suite:
             self.check("browser", lambda: samples.browser(self.program, self.directory(), self.js))
         cases, rounds = self.cases("pipeline", cluster), 10 if IS_LONG else 1
         self.check("pipelines", lambda: outages.pipelines_survive_the_death_of_each_node(cases, cluster, rounds))
+        self.check("services", lambda: self.services(cluster, rounds))
         for node in filter(cluster.listens, cluster.ports):
             cluster.kill(node)
         self.together(self.for_each_client(cluster, outages.a_write_that_reaches_no_node_is_refused))
