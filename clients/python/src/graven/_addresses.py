@@ -66,7 +66,7 @@ class Address:
         """Encodes the head of a request. Leaves out parameters that are None."""
         try:
             search = "&".join([f"{name}={_parameter(value)}" for name, value in query.items() if value is not None])
-        except UnicodeError as cause:
+        except ValueError as cause:
             raise Error("usage", f"the request cannot be sent: {cause}") from cause
 
         head = f"{method} {self._prefix}{path}{search and '?'}{search} HTTP/1.1\r\n{self._headers}"
