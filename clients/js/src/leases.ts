@@ -62,6 +62,9 @@ export class Lease {
 
 /** Divides a wait into at least one part. */
 export function* waits(totalMs: number): Generator<number> {
+  // A request with this wait would never reach its deadline.
+  if (Number.isNaN(totalMs)) throw new GravenError("usage", "`wait` is not a number");
+
   const end = performance.now() + totalMs;
   do yield Math.max(Math.min(end - performance.now(), WAIT_MS), 0);
   while (performance.now() < end);
