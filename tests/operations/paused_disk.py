@@ -146,3 +146,17 @@ def fenced_first_appends(cluster: Cluster) -> None:
                 holder.communicate()
 
         assert is_stored.result() == (cluster.run(f"stream info {way}").returncode == 0), way
+
+
+def skip_of_unsynced_record(cluster: Cluster) -> None:
+    """`cursor skip` knows an acknowledged record that the leader has not synced yet."""
+    cluster.launch("raft.disk_stall_ms=30000")
+    cluster.must("stream create jobs")
+    assert cluster.request("n1", "POST /v1/work/mail?stream=jobs").status < 300
+    assert cluster.request("n1", "GET /v1/streams").status == 200
+
+    with ThreadPoolExecutor() as pool, cluster.slow_disk("n1", PAUSE_S):
+        cluster.must("append --stream jobs", b"record\n")
+        skip = pool.submit(cluster.must, "cursor skip mail 0 --stream jobs")
+        time.sleep(SLOW_SYNC_S)
+    skip.result()

@@ -13,13 +13,16 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "model"))
 
 import crowds
+import extreme_numbers
 import findings
 import paused_disk
 import procedures
 import refused_writes
 import reserves
+import reused_names
 import soak
 import standby
+import texts
 import upgrade
 
 from nodes import Cluster, Skipped, shell
@@ -29,6 +32,13 @@ SHORT = (
     reserves.unread_responses,
     paused_disk.paused_leader,
     paused_disk.fenced_first_appends,
+    paused_disk.skip_of_unsynced_record,
+    reused_names.reused_names,
+    extreme_numbers.extreme_numbers,
+    texts.token_with_line_end,
+    texts.labels_are_escaped_once,
+    texts.endless_input,
+    texts.batch_is_a_maximum,
     procedures.procedures,
     refused_writes.shared_blocks,
     refused_writes.used_up_quota,

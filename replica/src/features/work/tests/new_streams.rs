@@ -45,3 +45,14 @@ fn an_undo_under_another_name_drops_nothing() {
     cluster.submit(UndoCreation { name: "orders".to_owned(), id });
     assert!(cluster.node.replica.streams().named(NAME).is_some());
 }
+
+#[test]
+fn a_commit_in_a_dropped_stream_is_refused() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.submit(StreamCommand::Drop(1));
+
+    let commit = GroupCommand::new("group".to_owned(), GroupChange::Commit(vec![(1, Committed::default())]));
+    cluster.node.replica.submit(cluster.node.now, RequestId(1), "", commit);
+    cluster.node.settle();
+    assert!(matches!(cluster.node.answers.pop(), Some(Err(Rejection::StreamGone))));
+}
