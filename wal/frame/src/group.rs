@@ -57,8 +57,8 @@ pub struct GroupHeaderSpec {
     pub session: Option<u64>,
     /// The append's sequence number within its client session, from 1. Requires `session`.
     pub sequence: Option<u64>,
-    /// The append is refused unless its first record gets this log offset. Must be below
-    /// `u64::MAX`.
+    /// The append is refused unless its first record gets this log offset. `u64::MAX` is encoded as
+    /// `u64::MAX - 1`; no log reaches either.
     pub expected_offset: Option<u64>,
     /// A fencing token, at least 1. The append is refused if an earlier append used a higher token.
     pub fence: Option<u64>,
@@ -472,12 +472,11 @@ impl GroupBuilder {
             count: std::mem::take(&mut self.count),
             session: spec.session,
             sequence: spec.sequence,
-            expected_offset: spec.expected_offset,
+            expected_offset: spec.expected_offset.map(|offset| offset.min(u64::MAX - 1)),
             fence: spec.fence,
         };
 
-        let expected_plus_one =
-            spec.expected_offset.map(|offset| offset.checked_add(1).expect("no log reaches offset u64::MAX"));
+        let expected_plus_one = header.expected_offset.map(|offset| offset + 1);
         let numbers = [spec.session, spec.sequence, expected_plus_one, spec.fence];
         buffer[0..4].copy_from_slice(&header.len.to_le_bytes());
         buffer[4..8].copy_from_slice(&header.count.to_le_bytes());
