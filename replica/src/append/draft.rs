@@ -151,6 +151,7 @@ impl EntryDraft {
             Verdict::Expired => Err(Rejection::SessionExpired),
             Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
             Verdict::Conflict { .. } if target.is_misnamed => Err(Rejection::Malformed),
+            Verdict::Conflict { .. } if tables.rules.is_stream_gone(header) => Err(Rejection::StreamGone),
             Verdict::Conflict { next_offset } => Err(Rejection::Conflict { next_offset }),
             Verdict::Fenced { fence } => Err(Rejection::Fenced { fence }),
             Verdict::KeyReused => Err(Rejection::KeyReused),

@@ -71,12 +71,16 @@ pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &Cursor
 }
 
 /// Looks up the stream with this name. Asks the leader only if the stream is missing from this
-/// node's local state.
+/// node's local state, or is being dropped.
 pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>, Failure> {
     let owned = name.to_owned();
     let find =
         move |replica: &Replica| replica.streams().named(&owned).filter(|stream| !stream.info.is_dropped).cloned();
-    if let Some(stream) = inspect(log, find.clone()).await? {
+    let find_settled = {
+        let find = find.clone();
+        move |replica: &Replica| find(replica).filter(|stream| !replica.streams().has_pending_drop(&stream.info.name))
+    };
+    if let Some(stream) = inspect(log, find_settled).await? {
         return Ok(stream);
     }
 

@@ -61,6 +61,11 @@ impl<'t> AppendChecks<'t> {
         Target { offset: stream.info.next_offset, is_misnamed, route }
     }
 
+    /// Whether the append with `header` goes to a stream that no longer exists.
+    pub(crate) fn is_stream_gone(&self, header: &GroupHeader) -> bool {
+        stream_of(header.fence).is_some_and(|id| self.streams.is_gone(id))
+    }
+
     /// If the append is a Kafka producer's retry, returns the stream offset at which the earlier
     /// attempt was stored.
     #[inline]
