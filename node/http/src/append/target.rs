@@ -110,8 +110,10 @@ impl Target {
     ) -> Result<Response<Body>, HttpError> {
         // Look the stream up in this node's possibly stale state first, to save a round trip. Skip
         // this shortcut for scheduled records: they name their stream instead of giving its id, so
-        // the leader would not notice a stale id.
+        // the leader would not notice a stale id. Skip it with an idempotency key too: the leader
+        // would repeat the answer that the key got in a dropped stream.
         if self.kind == Kind::Stream
+            && request.idempotency_key.is_none()
             && request.when.is_none()
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
         {

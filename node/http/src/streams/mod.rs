@@ -426,6 +426,11 @@ impl StreamRequest<'_> {
     }
 
     async fn append(&self, body: &mut Option<Incoming>) -> Result<Response<Body>, HttpError> {
+        // With a dropped stream's id, the leader would repeat the answer that the key got there.
+        if matches!(idempotency_key(self.parts), Ok(Some(_))) {
+            self.by.catch_up_on_routing(Some(vec![self.name.clone()])).await?;
+        }
+
         // Looks up the stream in this node's possibly stale state, to save a round trip. If the
         // stream was dropped and recreated, the leader rejects the old id, and the append is
         // retried after a linearizable lookup.
