@@ -178,6 +178,12 @@ impl Code {
         })
     }
 
+    /// The error code for a failed offset commit. If a topic was dropped after its lookup, the
+    /// client must retry. It then gets a separate result for each partition.
+    pub(crate) fn of_commit(failure: &Failure) -> Code {
+        if failure.code == ErrorCode::NotFound { Code::CoordinatorLoadInProgress } else { Code::of_group(failure) }
+    }
+
     /// Maps the failure of a consumer group request to a Kafka error code.
     pub(crate) fn of_group(failure: &Failure) -> Code {
         match failure.code {

@@ -149,6 +149,23 @@ impl Lookup<'_> {
         found
     }
 
+    /// Catches up if this node still shows a `topic` whose drop is in its log.
+    pub(crate) async fn catch_up_on_drop(&mut self, topic: &str) -> Result<(), Error> {
+        if self.service.has_pending_drop(topic).await.map_err(Error::of_read)? {
+            self.catch_up().await?;
+        }
+        Ok(())
+    }
+
+    /// Fails with a retriable error unless the name `topic` still means the stream `id`.
+    pub(crate) async fn check_same_topic(&mut self, topic: &str, id: u64) -> Result<(), Error> {
+        self.catch_up_on_routing(None).await?;
+        if self.find(topic, 0, Access::Write).await?.topic.info.id != id {
+            return Err(Code::NotLeaderOrFollower.because("the topic was created again"));
+        }
+        Ok(())
+    }
+
     /// Finds a partition in the cached list of its topic, which saves a call to the protocol
     /// thread. The list is loaded once a request has named many partitions of that topic.
     async fn find_among_many(&mut self, topic: &str, number: u32, access: Access) -> Option<Partition> {

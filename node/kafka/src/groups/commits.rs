@@ -32,7 +32,11 @@ async fn resolve<'a, T>(
     let mut lookup = session.lookup();
     for (name, partitions) in topics {
         let is_forbidden = session.service.check_offsets(group, name).is_err();
-        let refused = failed.or(is_forbidden.then_some(Code::TopicAuthorizationFailed));
+        let mut refused = failed.or(is_forbidden.then_some(Code::TopicAuthorizationFailed));
+        if refused.is_none() && !partitions.is_empty() {
+            refused = lookup.catch_up_on_drop(name).await.err().map(Code::from);
+        }
+
         let mut found = Vec::new();
         for (number, item) in partitions {
             let partition = match refused {
@@ -72,7 +76,7 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         {
             warn!(group = name, caller = &*session.service.caller.name, "refused a commit: {}", failure.message);
         }
-        done = committed.map_err(|failure| Code::of_group(&failure));
+        done = committed.map_err(|failure| Code::of_commit(&failure));
     }
 
     to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));

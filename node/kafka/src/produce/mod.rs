@@ -29,7 +29,7 @@ use super::errors::{Code, Error};
 use super::wire::{Decoded, Reader, Writer};
 use crate::batch::inflate::ZSTD;
 use crate::cluster::brokers::await_leader;
-use crate::connection::session::Session;
+use crate::connection::session::{Lookup, Session};
 use crate::topics::settings::{allowed_timestamps, clock, max_message_bytes};
 
 /// A produce request whose batches are being appended.
@@ -134,7 +134,15 @@ pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: R
     }
 
     produced.start(session, transaction, checked).await;
+    if produced.results.iter().flatten().any(may_violate_settings) {
+        Box::pin(produced.recheck_refusals(writers, &mut lookup)).await;
+    }
     Ok(produced)
+}
+
+/// Whether a batch's result is a final refusal that may depend on its topic's type or settings.
+fn may_violate_settings(result: &Result<Stored, Error>) -> bool {
+    matches!(result, Err(Error { code: Code::InvalidRecord | Code::MessageTooLarge | Code::InvalidTimestamp, .. }))
 }
 
 fn number_of(partition: &(i32, &[u8])) -> i32 {
@@ -260,6 +268,20 @@ impl Produced {
             tokio::task::consume_budget().await;
         }
         self.queue(session, transaction, unit).await;
+    }
+
+    /// Makes a refusal retriable if this node has applied the settings of a dropped topic. The
+    /// leader cannot notice that, because it never sees the batch.
+    async fn recheck_refusals(&mut self, writers: &Writers, lookup: &mut Lookup<'_>) {
+        for (name, places) in &self.topics {
+            let Some(id) = writers.topic_id(name) else { continue };
+            let Err(error) = lookup.check_same_topic(name, id).await else { continue };
+            for &(_, at) in places {
+                if self.results[at].as_ref().is_some_and(may_violate_settings) {
+                    self.results[at] = Some(Err(error.clone()));
+                }
+            }
+        }
     }
 
     async fn queue(&mut self, session: &Session, transaction: Option<&str>, unit: Unit) {

@@ -82,6 +82,11 @@ impl Writers {
         Targets { kept: self.open.get(topic), transient, error }
     }
 
+    /// The stream id under which `topic` is open.
+    pub(crate) fn topic_id(&self, topic: &str) -> Option<u64> {
+        self.open.get(topic)?.values().next().map(|target| target.partition.topic.info.id)
+    }
+
     fn close_deleted(&mut self) {
         self.open.retain(|topic, targets| {
             for (number, target) in targets.extract_if(|_, target| !target.exists()) {

@@ -211,7 +211,7 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
         let action = Action::Offsets { producer, group: group.to_owned(), offsets };
         let staged = session.service.change_transaction(id, action).await;
         outcome =
-            staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_group(&failure)));
+            staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_commit(&failure)));
     }
 
     // No version of the `TxnOffsetCommit` response supports `PRODUCER_FENCED`, so always send

@@ -182,6 +182,13 @@ impl Admitted {
         Box::pin(async move { self.read_here(|| catch_up_on_routing(&self.node.context.log, topics.clone())).await })
     }
 
+    /// Whether this node still shows a `topic` whose drop is in its log. A leader's log has every
+    /// acknowledged drop.
+    pub fn has_pending_drop(&self, topic: &str) -> BoxFuture<'_, Result<bool, Failure>> {
+        let name = topic.to_owned();
+        Box::pin(inspect(&self.node.context.log, move |replica| replica.streams().has_pending_drop(&name)))
+    }
+
     /// The digest of the records that were last stored under an idempotency key. Linearizable.
     pub fn keyed_digest(&self, key: u64) -> BoxFuture<'_, Result<Option<u64>, Failure>> {
         Box::pin(async move {

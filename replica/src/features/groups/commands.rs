@@ -115,14 +115,14 @@ impl Queue for GroupQueue {
             let group = latest.groups().get(&command.name);
             let is_recent = group.is_some_and(|group| group.has_members() || group.used_ms + REFRESH_MS > time_ms);
 
-            let growth =
-                match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
-                    Ok(growth) => growth,
-                    Err(rejection) => {
-                        draft.unlogged.push((request, Err(rejection)));
-                        continue;
-                    }
-                };
+            let growth = match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &command))
+            {
+                Ok(growth) => growth,
+                Err(rejection) => {
+                    draft.unlogged.push((request, Err(rejection)));
+                    continue;
+                }
+            };
             if growth.is_none() && is_recent && !changed.contains(&command.name) && !has_staged(&command.name) {
                 draft.unlogged.push((request, Ok(Answer::of(()))));
                 continue;
@@ -168,7 +168,7 @@ pub(crate) fn check_commit(
     offsets: Vec<(u64, Committed)>,
 ) -> Result<(), Rejection> {
     let latest = tables.stream_cursors.latest();
-    let growth = growth(tables, &mut GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
+    let growth = growth(tables, &GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
     take_room(&mut CursorBudget::new(latest), by, latest.groups().get(name), growth.unwrap_or(0))
 }
 
@@ -228,21 +228,24 @@ fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
 
 /// Validates a group command. Returns the number of bytes by which the cursor table grows; `None`
 /// if the command changes nothing.
-fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
+fn growth(tables: &Tables, command: &GroupCommand) -> Result<Option<usize>, Rejection> {
     let name = &command.name;
     let cursors = tables.stream_cursors.latest();
     let group = cursors.groups().get(name);
     let mut growth = group.is_none().then(|| ConsumerGroup::default().cost(name));
     let mut add = |bytes: usize| growth = Some(growth.unwrap_or(0) + bytes);
 
-    match &mut command.change {
+    match &command.change {
         GroupChange::Members(protocol_type, members) => {
             let before = group.map_or(0, |group| group.protocol_type.len() + group.members.len());
             add((protocol_type.len() + members.len()).saturating_sub(before));
         }
         GroupChange::Commit(offsets) => {
             // The stream may have been dropped since the client's request was checked.
-            offsets.retain(|(id, _)| tables.streams.latest(*id).is_some_and(|stream| !stream.info.is_dropped));
+            if offsets.iter().any(|(id, _)| tables.streams.is_gone(*id)) {
+                return Err(Rejection::StreamGone);
+            }
+
             for (id, committed) in offsets {
                 let cursor = cursors.get(&(*id, name.clone()));
                 if cursor.is_some_and(|cursor| cursor.has_workers) {
