@@ -231,12 +231,13 @@ async fn skip(
 ) -> Result<StreamOffset, Refused> {
     offsets.sort_unstable();
     let key = (stream.info.id, name.to_owned());
-    let end = stream.next_offset();
     let next = {
         let key = key.clone();
         inspect_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
             .await?
     };
+    // `stream` was looked up before this node caught up, so it may lack acknowledged records.
+    let end = current(&context.log, stream.info.id).await?.next_offset();
 
     // The caller may skip only offsets below `reach`. That includes records that no worker has
     // received yet, but only if they are consecutive and start at the cursor's next offset.
