@@ -126,7 +126,8 @@ impl Login<'_> {
         }
 
         let password = credentials.splitn(3, |byte| *byte == 0).nth(2).unwrap_or_default();
-        let token = token_digest(&String::from_utf8_lossy(password));
+        // A password that was read from a file ends with a newline. No token has white space.
+        let token = token_digest(String::from_utf8_lossy(password).trim());
         match self.port.tokens.caller(&self.port.node, &token, Resource::Data).await {
             Ok(caller) => {
                 self.caller = Some(caller);
