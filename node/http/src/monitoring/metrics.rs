@@ -212,7 +212,7 @@ impl NodeMetrics {
     /// Writes the metrics of each topic, over all its partitions, and of the consumer groups.
     fn topics(&self, out: &mut Out<'_>) -> fmt::Result {
         let mut of_topics = |name, help, kind, value: fn(&TopicInfo) -> u64| {
-            let labelled = |topic: &TopicInfo| (vec![("topic", escaped(&topic.first.name))], value(topic) as f64);
+            let labelled = |topic: &TopicInfo| (vec![("topic", topic.first.name.clone())], value(topic) as f64);
             out.series(name, help, kind, self.topics.iter().map(labelled).collect())
         };
         of_topics("topic_partitions", "Partitions of the topic.", MetricType::Gauge, |topic| topic.partitions.into())?;
@@ -227,9 +227,8 @@ impl NodeMetrics {
         )?;
 
         let mut of_groups = |name, help, value: fn(&GroupInfo) -> f64| {
-            let labelled = |group: &GroupInfo| {
-                (vec![("topic", escaped(&group.topic)), ("group", escaped(&group.name))], value(group))
-            };
+            let labelled =
+                |group: &GroupInfo| (vec![("topic", group.topic.clone()), ("group", group.name.clone())], value(group));
             out.series(name, help, MetricType::Gauge, self.groups.iter().map(labelled).collect())
         };
         of_groups("group_members", "Kafka's members, or workers that hold records.", |group| group.members as f64)?;
@@ -272,7 +271,7 @@ impl NodeMetrics {
             out.gauge("disk_room_bytes", "Free space that is left for new records.", balance.room_bytes)?;
         }
         if let Some(stop) = self.node.retention_stop() {
-            let labels = vec![("cause", escaped(stop.cause.word())), ("name", escaped(&stop.name))];
+            let labels = vec![("cause", stop.cause.word().to_owned()), ("name", stop.name.clone())];
             let help = "The stream or snapshot that keeps the log's retention from deleting overdue records.";
             out.series("retention_stopped", help, MetricType::Gauge, vec![(labels, 1.0)])?;
         }
@@ -326,7 +325,7 @@ impl NodeMetrics {
 
         if let Some(stall) = &seen.commit_stall {
             let sample = |(name, cause): (&String, &&str)| {
-                (vec![(PEER_LABEL, escaped(name)), ("cause", escaped(cause))], stall.waited.as_secs_f64())
+                (vec![(PEER_LABEL, name.clone()), ("cause", (*cause).to_owned())], stall.waited.as_secs_f64())
             };
             let help = "Time for which the leader has committed nothing, for each voter that lacks the next entry.";
             out.series("commit_stalled_seconds", help, MetricType::Gauge, stall.causes.iter().map(sample).collect())?;
@@ -414,7 +413,7 @@ impl Out<'_> {
         value: fn(&CursorInfo) -> f64,
     ) -> fmt::Result {
         let labelled = |cursor: &CursorInfo| {
-            (vec![("stream", escaped(&cursor.stream)), ("cursor", escaped(&cursor.name))], value(cursor))
+            (vec![("stream", cursor.stream.clone()), ("cursor", cursor.name.clone())], value(cursor))
         };
         self.series(name, help, MetricType::Gauge, cursors.iter().map(labelled).collect())
     }
@@ -455,11 +454,6 @@ impl Out<'_> {
 }
 
 type Labels = Vec<(&'static str, String)>;
-
-/// Escapes the value of a metric label, because the Prometheus encoder does not escape it.
-fn escaped(name: &str) -> String {
-    name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
 
 type Exemplars = std::collections::HashMap<usize, Exemplar<NoLabelSet, f64>>;
 
