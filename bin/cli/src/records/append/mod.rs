@@ -58,7 +58,8 @@ pub(crate) struct Append {
     /// Append records of this size instead of lines
     #[arg(long, value_name = "BYTES", value_parser = parse_chunk)]
     chunk: Option<usize>,
-    /// Records in one atomic call [default: all input read but not yet sent, up to 1 MiB]
+    /// At most this many records in one atomic call; fewer if the input pauses or they exceed 4 MiB
+    /// [default: all input read but not yet sent, up to 1 MiB]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     batch: Option<u32>,
     /// Print `FIRST..LAST` for each acknowledged call
