@@ -2,7 +2,29 @@
 //! symbolic links.
 
 use std::fs;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+/// Reads `input` to its end. A pipe or a device may have no end, so the size is limited.
+///
+/// # Errors
+/// The input is unreadable, or has more than `max_bytes`.
+pub fn read_at_most(input: impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("it has more than {max_bytes} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Reads a configuration file.
+///
+/// # Errors
+/// The file is unreadable, or far larger than any configuration.
+pub fn read_config(path: &Path) -> io::Result<Vec<u8>> {
+    read_at_most(fs::File::open(path)?, 16 << 20)
+}
 
 /// Decodes a UTF-8 file, and removes a byte order mark.
 ///

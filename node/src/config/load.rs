@@ -1,6 +1,5 @@
 //! Reads a node's configuration from its file, which may be a symbolic link.
 
-use std::fs;
 use std::path::Path;
 
 use graven_net::text_file;
@@ -18,7 +17,7 @@ impl NodeConfig {
     pub fn load(path: impl AsRef<Path>) -> Result<NodeConfig, ConfigError> {
         let path = path.as_ref();
         let read = |cause| ConfigError::Read { path: path.to_owned(), cause };
-        let bytes = fs::read(path).map_err(read)?;
+        let bytes = text_file::read_config(path).map_err(read)?;
         let file = std::path::absolute(path).map_err(read)?;
         let text = text_file::decode(bytes).map_err(|(line, message)| ConfigError::Syntax {
             path: file.clone(),

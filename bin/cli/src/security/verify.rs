@@ -1,7 +1,7 @@
 //! `graven verify`: checks receipts against a node or a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -94,14 +94,13 @@ impl Verify {
     }
 
     fn read(&self) -> CliResult<Vec<Receipt>> {
-        let mut bytes = Vec::new();
         let read = match &*self.receipt {
-            json if json.trim_start().starts_with('{') => json.as_bytes().read_to_end(&mut bytes),
-            "-" => std::io::stdin().read_to_end(&mut bytes),
-            file => std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
+            json if json.trim_start().starts_with('{') => Ok(json.as_bytes().to_vec()),
+            "-" => read_input(std::io::stdin()),
+            file => std::fs::File::open(file).and_then(read_input),
         };
         let unreadable = |cause: String| Failure::usage(format!("cannot read {}: {cause}", self.receipt));
-        read.map_err(|cause| unreadable(cause.to_string()))?;
+        let bytes = read.map_err(|cause| unreadable(cause.to_string()))?;
         let text = text_file::decode(bytes).map_err(|(_, cause)| unreadable(cause))?;
 
         let lines: Vec<&[u8]> =
@@ -270,4 +269,22 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<An
         Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
     };
     Ok(Answers { evidence: receipts.iter().map(evidence).collect(), chains: state.audit().chains().cloned().collect() })
+}
+
+/// Reads the text of the receipts. Of input that does not begin like JSON, reads only enough for
+/// the parser's error.
+fn read_input(mut input: impl Read) -> std::io::Result<Vec<u8>> {
+    const START_BYTES: u64 = 64 << 10;
+    /// Enough for the hashes of more than ten million records.
+    const INPUT_BYTES_MAX: u64 = 1 << 30;
+
+    let mut start = Vec::new();
+    input.by_ref().take(START_BYTES).read_to_end(&mut start)?;
+
+    let has_ended = (start.len() as u64) < START_BYTES;
+    let first = start.iter().find(|byte| byte.is_ascii() && !byte.is_ascii_whitespace());
+    if has_ended || first.is_some_and(|byte| !b"{[".contains(byte)) {
+        return Ok(start);
+    }
+    text_file::read_at_most(start.as_slice().chain(input), INPUT_BYTES_MAX)
 }
