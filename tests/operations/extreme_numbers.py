@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from plain import await_coordinator, kafka, must
 
-from nodes import HTTP, Cluster, port
+from nodes import HTTP, Cluster, port, shell
 from ports import wire
 
 # Sends one request, and describes its failure, if any.
@@ -64,7 +64,7 @@ CONTEXTS = {
     ".* /v1/cursors": QUEUES,
     "PUT /v1/stream/": ["name=NEW", f"name=NEW&Stream-Forked-From=/v1/stream/s&Stream-Fork-Offset={0:016}_{0:016}"],
     "POST /v1/stream/": ["", "Producer-Id=NEW&Producer-Epoch=0&Producer-Seq=0"],
-    "GET /v1/stream/": ["", "offset=-1&live=long-poll"],
+    "GET /v1/stream/": ["offset=-1", "offset=-1&live=long-poll"],
     "POST /v1/(locks|elections)": ["name=NEW"],
     "": [""],
 }
@@ -279,6 +279,8 @@ ARGUMENTS = {
     "lock": ["NEW -- true"],
     "restore": ["backup --dir NEW --node n1=127.0.0.1:1"],
     "bench (failover|catch-up)": [""],
+    "bench fsync": ["--seconds=0.01 --dir=small"],
+    "bench (append|http|read|floor)": ["--seconds=1"],
     "bench .*": ["--seconds=0.01"],
     ".*": [""],
 }
@@ -309,7 +311,7 @@ def command_lines(cluster: Cluster, command: str = "") -> Iterator[str]:
 
     for option, placeholder in re.findall(r"^ {2,6}(?:-\w, )?(--[a-z-]+) <(.*?)>", text, re.MULTILINE):
         for rest, value in itertools.product(matching(ARGUMENTS, command), matching(VALUES, placeholder)):
-            yield f"{command} {option}={value} {'' if rest.startswith(option) else rest}"
+            yield f"{command} {option}={value} {re.sub(f'{option}=[^ ]*', '', rest)}"
 
 
 def run_command(cluster: Cluster, line: str) -> str | None:
@@ -336,7 +338,9 @@ def command_cases(cluster: Cluster) -> Iterator[Case]:
     lines = [line.replace("#", value) for line, values in LINES.items() for value in values]
     # The benchmarks come last, because they fill the log.
     for line in sorted([*command_lines(cluster), *lines], key=lambda line: line.startswith("bench")):
-        yield partial(run_command, cluster, line)
+        is_heavy = re.match("bench (?!fsync)", line)
+        if not is_heavy or os.environ.get("GRAVEN_LONG") == "1":
+            yield partial(run_command, cluster, line)
 
 
 def report_cases(cluster: Cluster) -> Iterator[Case]:
@@ -356,6 +360,8 @@ def extreme_numbers(cluster: Cluster) -> None:
     cluster.must("stream create t --partitions 2")
     cluster.must("append --topic t --partition 1", b"a\nb\n")
     cluster.must("backup backup")
+    # `bench fsync` takes as much of its disk as it may.
+    shell("mkdir small && mount -t tmpfs -o size=128M none small")
 
     failures: list[str] = []
     ways = {
