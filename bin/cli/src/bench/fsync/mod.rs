@@ -147,7 +147,8 @@ impl Session {
         let mut warnings = place.warnings();
         warnings.extend(busy());
 
-        let mut size = bench.size.next_multiple_of(MIN_SIZE_BYTES);
+        // No disk is as large as the upper bound, which keeps the sums below from overflowing.
+        let mut size = bench.size.clamp(MIN_SIZE_BYTES, 1 << 62).next_multiple_of(MIN_SIZE_BYTES);
         if bench.size < MIN_SIZE_BYTES {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
         }
