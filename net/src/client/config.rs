@@ -60,7 +60,7 @@ impl ClientConfig {
     /// node.
     pub fn load(path: impl AsRef<Path>) -> Result<ClientConfig, ConfigError> {
         let path = path.as_ref();
-        let bytes = std::fs::read(path).map_err(|cause| ConfigError::Read { path: path.to_owned(), cause })?;
+        let bytes = text_file::read_config(path).map_err(|cause| ConfigError::Read { path: path.to_owned(), cause })?;
         let malformed = |(line, message)| ConfigError::Parse { path: path.to_owned(), line, message };
         let text = text_file::decode(bytes).map_err(malformed)?;
         let file: File = toml::from_str(&text).map_err(|cause| {

@@ -52,8 +52,9 @@ impl Sending {
         options: AppendOptions,
     ) -> Result<(), AppendError> {
         let mut batch = batch.check(self.inner.max_record_bytes())?;
-        if let Some(stream) = stream {
-            stream.check(&batch, options)?;
+        match stream {
+            Some(stream) => stream.check(&batch, options)?,
+            None => options.check()?,
         }
         let conditions = Conditions::of(options, stream);
         self.inner.check_meta(&batch, conditions).await?;

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use graven_protocol::append::Ack;
 use graven_protocol::record_meta::{LARGE_META_LEVEL, check_large_meta};
-use graven_protocol::{Failure, Outcome, Request, Response};
+use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::oneshot;
 
 use self::batch::{Batch, IntoBatch};
@@ -32,6 +32,16 @@ pub struct AppendOptions {
     /// A fencing token, at least 1. The append fails with `fenced` if a higher token was used
     /// before.
     pub fence: Option<u64>,
+}
+
+impl AppendOptions {
+    /// Validates the conditions of an append to the log.
+    fn check(self) -> Result<(), Failure> {
+        if self.fence == Some(0) {
+            return Err(Failure::refused(ErrorCode::Usage, "a fencing token must be at least 1"));
+        }
+        Ok(())
+    }
 }
 
 /// The records of one call, and where they go.
@@ -77,6 +87,7 @@ impl Client {
         let answer = if options == AppendOptions::default() {
             self.inner.plain.submit(&self.inner, append)?
         } else {
+            options.check()?;
             let inner = self.inner.clone();
             let turn = inner.conditional.line_up(None);
             self.inner.pool.call(Box::pin(async move { turn.await.submit(&inner, append).await })).await?
