@@ -562,20 +562,21 @@ impl SubscriptionTask {
             };
             self.progress = Instant::now();
 
+            let is_skipped_gap = self.options.skip_gaps && matches!(head, ItemHead::Gap { .. });
             let (item, bytes) = match head {
                 ItemHead::Frame { len } => match self.frame(&mut reader, len).await {
                     Ok(Some(item)) => (item, len),
                     Ok(None) => continue,
                     Err(end) => return end,
                 },
-                ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. } if self.needs_snapshot(to) => {
+                ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. }
+                    if !is_skipped_gap && self.needs_snapshot(to) =>
+                {
                     let message = format!("records before offset {to} are trimmed, and there is no newer snapshot");
                     return End::NeedsSnapshot(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
                 }
                 ItemHead::Trimmed { from, to } | ItemHead::Gap { from, to } => match self.position.trimmed(from, to) {
-                    Some(missed) if self.options.skip_gaps && matches!(head, ItemHead::Gap { .. }) => {
-                        (Item::Progress { next_offset: missed.end }, 0)
-                    }
+                    Some(missed) if is_skipped_gap => (Item::Progress { next_offset: missed.end }, 0),
                     Some(missed) => (Item::Trimmed { from: missed.start, to: missed.end }, 0),
                     None => continue,
                 },
