@@ -29,7 +29,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use futures_core::future::BoxFuture;
 use graven_frame::{Body, Frame};
-use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
+use graven_protocol::feed::{ITEM_BYTES, ItemHead, Start, SubscribeRequest};
 use graven_protocol::stream_sets::{STREAM_SETS_LEVEL, StreamSet};
 use graven_protocol::{ErrorCode, Failure, Outcome};
 use tokio::sync::mpsc;
@@ -633,6 +633,10 @@ impl SubscriptionTask {
     /// Waits for the header of the next item. Gives up on a silent node after [`SILENCE_TIMEOUT`],
     /// or sooner if the node has missed a leader change and so is dead or partitioned.
     async fn head(&self, reader: &mut Reader) -> Result<ItemHead, End> {
+        if reader.has(ITEM_BYTES) {
+            return reader.head().await;
+        }
+
         let link = reader.link.clone();
         tokio::select! {
             biased;

@@ -72,6 +72,11 @@ impl Reader {
         Ok(Reader { link, recv, chunks: ChunkQueue::default(), seat: None })
     }
 
+    /// Whether the next `len` bytes have arrived.
+    pub(crate) fn has(&self, len: usize) -> bool {
+        self.chunks.len() >= len
+    }
+
     /// Reads the header of the node's next message. Fails if the node sends nothing for
     /// [`SILENCE_TIMEOUT`].
     pub(crate) async fn head_within_timeout(&mut self) -> Result<ItemHead, End> {
