@@ -10,6 +10,8 @@
 
 mod background;
 mod channels;
+#[cfg(test)]
+mod commit_notice_tests;
 mod effects;
 mod forwarding;
 pub(crate) mod metrics;

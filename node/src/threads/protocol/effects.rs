@@ -48,6 +48,8 @@ impl Protocol {
     fn carry_out(&mut self, effect: Effect, undone: &mut FailedEffects) {
         match effect {
             Effect::Send { to, message } => {
+                #[cfg(test)]
+                super::commit_notice_tests::on_send(self.replica.id(), &message);
                 // Best effort: the protocol repeats important control messages.
                 let _ = self.plane.send(to, &message);
             }
